@@ -259,6 +259,8 @@ def _explained(found: list[Json]) -> Iterator[str]:
             "owner": f"{one['owner']} at {one['address']}" if one["owner"] else "nobody",
             "copies": ", ".join(one["copies"]) or "no other member has one",
         }
+        if one["owner"] not in (None, one["seen_by"]):
+            facts["seen by"] = f"{one['seen_by']}, because the owner does not answer"
         if one["present"]:
             # A loaded value names no writer, and a member that is gone has no name.
             writer = f", on {one['written_by']}" if one["written_by"] else ""

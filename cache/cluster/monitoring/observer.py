@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import math
 import re
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
@@ -94,26 +94,41 @@ class Observer:
     async def explain(self, map_name: str, key: str | bytes | int) -> Json:
         """Return the owner, copies, version and expiry of a key, never its value.
 
-        The text of an integer, such as "42", also finds that integer key.
+        Text also finds other keys that are written that way: "42" an integer, "ada" and "b'ada'" bytes.
+        If the owner is silent, a backup answers. `seen_by` names the member that answered.
 
         Raises:
             ValueError: the map's name is empty.
+            UnavailableError: no holder of the key answers.
         """
         if not map_name:
             raise ValueError("explain needs a map and a key: explain?map=users&key=ada")
-        await self.picture()
-        what = f"explain:{map_name}:{encode_key(key).hex()}"
-        found = await self._ask(self.seed, what)
-        if found["address"] not in (None, self.seed):
-            found = await self._ask(found["address"], what)
-        if (
-            not found["present"]
-            and isinstance(key, str)
-            and re.fullmatch(r"0|-?[1-9][0-9]{0,99}", key)
-        ):
-            if (number := await self.explain(map_name, int(key)))["present"]:
-                return number
-        return {"map": map_name, "key": str(key), **found}
+        found = await self._explain(map_name, key)
+        for other in _keys_written_as(key) if isinstance(key, str) and not found["present"] else ():
+            if (answer := await self._explain(map_name, other))["present"]:
+                return answer
+        return found
+
+    async def _explain(self, map_name: str, key: str | bytes | int) -> Json:
+        picture, what = await self.picture(), f"explain:{map_name}:{encode_key(key).hex()}"
+        found: Json = await self._ask(self.seed, what)
+        head = {"map": map_name, "key": str(key), "seen_by": picture.view["seen_by"]}
+        if found["owner"] in (None, head["seen_by"]):
+            return head | found
+        members = picture.view["members"]
+        silent = {one["address"] for one in members if one["id"] not in picture.samples}
+        addresses = {
+            one["name"]: self.seed if one["is_self"] else one["address"] for one in members
+        }
+        addresses[found["owner"]] = found["address"]  # It may have joined after the picture.
+        for name in (found["owner"], *found["copies"]):
+            if name in addresses and addresses[name] not in silent:
+                with suppress(CacheError):
+                    return {**head, **await self._ask(addresses[name], what), "seen_by": name}
+        raise UnavailableError(
+            f"{found['owner']} at {found['address']} owns the key {key!r} of map {map_name!r} (partition"
+            f" {found['partition']}), but neither it nor a backup answers"
+        )
 
     async def metrics(self, http_bind: str = "") -> str:
         """Return the text for Prometheus: of all members, or of those that share the seed's `http_bind`."""
@@ -192,6 +207,15 @@ class Observer:
 
         await asyncio.gather(*map(ask, members))
         return answers
+
+
+def _keys_written_as(text: str) -> Iterator[int | bytes]:
+    if re.fullmatch(r"0|-?[1-9][0-9]{0,99}", text):
+        yield int(text)
+    yield text.encode()
+    # The lists of hot and slow keys show bytes as Python writes them.
+    if literal := re.fullmatch(r"""b(['"])((?:[ -\[\]-~]|\\[\\'tnr]|\\x[0-9a-f]{2})*)\1""", text):
+        yield literal[2].encode().decode("unicode_escape").encode("latin-1")
 
 
 def _without_query(read: Callable[[], Awaitable[object]]) -> Callable[[object], Awaitable[object]]:

@@ -16,7 +16,7 @@ from cache.cli.options import Target
 from cache.cluster import ClusterConfig, LimitsConfig, Node, Siblings, siblings_config
 from cache.cluster.monitoring.meter import MAPS_MAX
 from cache.cluster.opened import ClusterCache
-from cache.errors import UnavailableError
+from cache.errors import OperationTimeoutError, UnavailableError
 from tests.integration.waiting import eventually
 
 HOT = "hot\x1b[2J" + "x" * 200
@@ -91,6 +91,48 @@ async def test_a_silent_member_is_suspect_in_json_too(
     listed = json.loads((await cache(*app, "members", "--json")).stdout)
 
     assert ["alive", "suspect"] == [row["state"] for row in listed]
+
+
+@pytest.mark.parametrize(
+    ("key", "typed"),
+    [(42, "42"), (b"bob", "bob"), (b"bob", "b'bob'"), (b"\xff'\\\n", repr(b"\xff'\\\n"))],
+)
+async def test_explain_finds_keys_that_are_not_text(key: bytes | int, typed: str) -> None:
+    async with Node(ClusterConfig.local(partition_count=4)) as node:
+        await node.map("users").set(key, 1)
+
+        explained = await cache("explain", typed, "--json", "--at", node.address)
+
+    assert [str(key)] == [one["key"] for one in json.loads(explained.stdout)]
+
+
+@pytest.mark.parametrize("replica_count", [1, 2])
+async def test_explain_names_a_silent_owner(
+    monkeypatch: pytest.MonkeyPatch, replica_count: int
+) -> None:
+    """A backup describes the key, if there is one."""
+    config = ClusterConfig.local(name="ada", partition_count=16, replica_count=replica_count)
+    async with (
+        Node(config) as ada,
+        Node(config.with_changes(name="bob", peers=(ada.address,))) as bob,
+    ):
+
+        async def is_shared() -> bool:
+            return all(one.stats().settled and one.stats().owned == 8 for one in (ada, bob))
+
+        await eventually(is_shared, within=30, what="shared")
+        key = next(key for key in map(str, range(99)) if bob.map("users").owner_of(key) == bob.id)
+        await ada.map("users").set(key, 1)
+        silence = Mock(side_effect=OperationTimeoutError("no reply"))
+        monkeypatch.setattr(bob._services.monitoring, "answer", silence)
+
+        explained = await cache("explain", key, "--map", "users", "--at", ada.address)
+
+    assert f"bob at {bob.address}" in explained.output
+    code, said = (
+        (0, "ada, because the owner does not") if replica_count > 1 else (3, "nor a backup")
+    )
+    assert (code, True) == (explained.exit_code, said in explained.output)
 
 
 async def test_explain_says_when_it_has_not_searched_every_map() -> None:
