@@ -6,7 +6,7 @@ import asyncio
 import signal
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AsyncExitStack, suppress
-from typing import Any
+from typing import Any, Final
 
 from cache.cli.members import Members
 from cache.cli.options import Target
@@ -16,11 +16,15 @@ from cache.cluster.ids import Address
 from cache.cluster.monitoring.dashboard import Dashboard
 from cache.cluster.monitoring.observer import ASK_TIMEOUT, Observer
 from cache.cluster.monitoring.port import HttpPort
+from cache.cluster.monitoring.prometheus import task_exposition
 from cache.durable import App
 from cache.durable.reports import Report
-from cache.errors import CacheError, ConfigError
+from cache.errors import CacheError, ConfigError, UnavailableError
 
 # Any: JSON or MessagePack values, in this whole module.
+
+SCRAPE_TIMEOUT: Final = 8.0
+"""Seconds for each part of `/metrics`. Prometheus gives up after 10 by default."""
 
 
 class VisitedWork:
@@ -69,7 +73,7 @@ async def serve(
         port = HttpPort(
             token=token,
             why_unready=lambda: None,
-            metrics=members.observer.metrics,
+            metrics=lambda: metrics(members.observer, work),
             reads=pages.reads,
             changes=pages.changes,
         )
@@ -84,6 +88,25 @@ async def serve(
                 asyncio.get_running_loop().add_signal_handler(number, stop.set)
         say(f"http://{address}/{fragment}")
         await stop.wait()
+
+
+async def metrics(observer: Observer, work: VisitedWork | None) -> str:
+    """Return the readings of the members and of the tasks. Either part is left out if it cannot be read."""
+    if work is None:
+        return await observer.metrics()
+
+    async def of_tasks() -> str:
+        return task_exposition(await work.read("tasks", {}))
+
+    async def or_nothing(read: Callable[[], Awaitable[str]]) -> str:
+        with suppress(CacheError, TimeoutError):
+            async with asyncio.timeout(SCRAPE_TIMEOUT):
+                return await read()
+        return ""
+
+    if text := "".join(await asyncio.gather(or_nothing(observer.metrics), or_nothing(of_tasks))):
+        return text
+    raise UnavailableError("neither a member nor the store of durable work answers")
 
 
 async def _require_something(observer: Observer, work: VisitedWork | None, target: Target) -> None:

@@ -229,6 +229,7 @@ class _Pages:
             "p99": took[len(took) * 99 // 100] if took else None,
             "running": states["running"],
             "waiting": states["waiting"] + states["changed"],
+            "due": sum(run.why in (Why.QUEUE, Why.WORKER, Why.CODE) for run in runs),
             "failed": states["failed"],
         }
 

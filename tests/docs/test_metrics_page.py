@@ -14,7 +14,15 @@ from typing import Final
 import pytest
 
 from cache.cluster import ClusterConfig, Node
-from cache.cluster.monitoring.readings import BY_MAP, COUNTERS, DURATIONS, GAUGES, Reading, describe
+from cache.cluster.monitoring.readings import (
+    BY_MAP,
+    BY_TASK,
+    COUNTERS,
+    DURATIONS,
+    GAUGES,
+    Reading,
+    describe,
+)
 from cache.cluster.wire.packets import Drop
 
 ROOT: Final = Path(__file__).resolve().parents[2]
@@ -32,14 +40,14 @@ TOTALS: Final = (
 
 def page() -> str:
     groups: dict[str, list[Reading]] = defaultdict(list)
-    for one in ALL:
+    for one in (*BY_TASK.values(), *ALL):
         groups[one.name.partition(".")[0]].append(one)
     lines = [
         PAGE.read_text().partition("-->\n")[0] + "-->",
         "",
         "In `/metrics`, the counter `rpc.calls` is `cache_rpc_calls_total`, and the gauge `rpc.links` is",
         "`cache_rpc_links`. Each has the label `member`. Those of `map` and `call` also have `map`,",
-        "and are not in `stats()`. Counters start at 0 with each member.",
+        "and are not in `stats()`. Counters start at 0 with each member. Those of `runs` have only `task`.",
     ]
     for group, readings in groups.items():
         lines += ["", f"### {group}", "", "| reading | kind | meaning | when it rises |"]

@@ -10,7 +10,14 @@ from itertools import accumulate
 from typing import Any, Final
 
 from cache.cluster.monitoring.histogram import BOUNDS
-from cache.cluster.monitoring.readings import BY_MAP, COUNTERS, DURATIONS, Reading, describe
+from cache.cluster.monitoring.readings import (
+    BY_MAP,
+    BY_TASK,
+    COUNTERS,
+    DURATIONS,
+    Reading,
+    describe,
+)
 
 # Any: MessagePack values, in this whole module.
 
@@ -22,10 +29,23 @@ def exposition(reports: Sequence[Mapping[str, Any]]) -> str:
     families: dict[str, list[str]] = {}
     for report in reports:
         for reading, lines in _families(report):
-            name = reading.prometheus_name
-            head = [f"# HELP {name} {reading.meaning}", f"# TYPE {name} {reading.kind}"]
-            families.setdefault(name, head).extend(lines)
+            families.setdefault(reading.prometheus_name, _head(reading)).extend(lines)
     return "".join(f"{line}\n" for name in sorted(families) for line in families[name])
+
+
+def task_exposition(tasks: Sequence[Mapping[str, Any]]) -> str:
+    """Return the text of `/metrics` for the rows of the dashboard's `tasks`."""
+    lines = []
+    for field, reading in BY_TASK.items():
+        name = reading.prometheus_name
+        lines += _head(reading)
+        lines += [f"{name}{{{_label('task', task['name'])}}} {task[field]}" for task in tasks]
+    return "".join(f"{line}\n" for line in lines)
+
+
+def _head(reading: Reading) -> list[str]:
+    name = reading.prometheus_name
+    return [f"# HELP {name} {reading.meaning}", f"# TYPE {name} {reading.kind}"]
 
 
 def _families(report: Mapping[str, Any]) -> Iterator[tuple[Reading, list[str]]]:

@@ -57,6 +57,18 @@ BY_MAP: Final[Mapping[str, Reading]] = {
 }
 """The readings of each map, by their field in `Meter.totals`."""
 
+BY_TASK: Final[Mapping[str, Reading]] = {
+    "running": Reading("runs.running", "gauge", "Runs that execute now."),
+    "waiting": Reading("runs.waiting", "gauge", "Unfinished runs that do not execute, for any reason.",
+        "`cache runs list --state waiting` gives the reasons."),
+    "due": Reading("runs.due", "gauge", "Waiting runs that lack only a free slot or a suitable worker.",
+        "Add workers, or raise the task's concurrency."),
+    "failed": Reading("runs.failed", "gauge", "Failed runs that are still remembered and were not retried.",
+        "`cache runs list --state failed` gives the errors."),
+    "rate": Reading("runs.ended_per_second", "gauge", "Runs that ended in the last minute, per second."),
+}
+"""The readings of each task, by their field in the dashboard's `tasks`. Only `cache dashboard` has them."""
+
 COUNTERS: Final[Mapping[str, tuple[str, str]]] = {
     "discovery.failures": ("Lookups or announcements of the discovery that failed.",
         "Check DNS, etcd or the callback; the log has the error."),

@@ -10,16 +10,16 @@ from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Any
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 import cache
-from cache.cli.dashboard_server import VisitedWork
+from cache.cli.dashboard_server import VisitedWork, metrics
 from cache.cluster import ClusterConfig, ConsistentConfig, Node
 from cache.durable import App, TaskFailedError, Tick, signal
 from cache.durable.board import Board
-from cache.errors import OperationTimeoutError, StorageError
+from cache.errors import OperationTimeoutError, StorageError, UnavailableError
 from cache.testing import TestCluster, cluster_test
 from tests.integration.browser import browser, needs_chromium
 from tests.integration.http_client import fetch
@@ -190,6 +190,27 @@ async def test_the_command_joins_for_a_change_but_not_as_a_worker(
         await VisitedWork(app, AsyncExitStack()).change("cancel", {"run": "order-1"})
 
     start.assert_awaited_once_with(worker=False, create=False)
+
+
+async def test_the_command_serves_the_readings_of_tasks_without_a_cluster(tmp_path: Path) -> None:
+    app = App(f"cluster://siblings/shop?data_dir={tmp_path}")
+    order = declare(app, [True])
+    nobody = Mock(metrics=AsyncMock(side_effect=UnavailableError))
+    async with AsyncExitStack() as stack:
+        work = VisitedWork(app, stack)
+        with pytest.raises(UnavailableError):  # No worker has created the store.
+            await metrics(nobody, work)
+        async with app:
+            await fail(order, 1)
+        await app.start(worker=False)
+        await order.submit(2)
+        await order.options(delay="1h").submit(3)
+        await app.close()
+
+        lines = (await metrics(nobody, work)).splitlines()
+
+    for name, value in {"failed": 1, "waiting": 2, "due": 1, "running": 0}.items():
+        assert f'cache_runs_{name}{{task="order"}} {value}' in lines
 
 
 def config_with(**settings: Any) -> ClusterConfig:
