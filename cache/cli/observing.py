@@ -13,7 +13,7 @@ import click
 
 from cache.cli.asking import observe
 from cache.cli.options import Target, json_option, target_options
-from cache.cli.outcome import NOT_FOUND, fail, say, say_json
+from cache.cli.outcome import NOT_FOUND, fail, say, say_json, warn
 from cache.cli.tables import count, duration, local_time, printable, share, size, table
 from cache.errors import UnavailableError
 
@@ -52,7 +52,9 @@ def maps(*, as_json: bool, target: Target) -> None:
     """Show the size, hit rate, traffic and latency of each map, over all members."""
 
     async def read(observer: Observer) -> list[Json]:
-        return await (await _measured(observer)).maps()
+        await _measure(observer)
+        await _warn_of_silence(observer)
+        return await observer.maps()
 
     found = _observe(target, read)
     _print(found if as_json else _maps(found), as_json=as_json)
@@ -65,7 +67,9 @@ def keys(*, as_json: bool, target: Target) -> None:
     """Show the hot and the slow keys of the last seconds."""
 
     async def read(observer: Observer) -> Json:
-        return await (await _measured(observer)).keys()
+        await _measure(observer)
+        await _warn_of_silence(observer)
+        return await observer.keys()
 
     found = _observe(target, read)
     _print(found if as_json else _keys(found), as_json=as_json)
@@ -78,7 +82,7 @@ def top(*, once: bool, target: Target) -> None:
     """Show the busiest members, maps and keys, and refresh them until Ctrl-C."""
 
     async def read(observer: Observer) -> list[str]:
-        await _measured(observer)
+        await _measure(observer)
         return list(_top(await observer.overview(), await observer.maps(), await observer.keys()))
 
     async def follow(observer: Observer) -> None:
@@ -116,6 +120,7 @@ def explain(key: str, map_name: str | None, *, as_json: bool, target: Target) ->
     from cache.cluster.monitoring.meter import MAPS_MAX
 
     async def read(observer: Observer) -> tuple[list[Json], int]:
+        await _warn_of_silence(observer)
         names = [map_name] if map_name else [one["name"] for one in await observer.maps()]
         found = [await observer.explain(name, key) for name in names]
         return [one for one in found if one["present"] or map_name], len(names)
@@ -133,11 +138,17 @@ def _observe(target: Target, read: Callable[[Observer], Awaitable[Any]]) -> Any:
     return observe(target, lambda members: read(members.observer))
 
 
-async def _measured(observer: Observer) -> Observer:
-    """Return the observer once its members have measured long enough to have rates."""
+async def _measure(observer: Observer) -> None:
+    """Wait until the members have measured long enough to have rates."""
     if any(one["seconds"] < MEASURE_TIME for one in (await observer.picture()).samples.values()):
         await asyncio.sleep(MEASURE_TIME)
-    return observer
+
+
+async def _warn_of_silence(observer: Observer) -> None:
+    picture = await observer.picture()
+    for one in picture.view["members"]:
+        if one["id"] not in picture.samples:
+            warn(f"{one['name']} at {one['address']} does not answer, so its part is missing")
 
 
 def _print(found: Iterable[Any], *, as_json: bool = False) -> None:

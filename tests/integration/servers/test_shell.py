@@ -93,6 +93,20 @@ async def test_a_silent_member_is_suspect_in_json_too(
     assert ["alive", "suspect"] == [row["state"] for row in listed]
 
 
+@pytest.mark.parametrize("command", ["maps", "keys"])
+async def test_figures_that_lack_a_silent_member_say_so(
+    shop: tuple[Node, Node, tuple[str, ...]], monkeypatch: pytest.MonkeyPatch, command: str
+) -> None:
+    _, other, app = shop
+    monkeypatch.setattr(other._services.monitoring, "answer", Mock(side_effect=UnavailableError))
+    monkeypatch.setattr("cache.cli.observing.MEASURE_TIME", 0.0)
+
+    result = await cache(*app, command, "--json")
+
+    assert f"{other.name} at {other.address} does not answer" in result.stderr
+    assert json.loads(result.stdout)
+
+
 @pytest.mark.parametrize(
     ("key", "typed"),
     [(42, "42"), (b"bob", "bob"), (b"bob", "b'bob'"), (b"\xff'\\\n", repr(b"\xff'\\\n"))],
@@ -128,7 +142,7 @@ async def test_explain_names_a_silent_owner(
 
         explained = await cache("explain", key, "--map", "users", "--at", ada.address)
 
-    assert f"bob at {bob.address}" in explained.output
+    assert f"bob at {bob.address}" in explained.output.split("\n", 1)[1]
     code, said = (
         (0, "ada, because the owner does not") if replica_count > 1 else (3, "nor a backup")
     )
