@@ -8,7 +8,6 @@ from typing import Any, Final
 from cache.cluster.config import ClusterConfig
 from cache.cluster.consensus import ConsensusService
 from cache.cluster.ids import Address, MemberId, member_name
-from cache.cluster.membership.members import quorum_count
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.partitions.service import PartitionService
 from cache.cluster.partitions.table import key_hasher, map_seed, partition_of
@@ -124,15 +123,6 @@ class Inspection:
             readings=readings,
         )
 
-    def refusal(self) -> str | None:
-        """Return why this running member rejects every call, or None."""
-        if self._replication.awaits_approval:
-            return "the member waits for approval to join (`cache approve`)"
-        count, quorum = quorum_count(self._membership.members()), self._config.member_quorum
-        if count < quorum:
-            return f"{count} of {quorum} members are in view (member_quorum)"
-        return None
-
     def missing_members(self) -> int:
         """Count the members with data that this one lacks for `min_members`."""
         count = sum(member.holds_data for member in self._membership.members())
@@ -187,7 +177,7 @@ class Inspection:
             "memory_bytes_max": self._config.limits.memory_bytes_max,
             "missing_members": self.missing_members(),
             "ready": ready,
-            "refusal": self.refusal(),
+            "refusal": self._membership.standing().refusal,
             "settled": ready and stats.settled,
             "version": PROTOCOL_VERSION,
         }

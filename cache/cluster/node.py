@@ -39,7 +39,7 @@ from cache.cluster.inspection import NodeStats
 from cache.cluster.leaving import DrainReceipt
 from cache.cluster.loop_guard import LoopGuard
 from cache.cluster.maps.map import DistributedMap
-from cache.cluster.membership.members import Member, quorum_count
+from cache.cluster.membership.members import Member
 from cache.cluster.near.settings import NearCache
 from cache.cluster.owner.builtin import BUILTIN
 from cache.cluster.owner.processors import Processor, Processors
@@ -480,9 +480,9 @@ class Node:
         """Return why this process should get no traffic, or None. Other members' troubles are no reason."""
         if self._state is not _State.SERVING:
             return f"not ready: the member is {self._state}"
-        inspection = self._services.inspection
-        if refusal := inspection.refusal():
+        if refusal := self._services.membership.standing().refusal:
             return f"not ready: {refusal}"
+        inspection = self._services.inspection
         if not inspection.has_met_others and (missing := inspection.missing_members()):
             wanted = self.config.min_members
             return f"not ready: {wanted - missing} of {wanted} members have joined (min_members)"
@@ -502,11 +502,9 @@ class Node:
     def _on_members(self) -> None:
         """Fail the calls to members that are gone, and update the member quorum."""
         self._fail_calls_to_dead()
-        count = quorum_count(self._services.membership.members())
-        is_waiting = self._services.gate is not None and self._services.gate.is_waiting
-        self._services.replication.awaits_approval = is_waiting
-        reached = count >= self.config.member_quorum and not is_waiting
-        self._services.replication.set_quorum(reached=reached)
+        standing = self._services.membership.standing()
+        self._services.replication.awaits_approval = standing.awaits_approval
+        self._services.replication.set_quorum(reached=standing.refusal is None)
 
     def _fail_calls_to_dead(self) -> None:
         """Fail pending and future calls to members that are gone."""

@@ -21,7 +21,13 @@ from cache.cluster.driver import Driver
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.membership.gossip import LEAVE_DIRECT_MAX
 from cache.cluster.membership.lag import to_tenths
-from cache.cluster.membership.members import SENIORITY_MAX, Member, MemberState, member_from_record
+from cache.cluster.membership.members import (
+    SENIORITY_MAX,
+    Member,
+    MemberState,
+    member_from_record,
+    quorum_count,
+)
 from cache.cluster.membership.messages import (
     CompareMembers,
     Looking,
@@ -44,6 +50,7 @@ from cache.cluster.membership.outputs import (
     StreamAnswered,
     StreamProbe,
 )
+from cache.cluster.membership.standing import Standing
 from cache.cluster.membership.swim import Swim
 from cache.cluster.scope import Scope
 from cache.cluster.transport.base import Transport
@@ -99,6 +106,9 @@ ADMIT_DIFFERS: Final = 'admit differs: "ask" must be set on every member, or on 
 
 class JoinGate(Protocol):
     """Restricts the nodes with which a member exchanges its member list; see `admission/gate.py`."""
+
+    is_waiting: bool
+    """Whether this node has found a cluster that has not admitted it."""
 
     async def introduce(self, address: Address) -> bool:
         """Return whether an exchange with the node at `address` may follow. Raises the call's errors."""
@@ -191,6 +201,14 @@ class MembershipService:
     def members(self) -> list[Member]:
         """Return the live members, oldest first, this one included."""
         return self._swim.view.members.live()
+
+    def standing(self) -> Standing:
+        """Return whether this member serves now, and why not."""
+        return Standing(
+            quorum_count=quorum_count(self.members()),
+            member_quorum=self._config.member_quorum,
+            awaits_approval=self.gate is not None and self.gate.is_waiting,
+        )
 
     def local(self) -> Member:
         """Return the record of this member."""

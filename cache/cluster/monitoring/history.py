@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from cache.cluster.hlc import made_at, origin_hash
 from cache.cluster.ids import MemberId, member_name
-from cache.cluster.membership.members import Member, MemberState, quorum_count
+from cache.cluster.membership.members import Member, MemberState
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.monitoring.words import listed, many, span
 from cache.cluster.partitions.table import Table
@@ -236,7 +236,7 @@ class History:
     def _progress(self, event: _Event) -> list[str]:
         if not any(member.holds_data for member in event.members):
             return []
-        if quorum_count(self._known.values()) < self._config.member_quorum:
+        if not self._membership.standing().has_quorum:
             return ["Nobody takes over while the cluster is below its member_quorum"]
         if event.kind != "died":
             return ["Partitions are being moved"]

@@ -9,7 +9,6 @@ from cache.cluster.discovery.siblings import Siblings
 from cache.cluster.hlc import made_at, origin_hash
 from cache.cluster.ids import member_name
 from cache.cluster.inspection import UNFINISHED, Inspection
-from cache.cluster.membership.members import quorum_count
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.monitoring.history import History
 from cache.cluster.monitoring.meter import Meter
@@ -72,6 +71,7 @@ class Monitoring:
         possible = max(1, min(config.replica_count, staying))
         held = [sum(holder in live for holder in row.replicas) for row in table.rows]
         discovery, own = config.discovery, self._replication.member
+        standing = self._membership.standing()
         return {
             "now": self._replication.clock.wall(),
             "cluster": discovery.app if isinstance(discovery, Siblings) else config.cluster_name,
@@ -83,9 +83,9 @@ class Monitoring:
                 for one in self._inspect("members")
             ],
             "admit": config.admit,
-            "awaits_approval": self._replication.awaits_approval,
-            "member_quorum": config.member_quorum,
-            "quorum_count": quorum_count(live.values()),
+            "awaits_approval": standing.awaits_approval,
+            "member_quorum": standing.member_quorum,
+            "quorum_count": standing.quorum_count,
             "replica_quorum": max(
                 (config.read_quorum, "read_quorum"), (config.write_quorum or 1, "write_quorum")
             ),

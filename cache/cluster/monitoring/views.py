@@ -14,6 +14,7 @@ from statistics import median_low
 from typing import Any, Final
 
 from cache.cluster.ids import PROCESS_TAG
+from cache.cluster.membership.standing import Standing
 from cache.cluster.monitoring.histogram import add_up, percentiles, quantile
 from cache.cluster.monitoring.words import listed, many, span
 from cache.cluster.raft.directory import replica_member
@@ -60,7 +61,7 @@ def overview(picture: Picture) -> Json:
     repairs = [one for one in picture.events if one["kind"] == "died" and not one["ended_at"]]
     at_first = max(missing, sum(one["copies"] for one in repairs))
     left = None
-    if repairs and missing < at_first and _has_quorum(view):
+    if repairs and missing < at_first and _standing(view).has_quorum:
         left = (view["now"] - repairs[-1]["at"]) * missing / (at_first - missing)
     troubles = [one for one in picture.events if one["level"] != "note" or one["kind"] == "started"]
     problems = sorted(_problems(picture, rows), key=lambda one: LEVELS.index(one["level"]))
@@ -162,9 +163,12 @@ def _lost(picture: Picture) -> list[int]:
     return sorted({one for event in _recent(picture, "lost") for one in event["partitions"]})
 
 
-def _has_quorum(view: Json) -> bool:
-    """Return whether the `member_quorum` is met. Below it, no partition moves and no copy is made."""
-    return bool(view["quorum_count"] >= view["member_quorum"])
+def _standing(view: Json) -> Standing:
+    return Standing(
+        quorum_count=view["quorum_count"],
+        member_quorum=view["member_quorum"],
+        awaits_approval=view["awaits_approval"],
+    )
 
 
 def _table_text(picture: Picture) -> str:
@@ -186,7 +190,7 @@ def _problems(picture: Picture, rows: list[Json]) -> Iterator[Json]:
     if view["awaits_approval"]:
         title, todo = f"{view['seen_by']} waits for approval.", "Run `cache approve` at a member."
         yield _problem("act", title, "It has found a cluster, and rejects every call.", todo)
-    elif not _has_quorum(view):
+    elif not _standing(view).has_quorum:
         detail = f"{view['quorum_count']} are here, and member_quorum is {view['member_quorum']}."
         yield _problem("act", "Too few members to serve.", detail, "Start the missing ones.")
     elif (count := sum(bool(row["holds_data"]) for row in rows)) < needed and needed > 1:
@@ -209,7 +213,7 @@ def _problems_of_members(view: Json, rows: list[Json], *, has_lost: bool) -> Ite
     def named(state: str) -> str:
         return listed([row["name"] for row in rows if row["state"] == state])
 
-    if named("dead") and not _has_quorum(view):
+    if named("dead") and not _standing(view).has_quorum:
         detail = "Nobody takes over below the member_quorum."
         if view["unheld"]:
             detail += f" {many(view['unheld'], 'partition has', 'partitions have')} no live copy."
@@ -226,7 +230,7 @@ def _problems_of_members(view: Json, rows: list[Json], *, has_lost: bool) -> Ite
     if named("leaving"):
         detail = "The data is handed over first. Reads and writes go on."
         yield _problem("wait", f"Stopping {named('leaving')}.", detail, "Nothing to do.")
-    elif view["missing"] and not named("dead") and _has_quorum(view):
+    elif view["missing"] and not named("dead") and _standing(view).has_quorum:
         detail = f"{many(view['missing'], 'copy is', 'copies are')} still missing."
         yield _problem("wait", "Copies are being made.", detail, "Nothing to do.")
     for row in [row for row in rows if row["slow"]][:3]:
@@ -258,7 +262,7 @@ def _restart(picture: Picture, rows: list[Json]) -> Json:
     elif moving := [one for one in picture.samples.values() if one["unfinished"]]:
         counts = ", ".join(f"{name}={count}" for name, count in moving[0]["unfinished"].items())
         why = f"Wait until no partition moves. {moving[0]['name']} reports {counts}."
-    elif picture.view["quorum_count"] <= picture.view["member_quorum"]:
+    elif not _standing(picture.view).can_spare_member:
         why = "With one member fewer, the cluster would be below its member_quorum."
     elif len(holders) <= needed:
         why = f"With one member fewer, the cluster would be below its {setting}."

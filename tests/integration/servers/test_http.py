@@ -20,7 +20,7 @@ import cache
 from cache.cluster import ClusterConfig, Node, Siblings, siblings_config
 from cache.cluster.ids import Address, parse_address
 from cache.cluster.monitoring.port import BODY_BYTES_MAX, CONNECTIONS_MAX, HttpPort
-from cache.errors import ConfigError
+from cache.errors import ConfigError, NoQuorumError
 from tests.integration.http_client import fetch, free_address
 from tests.integration.waiting import eventually
 
@@ -70,6 +70,16 @@ async def test_the_death_of_another_member_leaves_this_one_ready() -> None:
     async with node_with() as node, node_with(peers=(node.address,)) as other:
         await other.abort()
 
+        assert 200 == (await fetch(node.http_address, "/readyz")).status
+
+
+async def test_a_member_below_its_write_quorum_stays_ready_and_serves_reads() -> None:
+    """All members lose that quorum at once, so one death would take each of them out of service."""
+    async with node_with(write_quorum=2) as node:
+        with pytest.raises(NoQuorumError):
+            await node.map("users").set("ada", 1)
+
+        assert await node.map("users").get("ada") is None
         assert 200 == (await fetch(node.http_address, "/readyz")).status
 
 
