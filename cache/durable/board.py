@@ -7,7 +7,6 @@ the runs that are still remembered.
 from __future__ import annotations
 
 import asyncio
-import math
 import re
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Mapping
@@ -16,13 +15,13 @@ from typing import Any, Final
 
 from xxhash import xxh3_64_hexdigest
 
+from cache.cluster.monitoring.shared_read import SharedRead
 from cache.cluster.monitoring.words import many, span
 from cache.durable.catalog import TaskSpec
 from cache.durable.errors import UnknownRunError
 from cache.durable.records import RunState, StepKind, Why
 from cache.durable.reports import WAITS, Report, RunStatus, StepStatus
 from cache.durable.tasks import Run
-from cache.flights import SingleFlight
 from cache.threads import in_thread
 
 Json = dict[str, Any]  # Any: JSON values, and the unread results of runs, in this whole module
@@ -64,16 +63,11 @@ class Board:
         self._report = report
         self._run = run
         self._tasks = tasks
-        self._pages: _Pages | None = None
-        self._fresh_until = -math.inf
-        self._reads: SingleFlight[_Pages] = SingleFlight()
-        """Concurrent requests share a read, also one that fails, so that they cannot pile up."""
-        self._reading = asyncio.Lock()
-        """Allows one read at a time. A change starts a new read while the old one may still run."""
+        self._pages = SharedRead(self._read_pages, lambda took: max(FRESH, took / BUSY_SHARE))
 
     async def read(self, name: str, query: Mapping[str, Any]) -> Any:
         """See `WorkSource.read`."""
-        pages = await self._current()
+        pages = await self._pages.get()
         return pages.run(query.get("id", "")) if name == "run" else pages.answers[name]
 
     async def change(self, action: str, body: Mapping[str, Any]) -> str:
@@ -94,7 +88,7 @@ class Board:
         except UnknownRunError as error:
             raise ValueError(str(error)) from error
         finally:
-            self._outdate()
+            self._pages.outdate()
         if not is_done:
             refusal = "not failed, or is a step, which only its workflow can retry"
             raise ValueError(f"{run.id} has {refusal if action == 'retry' else 'already ended'}")
@@ -104,8 +98,8 @@ class Board:
         """Retry the runs that had failed by `until`, so that only those on the screen are affected."""
         if not isinstance(causes, list) or not isinstance(until, int | float):
             raise ValueError("retry needs a run, or a list of causes and the time `until`")
-        self._outdate()
-        failed = (await self._current()).failed.items()
+        self._pages.outdate()
+        failed = (await self._pages.get()).failed.items()
         ids = [
             r.id
             for cause, runs in failed
@@ -124,23 +118,8 @@ class Board:
             count += sum(await asyncio.gather(*map(retry, ids[start : start + RETRIES_AT_ONCE])))
         return f"{many(count, 'run begins', 'runs begin')} again."
 
-    def _outdate(self) -> None:
-        self._fresh_until = -math.inf
-        self._reads.outdate("pages")
-
-    async def _current(self) -> _Pages:
-        return await self._reads.run("pages", self._read_if_stale)
-
-    async def _read_if_stale(self) -> _Pages:
-        now = asyncio.get_running_loop().time
-        async with self._reading:
-            if self._pages is None or now() > self._fresh_until:
-                self._pages, self._fresh_until = None, math.inf  # A change meanwhile lowers it.
-                began, report = now(), await self._report()
-                self._pages = await in_thread(_Pages, report, dict(self._tasks), pool="reports")
-                lifetime = max(FRESH, (now() - began) / BUSY_SHARE)
-                self._fresh_until = min(self._fresh_until, now() + lifetime)
-            return self._pages
+    async def _read_pages(self) -> _Pages:
+        return await in_thread(_Pages, await self._report(), dict(self._tasks), pool="reports")
 
 
 class _Pages:

@@ -6,7 +6,6 @@ It asks only when somebody reads, and all readers share the answers of one secon
 from __future__ import annotations
 
 import asyncio
-import math
 import re
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -16,10 +15,10 @@ from cache.cluster.ids import Address
 from cache.cluster.monitoring import views
 from cache.cluster.monitoring.meter import STEP
 from cache.cluster.monitoring.prometheus import exposition
+from cache.cluster.monitoring.shared_read import SharedRead
 from cache.cluster.monitoring.views import Json, Picture
 from cache.codec import encode_key
 from cache.errors import CacheError, UnavailableError
-from cache.flights import SingleFlight
 
 # Any: MessagePack values, in this whole module.
 
@@ -49,11 +48,10 @@ class Observer:
         self._seeds = seeds
         self.seed = Address("")
         """The member that described the cluster last."""
-        self._picture: Picture | None = None
-        self._steps: list[list[Any]] = []
-        self._pictured_at = self._steps_at = -math.inf
-        self._rounds: SingleFlight[None] = SingleFlight()
-        """Concurrent readers share a round of questions, also one that fails, so that they cannot pile up."""
+        self._known: list[Address] = []
+        """The members of the latest picture."""
+        self._picture = SharedRead(self._ask_picture, lambda _: FRESH)
+        self._trends = SharedRead(self._ask_trends, lambda _: STEP - 1)
 
     def endpoints(self) -> dict[str, Callable[[Mapping[str, Any]], Awaitable[object]]]:
         """Return the methods by name, each as a function of an HTTP query."""
@@ -77,7 +75,7 @@ class Observer:
 
     async def maps(self) -> list[Json]:
         """Return the size, hit rate, rates and percentiles of each map."""
-        return views.maps(await self.picture(), await self._trends(), STEP)
+        return views.maps(await self.picture(), await self._trends.get(), STEP)
 
     async def groups(self) -> list[Json]:
         """Return the leader and the voters of each consensus group."""
@@ -89,7 +87,7 @@ class Observer:
 
     async def traffic(self) -> Json:
         """Return the percentiles of all calls over the last ten minutes."""
-        return views.traffic(await self._trends(), STEP)
+        return views.traffic(await self._trends.get(), STEP)
 
     async def explain(self, map_name: str, key: str | bytes | int) -> Json:
         """Return the owner, copies, version and expiry of a key, never its value.
@@ -145,16 +143,12 @@ class Observer:
 
     async def picture(self) -> Picture:
         """Return the reports of the members, from the last second."""
-        if self._picture is None or _now() > self._pictured_at + FRESH:
-            await self._rounds.run("picture", self._ask_picture)
-        assert self._picture is not None, "a round sets the picture or raises"
-        return self._picture
+        return await self._picture.get()
 
     async def view(self) -> Json:
         """Return the members and the counts of copies, as the first member that answers sees them."""
         problem = "none is running"
-        known = [one["address"] for one in self._picture.view["members"]] if self._picture else []
-        seeds = list(self._seeds())
+        seeds, known = list(self._seeds()), self._known
         if self.seed in seeds or self.seed in known:
             seeds.insert(0, self.seed)
         for seed in dict.fromkeys((*seeds, *known)):
@@ -167,12 +161,12 @@ class Observer:
                 return view
         raise UnavailableError(f"no member answers: {problem}")
 
-    async def _ask_picture(self) -> None:
+    async def _ask_picture(self) -> Picture:
         view = await self.view()
         samples = await self._ask_all(view["members"], "sample")
         events = await self._events([one for one in view["members"] if one["id"] in samples])
-        self._picture = Picture(view=view, samples=samples, events=events)
-        self._pictured_at = _now()
+        self._known = [one["address"] for one in view["members"]]
+        return Picture(view=view, samples=samples, events=events)
 
     async def _events(self, members: list[Json]) -> list[Json]:
         witness = [one for one in members if one["holds_data"]][:1] or members[:1]
@@ -183,18 +177,11 @@ class Observer:
         dropped = await self._ask_all(members if has_healed else [], "dropped")
         return views.events(history, (write for writes in dropped.values() for write in writes))
 
-    async def _trends(self) -> list[list[Any]]:
+    async def _ask_trends(self) -> list[list[Any]]:
         picture = await self.picture()
-
-        async def ask_steps() -> None:
-            members = [one for one in picture.view["members"] if one["id"] in picture.samples]
-            answers = await self._ask_all(members, "trends")
-            self._steps = [step for steps in answers.values() for step in steps]
-            self._steps_at = _now()
-
-        if _now() > self._steps_at + STEP - 1:
-            await self._rounds.run("trends", ask_steps)
-        return self._steps
+        members = [one for one in picture.view["members"] if one["id"] in picture.samples]
+        answers = await self._ask_all(members, "trends")
+        return [step for steps in answers.values() for step in steps]
 
     async def _ask_all(self, members: list[Json], what: str) -> dict[str, Any]:
         """Return the reports of the members that answer, by id."""
@@ -224,7 +211,3 @@ def _without_query(read: Callable[[], Awaitable[object]]) -> Callable[[object], 
 
 def _place(member: Json) -> tuple[str | None, str]:
     return member["host"], member["address"].rpartition(":")[0]
-
-
-def _now() -> float:
-    return asyncio.get_running_loop().time()
