@@ -7,7 +7,7 @@ import shutil
 import sys
 import textwrap
 from collections.abc import Awaitable, Callable, Iterable, Iterator
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final, TypeVar
 
 import click
 
@@ -19,8 +19,15 @@ from cache.errors import UnavailableError
 
 if TYPE_CHECKING:
     from cache.cluster.monitoring.observer import Observer
+    from cache.cluster.monitoring.view_types import (
+        EventRow,
+        ExplainedKey,
+        MapRow,
+        NotableKeys,
+        Overview,
+    )
 
-Json = dict[str, Any]  # Any: JSON values, in this whole module
+R = TypeVar("R")
 
 MEASURE_TIME: Final = 2.0
 """Seconds that a command waits for rates if a member has only begun to measure."""
@@ -34,15 +41,13 @@ KEY_LENGTH_MAX: Final = 48
 @target_options
 def members(*, as_json: bool, target: Target) -> None:
     """Show the members, the cluster's problems, and whether a member may restart."""
+    from cache.cluster.monitoring import views
 
-    async def read(observer: Observer) -> Json:
-        listed = (await observer.picture()).view["members"]
-        overview = await observer.overview()
-        rows = {(one["name"], one["address"]): one for one in overview["members"]}
-        return overview | {"live": [one | rows[one["name"], one["address"]] for one in listed]}
-
-    overview = _observe(target, read)
-    _print(overview["live"] if as_json else _members(overview), as_json=as_json)
+    picture = _observe(target, lambda observer: observer.picture())
+    overview = views.overview(picture)
+    rows = {(one["name"], one["address"]): one for one in overview["members"]}
+    live = [{**one, **rows[one["name"], one["address"]]} for one in picture.view["members"]]
+    _print(live if as_json else _members(overview), as_json=as_json)
 
 
 @click.command()
@@ -51,7 +56,7 @@ def members(*, as_json: bool, target: Target) -> None:
 def maps(*, as_json: bool, target: Target) -> None:
     """Show the size, hit rate, traffic and latency of each map, over all members."""
 
-    async def read(observer: Observer) -> list[Json]:
+    async def read(observer: Observer) -> list[MapRow]:
         await _measure(observer)
         await _warn_of_silence(observer)
         return await observer.maps()
@@ -66,7 +71,7 @@ def maps(*, as_json: bool, target: Target) -> None:
 def keys(*, as_json: bool, target: Target) -> None:
     """Show the hot and the slow keys of the last seconds."""
 
-    async def read(observer: Observer) -> Json:
+    async def read(observer: Observer) -> NotableKeys:
         await _measure(observer)
         await _warn_of_silence(observer)
         return await observer.keys()
@@ -119,7 +124,7 @@ def explain(key: str, map_name: str | None, *, as_json: bool, target: Target) ->
     """Show the owner, copies, version and expiry of KEY, never its value; exit with 1 if it is absent."""
     from cache.cluster.monitoring.meter import MAPS_MAX
 
-    async def read(observer: Observer) -> tuple[list[Json], int]:
+    async def read(observer: Observer) -> tuple[list[ExplainedKey], int]:
         await _warn_of_silence(observer)
         names = [map_name] if map_name else [one["name"] for one in await observer.maps()]
         found = [await observer.explain(name, key) for name in names]
@@ -134,7 +139,7 @@ def explain(key: str, map_name: str | None, *, as_json: bool, target: Target) ->
         fail(f"no key {key!r} in {place}", NOT_FOUND)
 
 
-def _observe(target: Target, read: Callable[[Observer], Awaitable[Any]]) -> Any:
+def _observe(target: Target, read: Callable[[Observer], Awaitable[R]]) -> R:
     return observe(target, lambda members: read(members.observer))
 
 
@@ -151,11 +156,11 @@ async def _warn_of_silence(observer: Observer) -> None:
             warn(f"{one['name']} at {one['address']} does not answer, so its part is missing")
 
 
-def _print(found: Iterable[Any], *, as_json: bool = False) -> None:
+def _print(found: Iterable[object], *, as_json: bool = False) -> None:
     if as_json:
         say_json(found)
     else:
-        say(*found)
+        say(*map(str, found))
 
 
 def _wrapped(text: str, indent: str = "") -> list[str]:
@@ -168,7 +173,7 @@ def _short(key: str) -> str:
     return key if len(key) <= KEY_LENGTH_MAX else f"{key[: half - 1]}…{key[-half:]}"
 
 
-def _state(overview: Json) -> Iterator[str]:
+def _state(overview: Overview) -> Iterator[str]:
     live = sum(one["state"] != "dead" for one in overview["members"])
     yield (
         f"{overview['cluster']}: {live} member{'s' * (live != 1)}, as seen by {overview['seen_by']}"
@@ -181,7 +186,7 @@ def _state(overview: Json) -> Iterator[str]:
     yield ""
 
 
-def _members(overview: Json) -> Iterator[str]:
+def _members(overview: Overview) -> Iterator[str]:
     yield from _state(overview)
     rows = [
         (
@@ -202,12 +207,12 @@ def _members(overview: Json) -> Iterator[str]:
         yield f"  {restart['command']}"
 
 
-def _maps(found: list[Json]) -> list[str]:
+def _maps(found: list[MapRow]) -> list[str]:
     rows = [
         (
             *(_short(one["name"]), count(one["entries"]), size(one["memory"])),
             *(size(one["memory_limit"]), share(one["hits"])),
-            *(count(one[rate]) for rate in ("reads", "writes", "evicted")),
+            *(count(one["reads"]), count(one["writes"]), count(one["evicted"])),
             *(duration(one["p50"]), duration(one["p99"])),
         )
         for one in found
@@ -217,7 +222,7 @@ def _maps(found: list[Json]) -> list[str]:
     return table(headings, rows, right=range(1, 10)) or ["No map is in use."]
 
 
-def _keys(found: Json) -> Iterator[str]:
+def _keys(found: NotableKeys) -> Iterator[str]:
     hot = [
         (_short(one["key"]), one["map"], count(one["reads"]), share(one["share"]))
         for one in found["hot"]
@@ -233,7 +238,7 @@ def _keys(found: Json) -> Iterator[str]:
     yield from table(("slow key", "map", "longest", "call"), slow, right=(2,)) or ["No slow key."]
 
 
-def _top(overview: Json, all_maps: list[Json], all_keys: Json) -> Iterator[str]:
+def _top(overview: Overview, all_maps: list[MapRow], all_keys: NotableKeys) -> Iterator[str]:
     yield from _state(overview)
     rows = [
         (
@@ -249,7 +254,7 @@ def _top(overview: Json, all_maps: list[Json], all_keys: Json) -> Iterator[str]:
     yield from (*_maps(busiest[:5]), "", *_keys(all_keys))
 
 
-def _events(found: list[Json]) -> Iterator[str]:
+def _events(found: list[EventRow]) -> Iterator[str]:
     indent = " " * 21
     for event in found:
         is_calm = event["level"] == "note" or (event["level"] == "wait" and event["ended_at"])
@@ -261,7 +266,7 @@ def _events(found: list[Json]) -> Iterator[str]:
             yield from _wrapped(f"{one['map']} {one['key']}: {fate}", indent)
 
 
-def _explained(found: list[Json]) -> Iterator[str]:
+def _explained(found: list[ExplainedKey]) -> Iterator[str]:
     for number, one in enumerate(found):
         facts = {
             "key": one["key"],
@@ -277,7 +282,7 @@ def _explained(found: list[Json]) -> Iterator[str]:
             writer = f", on {one['written_by']}" if one["written_by"] else ""
             facts |= {
                 "size": size(one["bytes"]),
-                "version": one["version"],
+                "version": one["version"] or "-",
                 "last change": f"{duration(one['age'])} ago{writer}",
                 "time left": "no expiry" if one["ttl"] is None else duration(one["ttl"]),
             }

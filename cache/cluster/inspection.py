@@ -9,6 +9,7 @@ from cache.cluster.config import ClusterConfig
 from cache.cluster.consensus import ConsensusService
 from cache.cluster.ids import Address, MemberId, member_name
 from cache.cluster.membership.service import MembershipService
+from cache.cluster.monitoring.report_types import ListedMember
 from cache.cluster.partitions.service import PartitionService
 from cache.cluster.partitions.table import key_hasher, map_seed, partition_of
 from cache.cluster.replication.repair import Repair
@@ -146,7 +147,7 @@ class Inspection:
             case "status":
                 return self._status()
             case "members":
-                return self._members()
+                return self.members()
             case "table":
                 return self._table()
             case "stats":
@@ -182,7 +183,8 @@ class Inspection:
             "version": PROTOCOL_VERSION,
         }
 
-    def _members(self) -> list[dict[str, Any]]:  # Any: MessagePack values
+    def members(self) -> list[ListedMember]:
+        """Return the live members, oldest first, each with its share of the partitions."""
         rows = self._partitions.table.rows
         coordinator = self._partitions.coordinator_id()
         return [

@@ -81,6 +81,8 @@ PURE: Final = (
     "cache.cluster.monitoring.histogram",
     "cache.cluster.monitoring.prometheus",
     "cache.cluster.monitoring.readings",
+    "cache.cluster.monitoring.report_types",
+    "cache.cluster.monitoring.view_types",
     "cache.cluster.monitoring.views",
     "cache.cluster.monitoring.words",
     "cache.cluster.replication.merges",

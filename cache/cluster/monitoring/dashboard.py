@@ -12,7 +12,8 @@ from typing import Any, Final, Literal
 
 from cache.cluster.monitoring.observer import Observer
 from cache.cluster.monitoring.port import Endpoint
-from cache.cluster.monitoring.views import Json
+from cache.cluster.monitoring.report_types import EventText
+from cache.cluster.monitoring.view_types import Problem
 from cache.cluster.work_link import WorkSource
 from cache.errors import CacheError, ConfigError
 
@@ -26,6 +27,12 @@ CHANGES_MAX: Final = 20
 """Number of changes that appear among the events."""
 
 JOINS_TIMEOUT: Final = 1.0
+
+
+class _Change(EventText):
+    """A change that somebody made on this dashboard."""
+
+    id: str
 
 
 class Dashboard:
@@ -45,7 +52,7 @@ class Dashboard:
         self._observer = observer
         self._review = review
         self._work = work
-        self._changes: deque[Json] = deque(maxlen=CHANGES_MAX)
+        self._changes: deque[_Change] = deque(maxlen=CHANGES_MAX)
         self.reads: dict[str, Endpoint] = {
             **observer.endpoints(),
             **{name: partial(self._read_work, name) for name in (*LISTS, "run")},
@@ -57,22 +64,29 @@ class Dashboard:
             for name in ("retry", "cancel", "send", "approve", "reject")
         }
 
-    async def _events(self, _: object) -> list[Json]:
-        events = [*await self._observer.events(), *self._changes]
+    async def _events(self, _: object) -> list[EventText]:
+        events: list[EventText] = [*await self._observer.events(), *self._changes]
         return sorted(events, key=lambda event: -event["at"])
 
-    async def _summary(self, _: object) -> Json:
-        head: Json = {"cluster": self._name, "seen_by": None, "version": None, "joins": []}
+    async def _summary(self, _: object) -> dict[str, object]:
+        head: dict[str, object] = {
+            "cluster": self._name,
+            "seen_by": None,
+            "version": None,
+            "joins": [],
+        }
         with suppress(CacheError, TimeoutError):  # Durable work needs no cluster.
             async with asyncio.timeout(JOINS_TIMEOUT):
                 view = await self._observer.view()
-                head |= {name: view[name] for name in ("cluster", "seen_by", "version")}
+                head.update(
+                    cluster=view["cluster"], seen_by=view["seen_by"], version=view["version"]
+                )
                 if view["admit"] == "ask":
                     head["joins"] = await self._review("pending", "")
         try:
             return {**head, "is_known": True, **await self._source().read("work", {})}
         except ConfigError as error:
-            problem = {
+            problem: Problem = {
                 "level": "note",
                 "title": "No durable work",
                 "detail": str(error),
@@ -109,6 +123,16 @@ class Dashboard:
         else:
             said = await self._source().change(action, body)
         now, because = time.time(), f"Somebody at {body['by']} chose {action} on this dashboard."
-        event = {"id": f"c{now}", "at": now, "kind": "changed", "level": "note", "then": []}
-        self._changes.append(event | {"title": said.removesuffix("."), "because": because})
+        title = said.removesuffix(".")
+        self._changes.append(
+            _Change(
+                id=f"c{now}",
+                at=now,
+                kind="changed",
+                level="note",
+                title=title,
+                because=because,
+                then=[],
+            )
+        )
         return said

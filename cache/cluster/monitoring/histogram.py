@@ -3,13 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import Final
+from typing import Final, TypedDict
 
 BOUNDS: Final = (
     *(float(f"{step}e{power}") for power in range(-5, 1) for step in (1, 2.5, 5)),
     10.0,
 )
 """The upper bound of each bucket in seconds. One more bucket counts all longer durations."""
+
+
+class Percentiles(TypedDict):
+    """The median and the 99th percentile in seconds; None without observations."""
+
+    p50: float | None
+    p99: float | None
 
 
 def empty() -> list[int]:
@@ -32,6 +39,6 @@ def quantile(counts: Sequence[int], share: float) -> float | None:
     return None
 
 
-def percentiles(counts: Sequence[int]) -> dict[str, float | None]:
-    """Return the median as `p50` and the 99th percentile as `p99`."""
+def percentiles(counts: Sequence[int]) -> Percentiles:
+    """Return the percentiles of a histogram."""
     return {"p50": quantile(counts, 0.5), "p99": quantile(counts, 0.99)}

@@ -11,21 +11,23 @@ import logging
 import math
 from collections import deque
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Final, TypeVar
 
 from cache.cluster.hlc import made_at, origin_hash
 from cache.cluster.ids import MemberId, member_name
 from cache.cluster.membership.members import Member, MemberState
 from cache.cluster.membership.service import MembershipService
+from cache.cluster.monitoring.report_types import DroppedReport, EventReport
 from cache.cluster.monitoring.words import listed, many, span
 from cache.cluster.partitions.table import Table
 from cache.cluster.replication.differences import Version
 from cache.cluster.replication.repair import Repair
 from cache.cluster.replication.service import ReplicationService
 
-# Any: MessagePack values, in this whole module.
-
 logger = logging.getLogger(__name__)
+
+K = TypeVar("K")
+V = TypeVar("V")
 
 EVENTS_MAX: Final = 50
 DROPPED_MAX: Final = 100
@@ -76,17 +78,25 @@ class History:
         """When the latest absence of a member ended, if it has."""
         self._last_listed: dict[MemberId, tuple[int, int]] = {}
         """The partitions owned and held by members that the table dropped before they were missed."""
-        self._dropped: dict[tuple[str, bytes], dict[str, Any]] = {}
+        self._dropped: dict[tuple[str, bytes], DroppedReport] = {}
         membership.subscribe(self._on_members)
         membership.note_listeners.append(self._on_noted)
         self._partitions.subscribe(self._on_table)
         repair.merges.on_difference = self._on_difference
 
-    def events(self) -> list[dict[str, Any]]:
+    def events(self) -> list[EventReport]:
         """Return the events, newest first."""
         return [
             {
-                **{name: getattr(event, name) for name in _Event.__slots__},
+                "id": event.id,
+                "at": event.at,
+                "kind": event.kind,
+                "level": event.level,
+                "title": event.title,
+                "because": event.because,
+                "owned": event.owned,
+                "copies": event.copies,
+                "ended_at": event.ended_at,
                 "partitions": list(event.partitions),
                 "then": event.then if event.ended_at else self._progress(event),
                 "members": [
@@ -97,7 +107,7 @@ class History:
             for event in reversed(self._events)
         ]
 
-    def dropped(self) -> list[dict[str, Any]]:
+    def dropped(self) -> list[DroppedReport]:
         """Return the writes that lost to a later one from the other side of a split, as seen here."""
         return list(self._dropped.values())
 
@@ -291,9 +301,15 @@ class History:
         if None in writers or len(absent) != 1:
             return
         lost_by, kept_by = (member_name(writer) for writer in writers if writer)
-        write = {"at": self._wall(), "map": map_name, "key": key}
-        write |= {"lost_at": made_at(*lost), "lost_by": lost_by}
-        write |= {"kept_at": made_at(*kept), "kept_by": kept_by}
+        write = DroppedReport(
+            at=self._wall(),
+            map=map_name,
+            key=key,
+            lost_at=made_at(*lost),
+            lost_by=lost_by,
+            kept_at=made_at(*kept),
+            kept_by=kept_by,
+        )
         _remember(self._dropped, (map_name, key), write, DROPPED_MAX)
 
     def _writer(self, origin: int) -> MemberId | None:
@@ -307,7 +323,7 @@ def _share(table: Table, member: MemberId) -> tuple[int, int]:
     return table.owners.count(member), sum(member in row.replicas for row in table.rows)
 
 
-def _remember(known: dict[Any, Any], key: object, value: object, limit: int) -> None:
+def _remember(known: dict[K, V], key: K, value: V, limit: int) -> None:
     known.pop(key, None)
     known[key] = value
     if len(known) > limit:

@@ -11,6 +11,7 @@ import asyncio
 import math
 from bisect import bisect_left
 from collections import Counter, deque
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from itertools import islice, pairwise
 from typing import Any, Final, NamedTuple
@@ -20,13 +21,21 @@ from cache.cluster.maps.messages import Execute, Get, GetEntry, GetMany, Modify,
 from cache.cluster.maps.open_maps import OpenMaps
 from cache.cluster.maps.owner import MapOwner
 from cache.cluster.monitoring.histogram import BOUNDS, add_up, empty
+from cache.cluster.monitoring.report_types import (
+    NUMBER_MAX,
+    MapCounts,
+    MapSample,
+    Measurements,
+    MeterTotals,
+    TrendStep,
+)
 from cache.cluster.near.messages import GetNear
 from cache.cluster.owner.answers import Answer, Handler, watch_answer
 from cache.cluster.replication.entries import ENTRY_BYTES
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.transport.rpc import Peer
 
-# Any: requests of several types, and MessagePack values, in this whole module.
+# Any: requests of several types, in this whole module.
 
 READS: Final = (Get, GetMany, GetEntry, GetNear)
 WRITES: Final = (Set, SetMany, Modify, Execute)
@@ -82,6 +91,10 @@ class _Snapshot:
     slow: dict[tuple[str, bytes], tuple[float, bool]] = field(default_factory=dict)
     """The longest call of each key, and whether it was a read."""
 
+    def since(self, earlier: _Snapshot, name: str) -> _Totals:
+        """Return the calls of a map between the two snapshots."""
+        return _Totals(*_since(earlier.totals.get(name), self.totals.get(name, _Totals())))
+
 
 @dataclass(slots=True)
 class _Durations:
@@ -115,34 +128,28 @@ class Meter:
             self._owner.intercept((*READS, *WRITES), self._timed)
             self._replication.scope.spawn_if_open(self._take_snapshots(), name="meter")
 
-    def totals(self) -> dict[str, Any]:
-        """Return the counts since the start: `maps` by name, and `durations` as [map, kind, counts, sum]."""
+    def totals(self) -> MeterTotals:
+        """Return the counts since the start."""
         sizes, totals = self._sizes(), self._totals()
         return {
             "maps": {
-                name: totals.get(name, _Totals())._asdict() | sizes.get(name, _size(0, 0, 0))
+                name: _counts(totals.get(name, _Totals()), *sizes.get(name, (0, 0)))
                 for name in sorted(totals | sizes)
             },
             "durations": [
-                [name, "read" if is_read else "write", list(one.counts), one.seconds]
+                (name, "read" if is_read else "write", list(one.counts), one.seconds)
                 for (name, is_read), one in sorted(self._durations.items())
             ],
         }
 
-    def recent(self) -> dict[str, Any]:
-        """Return the counts of the last 5 to 10 seconds. The field `seconds` gives the exact period.
-
-        The `durations` of a map are two histograms: of reads, and of writes.
-        """
+    def recent(self) -> Measurements:
+        """Return the counts of the last 5 to 10 seconds."""
         self.start()
         steps = list(self._snapshots)[-2:]
         first, last, sizes = steps[0], self._snapshot(), self._sizes()
-        maps = {
+        maps: dict[str, MapSample] = {
             name: {
-                **_Totals(
-                    *_since(first.totals.get(name), last.totals.get(name, _Totals()))
-                )._asdict(),
-                **sizes.get(name, _size(0, 0, 0)),
+                **_counts(last.since(first, name), *sizes.get(name, (0, 0))),
                 "durations": [
                     _since(first.durations.get(kind), last.durations.get(kind, empty()))
                     for kind in ((name, True), (name, False))
@@ -158,22 +165,19 @@ class Meter:
         return {
             "seconds": last.at - first.at,
             "maps": maps,
-            "hot": [[*key, count * SAMPLE_EVERY] for key, count in hot.most_common(KEYS_SHOWN)],
-            "slow": [[*key, *call] for call, key in slow[:KEYS_SHOWN]],
+            "hot": [(*key, count * SAMPLE_EVERY) for key, count in hot.most_common(KEYS_SHOWN)],
+            "slow": [(*key, *call) for call, key in slow[:KEYS_SHOWN]],
         }
 
-    def trends(self) -> list[list[Any]]:
-        """Return [number, durations, reads by map] for each finished step."""
+    def trends(self) -> list[TrendStep]:
+        """Return the finished steps, oldest first."""
         self.start()
         return [
-            [
+            (
                 first.step,
                 _since(add_up(first.durations.values()), add_up(last.durations.values())),
-                {
-                    name: _Totals(*_since(first.totals.get(name), totals)).reads
-                    for name, totals in last.totals.items()
-                },
-            ]
+                {name: last.since(first, name).reads for name in last.totals},
+            )
             for first, last in pairwise(self._snapshots)
         ]
 
@@ -214,7 +218,8 @@ class Meter:
             for name, one in islice(totals.items(), MAPS_MAX)
         }
 
-    def _sizes(self) -> dict[str, dict[str, int]]:
+    def _sizes(self) -> dict[str, tuple[int, int]]:
+        """Return the owned entries and the estimated memory of each map."""
         owned, held = Counter[str](), Counter[str]()
         samples: dict[str, list[int]] = {}
         for partition, copy in self._replication.copies.items():
@@ -227,10 +232,7 @@ class Meter:
                 if len(sample := samples.setdefault(name, [])) < SIZE_SAMPLES:
                     entries = islice(copy.entries(name).items(), 4)
                     sample += (len(key) + len(one.value) for key, one in entries if one.value)
-        return {
-            name: _size(owned[name], count, sum(samples[name]) / (len(samples[name]) or 1))
-            for name, count in held.items()
-        }
+        return {name: (owned[name], _memory(count, samples[name])) for name, count in held.items()}
 
     # -- calls -------------------------------------------------------------------------------
 
@@ -266,7 +268,7 @@ class Meter:
             if place in slow or len(slow) < KEYS_MAX:
                 slow[place] = max(slow.get(place, (0.0, False)), (seconds, is_read))
 
-    def _count_hot(self, name: str, keys: Any) -> None:
+    def _count_hot(self, name: str, keys: Sequence[bytes]) -> None:
         step = self._snapshots[-1]
         for key in keys:
             step.hot[name, key] += 1
@@ -274,11 +276,26 @@ class Meter:
             step.hot = Counter(dict(step.hot.most_common(KEYS_MAX // 2)))
 
 
-def _size(owned: int, held: int, average_bytes: float) -> dict[str, int]:
-    return {"entries": owned, "memory": round(held * (average_bytes + ENTRY_BYTES))}
+def _counts(totals: _Totals, entries: int, memory: int) -> MapCounts:
+    return MapCounts(
+        hits=totals.hits,
+        misses=totals.misses,
+        sets=totals.sets,
+        deletes=totals.deletes,
+        evicted=totals.evicted,
+        asked=totals.asked,
+        client_reads=totals.client_reads,
+        client_writes=totals.client_writes,
+        entries=entries,
+        memory=memory,
+    )
 
 
-def _since(before: Any, now: Any) -> list[int]:
+def _memory(entry_count: int, sampled_bytes: list[int]) -> int:
+    return round(entry_count * (sum(sampled_bytes) / (len(sampled_bytes) or 1) + ENTRY_BYTES))
+
+
+def _since(before: Sequence[int] | None, now: Sequence[int]) -> list[int]:
     """Return how far each count has risen. The counts of a map restart when its handles are dropped."""
     if before is None:
         return list(now)
@@ -286,4 +303,4 @@ def _since(before: Any, now: Any) -> list[int]:
 
 
 def _finite(limit: float) -> float | None:
-    return None if limit == math.inf else limit
+    return None if limit > NUMBER_MAX else limit

@@ -1,6 +1,7 @@
 """Describes a whole cluster by questioning its members, from inside a member or from a client.
 
-It asks only when somebody reads, and all readers share the answers of one second.
+It asks only when somebody reads, and all readers share the answers of one second. Each report is
+validated as it arrives, so the views can trust its type.
 """
 
 from __future__ import annotations
@@ -9,20 +10,43 @@ import asyncio
 import re
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, Final
+from itertools import chain
+from typing import Final, TypeVar
 
 from cache.cluster.ids import Address
 from cache.cluster.monitoring import views
 from cache.cluster.monitoring.meter import STEP
 from cache.cluster.monitoring.prometheus import exposition
+from cache.cluster.monitoring.report_types import (
+    DroppedReport,
+    EventReport,
+    KeyReport,
+    MetricsReport,
+    SampleReport,
+    TableReport,
+    TrendStep,
+    ViewedMember,
+    ViewReport,
+    validated,
+)
 from cache.cluster.monitoring.shared_read import SharedRead
-from cache.cluster.monitoring.views import Json, Picture
+from cache.cluster.monitoring.view_types import (
+    EventRow,
+    ExplainedKey,
+    GroupRow,
+    MapRow,
+    NotableKeys,
+    Overview,
+    PartitionHolders,
+    TrafficSeries,
+)
+from cache.cluster.monitoring.views import Picture
 from cache.codec import encode_key
-from cache.errors import CacheError, UnavailableError
+from cache.errors import CacheError, RemoteProtocolError, UnavailableError
 
-# Any: MessagePack values, in this whole module.
+R = TypeVar("R")
 
-Ask = Callable[[Address, str], Awaitable[Any]]
+Ask = Callable[[Address, str], Awaitable[object]]
 """Returns a report of the member at an address, as `Node.inspect` does, or raises `CacheError`."""
 
 ASK_TIMEOUT: Final = 0.7
@@ -53,7 +77,7 @@ class Observer:
         self._picture = SharedRead(self._ask_picture, lambda _: FRESH)
         self._trends = SharedRead(self._ask_trends, lambda _: STEP - 1)
 
-    def endpoints(self) -> dict[str, Callable[[Mapping[str, Any]], Awaitable[object]]]:
+    def endpoints(self) -> dict[str, Callable[[Mapping[str, str]], Awaitable[object]]]:
         """Return the methods by name, each as a function of an HTTP query."""
         names = ("overview", "partitions", "events", "maps", "groups", "keys", "traffic")
         return {
@@ -61,35 +85,37 @@ class Observer:
             "explain": lambda query: self.explain(query.get("map", ""), query.get("key", "")),
         }
 
-    async def overview(self) -> Json:
+    async def overview(self) -> Overview:
         """Return the problems, the members, the state of the copies, and whether a member may restart."""
         return views.overview(await self.picture())
 
-    async def partitions(self) -> Json:
+    async def partitions(self) -> PartitionHolders:
         """Return the holders of each partition."""
-        return views.partitions(await self.picture(), await self._ask(self.seed, "table"))
+        return views.partitions(
+            await self.picture(), await self._report(self.seed, "table", TableReport)
+        )
 
-    async def events(self) -> list[Json]:
+    async def events(self) -> list[EventRow]:
         """Return the events that the oldest member has seen, newest first, with causes and consequences."""
         return (await self.picture()).events
 
-    async def maps(self) -> list[Json]:
+    async def maps(self) -> list[MapRow]:
         """Return the size, hit rate, rates and percentiles of each map."""
         return views.maps(await self.picture(), await self._trends.get(), STEP)
 
-    async def groups(self) -> list[Json]:
+    async def groups(self) -> list[GroupRow]:
         """Return the leader and the voters of each consensus group."""
         return views.groups(await self.picture())
 
-    async def keys(self) -> Json:
+    async def keys(self) -> NotableKeys:
         """Return the hot and the slow keys."""
         return views.keys(await self.picture())
 
-    async def traffic(self) -> Json:
+    async def traffic(self) -> TrafficSeries:
         """Return the percentiles of all calls over the last ten minutes."""
         return views.traffic(await self._trends.get(), STEP)
 
-    async def explain(self, map_name: str, key: str | bytes | int) -> Json:
+    async def explain(self, map_name: str, key: str | bytes | int) -> ExplainedKey:
         """Return the owner, copies, version and expiry of a key, never its value.
 
         Text also finds other keys that are written that way: "42" an integer, "ada" and "b'ada'" bytes.
@@ -107,24 +133,25 @@ class Observer:
                 return answer
         return found
 
-    async def _explain(self, map_name: str, key: str | bytes | int) -> Json:
+    async def _explain(self, map_name: str, key: str | bytes | int) -> ExplainedKey:
         picture, what = await self.picture(), f"explain:{map_name}:{encode_key(key).hex()}"
-        found: Json = await self._ask(self.seed, what)
-        head = {"map": map_name, "key": str(key), "seen_by": picture.view["seen_by"]}
-        if found["owner"] in (None, head["seen_by"]):
-            return head | found
+        found = await self._report(self.seed, what, KeyReport)
+        owner, seed_name = found["owner"], picture.view["seen_by"]
+        if owner is None or found["address"] is None or owner == seed_name:
+            return {"map": map_name, "key": str(key), "seen_by": seed_name, **found}
         members = picture.view["members"]
         silent = {one["address"] for one in members if one["id"] not in picture.samples}
         addresses = {
             one["name"]: self.seed if one["is_self"] else one["address"] for one in members
         }
-        addresses[found["owner"]] = found["address"]  # It may have joined after the picture.
-        for name in (found["owner"], *found["copies"]):
+        addresses[owner] = found["address"]  # It may have joined after the picture.
+        for name in (owner, *found["copies"]):
             if name in addresses and addresses[name] not in silent:
                 with suppress(CacheError):
-                    return {**head, **await self._ask(addresses[name], what), "seen_by": name}
+                    report = await self._report(addresses[name], what, KeyReport)
+                    return {"map": map_name, "key": str(key), "seen_by": name, **report}
         raise UnavailableError(
-            f"{found['owner']} at {found['address']} owns the key {key!r} of map {map_name!r} (partition"
+            f"{owner} at {found['address']} owns the key {key!r} of map {map_name!r} (partition"
             f" {found['partition']}), but neither it nor a backup answers"
         )
 
@@ -133,19 +160,21 @@ class Observer:
         members = (await self.view())["members"]
         if http_bind and self.seed not in self._seeds():
             raise UnavailableError("the member has left the cluster")
-        own = next(one for one in members if one["is_self"])
+        own = [one for one in members if one["is_self"]]
         if http_bind.endswith(":0"):
-            members = [own]
+            members = own
         elif http_bind:
-            members = [one for one in members if _place(one) == _place(own)]
-        reports = await self._ask_all(members, f"metrics:{http_bind}")
-        return exposition([report for report in reports.values() if report])
+            members = [one for one in members if _place(one) in map(_place, own)]
+        # A member with another `http_bind` answers None, and is omitted like any invalid report.
+        what = f"metrics:{http_bind}"
+        reports, _ = await self._ask_all(self._addresses(members), what, MetricsReport)
+        return exposition(reports.values())
 
     async def picture(self) -> Picture:
         """Return the reports of the members, from the last second."""
         return await self._picture.get()
 
-    async def view(self) -> Json:
+    async def view(self) -> ViewReport:
         """Return the members and the counts of copies, as the first member that answers sees them."""
         problem = "none is running"
         seeds, known = list(self._seeds()), self._known
@@ -153,7 +182,7 @@ class Observer:
             seeds.insert(0, self.seed)
         for seed in dict.fromkeys((*seeds, *known)):
             try:
-                view: Json = await self._ask(seed, "view")
+                view = await self._report(seed, "view", ViewReport)
             except CacheError as error:
                 problem = str(error)
             else:
@@ -163,37 +192,55 @@ class Observer:
 
     async def _ask_picture(self) -> Picture:
         view = await self.view()
-        samples = await self._ask_all(view["members"], "sample")
-        events = await self._events([one for one in view["members"] if one["id"] in samples])
-        self._known = [one["address"] for one in view["members"]]
-        return Picture(view=view, samples=samples, events=events)
-
-    async def _events(self, members: list[Json]) -> list[Json]:
-        witness = [one for one in members if one["holds_data"]][:1] or members[:1]
-        history = [
-            one for all_ in (await self._ask_all(witness, "history")).values() for one in all_
-        ]
+        addresses = self._addresses(view["members"])
+        samples, unreadable = await self._ask_all(addresses, "sample", SampleReport)
+        answering = {member: addresses[member] for member in samples}
+        holders = [one["id"] for one in view["members"] if one["holds_data"]]
+        witness = [one for one in (*holders, *samples) if one in samples][:1]
+        histories, bad_history = await self._ask_all(
+            {one: addresses[one] for one in witness}, "history", list[EventReport]
+        )
+        history = list(chain(*histories.values()))
         has_healed = any(event["kind"] == "healed" for event in history)
-        dropped = await self._ask_all(members if has_healed else [], "dropped")
-        return views.events(history, (write for writes in dropped.values() for write in writes))
+        dropped, bad_dropped = await self._ask_all(
+            answering if has_healed else {}, "dropped", list[DroppedReport]
+        )
+        self._known = [one["address"] for one in view["members"]]
+        return Picture(
+            view=view,
+            addresses=answering,
+            samples=samples,
+            unreadable=unreadable | bad_history | bad_dropped,
+            events=views.events(history, chain(*dropped.values())),
+        )
 
-    async def _ask_trends(self) -> list[list[Any]]:
-        picture = await self.picture()
-        members = [one for one in picture.view["members"] if one["id"] in picture.samples]
-        answers = await self._ask_all(members, "trends")
-        return [step for steps in answers.values() for step in steps]
+    async def _ask_trends(self) -> list[TrendStep]:
+        steps, _ = await self._ask_all((await self.picture()).addresses, "trends", list[TrendStep])
+        return list(chain(*steps.values()))
 
-    async def _ask_all(self, members: list[Json], what: str) -> dict[str, Any]:
-        """Return the reports of the members that answer, by id."""
-        answers: dict[str, Any] = {}
+    def _addresses(self, members: list[ViewedMember]) -> dict[str, Address]:
+        """Return where to ask each member, by id. Call it right after `view`, which may change the seed."""
+        return {one["id"]: self.seed if one["is_self"] else one["address"] for one in members}
 
-        async def ask(member: Json) -> None:
+    async def _ask_all(
+        self, addresses: Mapping[str, Address], what: str, kind: type[R]
+    ) -> tuple[dict[str, R], dict[str, str]]:
+        """Return the valid reports, and the errors of the invalid ones, by id. Omit silent members."""
+        reports: dict[str, R] = {}
+        errors: dict[str, str] = {}
+
+        async def ask(member: str) -> None:
             with suppress(CacheError):
-                address = self.seed if member["is_self"] else member["address"]
-                answers[member["id"]] = await self._ask(address, what)
+                try:
+                    reports[member] = await self._report(addresses[member], what, kind)
+                except RemoteProtocolError as error:
+                    errors[member] = str(error)
 
-        await asyncio.gather(*map(ask, members))
-        return answers
+        await asyncio.gather(*map(ask, addresses))
+        return {member: reports[member] for member in addresses if member in reports}, errors
+
+    async def _report(self, address: Address, what: str, kind: type[R]) -> R:
+        return validated(await self._ask(address, what), kind)
 
 
 def _keys_written_as(text: str) -> Iterator[int | bytes]:
@@ -209,5 +256,5 @@ def _without_query(read: Callable[[], Awaitable[object]]) -> Callable[[object], 
     return lambda _: read()
 
 
-def _place(member: Json) -> tuple[str | None, str]:
+def _place(member: ViewedMember) -> tuple[str | None, str]:
     return member["host"], member["address"].rpartition(":")[0]

@@ -5,9 +5,9 @@ Source: Prometheus, Exposition formats, text format 0.0.4.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import accumulate
-from typing import Any, Final
+from typing import Final
 
 from cache.cluster.monitoring.histogram import BOUNDS
 from cache.cluster.monitoring.readings import (
@@ -18,13 +18,12 @@ from cache.cluster.monitoring.readings import (
     Reading,
     describe,
 )
-
-# Any: MessagePack values, in this whole module.
+from cache.cluster.monitoring.report_types import MetricsReport
 
 CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 
 
-def exposition(reports: Sequence[Mapping[str, Any]]) -> str:
+def exposition(reports: Iterable[MetricsReport]) -> str:
     """Return the text of `/metrics` for the reports that `inspect("metrics")` gives, one of each member."""
     families: dict[str, list[str]] = {}
     for report in reports:
@@ -33,13 +32,13 @@ def exposition(reports: Sequence[Mapping[str, Any]]) -> str:
     return "".join(f"{line}\n" for name in sorted(families) for line in families[name])
 
 
-def task_exposition(tasks: Sequence[Mapping[str, Any]]) -> str:
+def task_exposition(tasks: Sequence[Mapping[str, object]]) -> str:
     """Return the text of `/metrics` for the rows of the dashboard's `tasks`."""
     lines = []
     for field, reading in BY_TASK.items():
         name = reading.prometheus_name
         lines += _head(reading)
-        lines += [f"{name}{{{_label('task', task['name'])}}} {task[field]}" for task in tasks]
+        lines += [f"{name}{{{_label('task', str(task['name']))}}} {task[field]}" for task in tasks]
     return "".join(f"{line}\n" for line in lines)
 
 
@@ -48,18 +47,18 @@ def _head(reading: Reading) -> list[str]:
     return [f"# HELP {name} {reading.meaning}", f"# TYPE {name} {reading.kind}"]
 
 
-def _families(report: Mapping[str, Any]) -> Iterator[tuple[Reading, list[str]]]:
+def _families(report: MetricsReport) -> Iterator[tuple[Reading, list[str]]]:
     member = _label("member", report["name"])
     # Some counters are created by their first event, which `increase` would miss without a 0 before it.
-    counters = dict.fromkeys(COUNTERS, 0) | report["counters"]
+    counters = dict.fromkeys(COUNTERS, 0.0) | report["counters"]
     for kind, values in (("counter", counters), ("gauge", report["gauges"])):
         for name, value in values.items():
             reading = describe(name, kind)
             yield reading, [f"{reading.prometheus_name}{{{member}}} {float(value)!r}"]
-    for map_name, counts in report["maps"].items():
+    for map_name, figures in report["maps"].items():
         labels = f"{member},{_label('map', map_name)}"
         for field, reading in BY_MAP.items():
-            yield reading, [f"{reading.prometheus_name}{{{labels}}} {counts[field]}"]
+            yield reading, [f"{reading.prometheus_name}{{{labels}}} {figures[field]}"]
     name = DURATIONS.prometheus_name
     for map_name, call, counts, seconds in report["durations"]:
         labels = f"{member},{_label('map', map_name)},{_label('call', call)}"

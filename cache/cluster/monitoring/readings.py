@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
+from cache.cluster.monitoring.report_types import MapField
+
 NORMAL: Final = "Nothing."
 
 
@@ -42,7 +44,7 @@ DURATIONS: Final = Reading(
 
 # The tables keep one reading in one or two lines.
 # fmt: off
-BY_MAP: Final[Mapping[str, Reading]] = {
+BY_MAP: Final[Mapping[MapField, Reading]] = {
     "hits": Reading("map.hits", "counter", "Reads of this process that found a value."),
     "misses": Reading("map.misses", "counter", "Reads of this process that found no value.",
         "Look for evictions, lost partitions or a short time to live."),

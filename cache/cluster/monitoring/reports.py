@@ -3,22 +3,27 @@
 from __future__ import annotations
 
 import sys
-from typing import Any
 
 from cache.cluster.discovery.siblings import Siblings
 from cache.cluster.hlc import made_at, origin_hash
 from cache.cluster.ids import member_name
 from cache.cluster.inspection import UNFINISHED, Inspection
+from cache.cluster.membership.members import Member
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.monitoring.history import History
 from cache.cluster.monitoring.meter import Meter
 from cache.cluster.monitoring.readings import COUNTERS
+from cache.cluster.monitoring.report_types import (
+    NUMBER_MAX,
+    KeyReport,
+    MetricsReport,
+    SampleReport,
+    ViewReport,
+)
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.routing.updates import format_version
 from cache.errors import UnavailableError
 from cache.metrics import Metrics
-
-# Any: MessagePack values, in this whole module.
 
 
 class Monitoring:
@@ -35,13 +40,14 @@ class Monitoring:
     ) -> None:
         self.meter = meter
         self._inspect = inspection.answer
+        self._members = inspection.members
         self._membership = membership
         self._replication = replication
         self._config = replication.config
         self._history = history
         self._metrics = metrics
 
-    def answer(self, what: str) -> Any:
+    def answer(self, what: str) -> object:
         """Return the report that `what` names; see `Node.inspect`."""
         topic, _, rest = what.partition(":")
         match topic:
@@ -62,9 +68,9 @@ class Monitoring:
             case _:
                 return self._inspect(what)
 
-    def _view(self) -> dict[str, Any]:
+    def _view(self) -> ViewReport:
         config, table = self._config, self._replication.partitions.table
-        live = {one.id: one for one in self._membership.members()}
+        live: dict[str, Member] = {one.id: one for one in self._membership.members()}
         if self._replication.member not in live:
             raise UnavailableError("the member has left the cluster")
         staying = sum(one.holds_data and not one.leaving for one in live.values())
@@ -79,8 +85,8 @@ class Monitoring:
             "seen_by": self._membership.local().name,
             "version": sys.modules["cache"].__version__,  # An import would form a circle.
             "members": [
-                one | {"holds_data": live[one["id"]].holds_data, "is_self": one["id"] == own}
-                for one in self._inspect("members")
+                {**one, "holds_data": live[one["id"]].holds_data, "is_self": one["id"] == own}
+                for one in self._members()
             ],
             "admit": config.admit,
             "awaits_approval": standing.awaits_approval,
@@ -97,7 +103,7 @@ class Monitoring:
             "unheld": held.count(0),
         }
 
-    def _sample(self) -> dict[str, Any]:
+    def _sample(self) -> SampleReport:
         status = self._inspect("status")
         return {
             **self.meter.recent(),
@@ -109,35 +115,41 @@ class Monitoring:
             "groups": self._inspect("consensus"),
         }
 
-    def _readings(self) -> dict[str, Any]:
+    def _readings(self) -> MetricsReport:
         self.meter.start()
         gauges = self._metrics.snapshot()
         counters = {name: gauges.pop(name) for name in COUNTERS if name in gauges}
         name = self._membership.local().name
         return {"name": name, "counters": counters, "gauges": gauges, **self.meter.totals()}
 
-    def _explain(self, place: str) -> dict[str, Any]:
+    def _explain(self, place: str) -> KeyReport:
         """Describe the key in "<map>:<hex key>" by this member's table and replica, without its value."""
         copy, table = self._inspect(f"copies:{place}"), self._replication.partitions.table
         map_name, _, key = place.rpartition(":")
         row, clock = table.rows[copy["partition"]], self._replication.clock
-        found = {
+        found: KeyReport = {
             "partition": copy["partition"],
             "epoch": row.epoch,
-            "owner": row.owner and member_name(row.owner),
-            "address": row.owner and table.addresses[row.owner],
+            "owner": member_name(row.owner) if row.owner else None,
+            "address": table.addresses[row.owner] if row.owner else None,
             "copies": [member_name(one) for one in row.replicas[1:]],
             "present": copy["held"],
-            **dict.fromkeys(("bytes", "version", "age", "ttl", "written_by")),
+            "bytes": None,
+            "version": None,
+            "age": None,
+            "ttl": None,
+            "written_by": None,
         }
         if not copy["held"]:
             return found
         (hlc, origin), replica = copy["version"], self._replication.copies[copy["partition"]]
         writers = (member_name(one) for one in table.addresses if origin_hash(one) == origin)
-        return found | {
+        ttl = replica.remaining(map_name, bytes.fromhex(key), clock.monotonic())
+        return {
+            **found,
             "bytes": len(copy["value_bytes"]),
             "version": format_version(hlc, origin),
             "age": max(0.0, clock.wall() - made_at(hlc, origin)),
-            "ttl": replica.remaining(map_name, bytes.fromhex(key), clock.monotonic()),
+            "ttl": None if ttl is None or ttl > NUMBER_MAX else ttl,
             "written_by": next(writers, None),
         }

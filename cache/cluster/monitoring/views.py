@@ -1,8 +1,4 @@
-"""Turns the reports of members into the answers of the dashboard. Pure.
-
-Times are Unix seconds, durations seconds, sizes bytes, rates per second, and shares 0 to 1. None means
-unknown. docs/dashboard.md lists the fields.
-"""
+"""Turns the validated reports of members into the answers of the dashboard. Pure."""
 
 from __future__ import annotations
 
@@ -11,17 +7,44 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from statistics import median_low
-from typing import Any, Final
+from typing import Final, cast, get_args
 
-from cache.cluster.ids import PROCESS_TAG
+from cache.cluster.ids import PROCESS_TAG, Address
 from cache.cluster.membership.standing import Standing
 from cache.cluster.monitoring.histogram import add_up, percentiles, quantile
+from cache.cluster.monitoring.report_types import (
+    DroppedReport,
+    EventReport,
+    MapField,
+    MapSample,
+    MemberIdentity,
+    SampleReport,
+    TableReport,
+    TrendStep,
+    ViewedMember,
+    ViewReport,
+)
+from cache.cluster.monitoring.view_types import (
+    DroppedRow,
+    EventRow,
+    GroupRow,
+    HotKey,
+    Level,
+    MapRow,
+    MemberRow,
+    NotableKeys,
+    Overview,
+    PartitionHolders,
+    Problem,
+    RestartAdvice,
+    SlowKey,
+    TrafficSeries,
+    VoterRow,
+)
 from cache.cluster.monitoring.words import listed, many, span
 from cache.cluster.raft.directory import replica_member
 from cache.codec import decode_key
 from cache.errors import CodecError
-
-Json = dict[str, Any]  # Any: JSON or MessagePack values, in this whole module
 
 RECENT: Final = 600.0
 """Seconds for which a dead member, a loss or a healed split stays in the overview."""
@@ -39,7 +62,7 @@ SECONDS_MIN: Final = 0.5
 BEHIND_MIN: Final = 100
 """A voter is behind if it lacks this many entries. A busy group always has a few under way."""
 
-LEVELS: Final = ("act", "look", "wait", "note")
+LEVELS: Final = get_args(Level)
 KEYS_SHOWN: Final = 5
 
 
@@ -47,15 +70,17 @@ KEYS_SHOWN: Final = 5
 class Picture:
     """The reports that one round of questions has collected."""
 
-    view: Json
-    """The cluster as one member sees it: its `inspect("view")`."""
-    samples: Mapping[str, Json]
-    """The `inspect("sample")` of each member that answered, by id."""
-    events: list[Json]
-    """The result of `events`."""
+    view: ViewReport
+    addresses: Mapping[str, Address]
+    """The address from which each sample came, by id."""
+    samples: Mapping[str, SampleReport]
+    """The valid samples, by id."""
+    unreadable: Mapping[str, str]
+    """The error of each member that answered, but not with a valid report, by id."""
+    events: list[EventRow]
 
 
-def overview(picture: Picture) -> Json:
+def overview(picture: Picture) -> Overview:
     """Return the problems, the members, the state of the copies, and whether a member may restart."""
     view, rows, missing = picture.view, members(picture), picture.view["missing"]
     repairs = [one for one in picture.events if one["kind"] == "died" and not one["ended_at"]]
@@ -66,12 +91,18 @@ def overview(picture: Picture) -> Json:
     troubles = [one for one in picture.events if one["level"] != "note" or one["kind"] == "started"]
     problems = sorted(_problems(picture, rows), key=lambda one: LEVELS.index(one["level"]))
     return {
-        **{name: view[name] for name in ("now", "cluster", "seen_by", "version")},
+        "now": view["now"],
+        "cluster": view["cluster"],
+        "seen_by": view["seen_by"],
+        "version": view["version"],
         "quiet_since": max((one["ended_at"] or view["now"] for one in troubles), default=None),
         "problems": problems,
         "members": rows,
         "copies": {
-            **{name: view[name] for name in ("partitions", "wanted", "possible", "missing")},
+            "partitions": view["partitions"],
+            "wanted": view["wanted"],
+            "possible": view["possible"],
+            "missing": view["missing"],
             "table": _table_text(picture),
             "missing_at_first": at_first,
             "seconds_left": left,
@@ -81,20 +112,16 @@ def overview(picture: Picture) -> Json:
     }
 
 
-def members(picture: Picture) -> list[Json]:
+def members(picture: Picture) -> list[MemberRow]:
     """Return the live members, oldest first, and then those that died recently."""
-    rows = [_member(one, picture.samples.get(one["id"])) for one in picture.view["members"]]
     slow = _slower_than_others(picture)
-    for row, member in zip(rows, picture.view["members"], strict=True):
-        why = slow.get(member["id"])
-        if row["stall"] > SLOW_STALL:
-            why = f"Its event loop stood still for {span(row['stall'])}."
-        row["slow"], row["why"] = why is not None, row["why"] or why
-    nothing = dict.fromkeys(rows[0])
-    for event in _recent(picture, "died"):
-        (member,) = event["members"]
-        if event["copies"] and not _is_replaced(picture, event):
-            rows.append(nothing | member | {"state": "dead", "why": event["because"]})
+    rows = [_live_row(picture, one, slow.get(one["id"])) for one in picture.view["members"]]
+    rows += [
+        _bare_row(member, "dead", event["because"])
+        for event in _recent(picture, "died")
+        for member in event["members"]
+        if event["copies"] and not _is_replaced(picture, member, event)
+    ]
     return list({(row["name"], row["address"]): row for row in rows}.values())
 
 
@@ -114,47 +141,87 @@ def _slower_than_others(picture: Picture) -> dict[str, str]:
     return found
 
 
-def _is_replaced(picture: Picture, death: Json) -> bool:
+def _is_replaced(picture: Picture, dead: MemberIdentity, death: EventRow) -> bool:
     """Return whether a dead member came back, or a later one has started on its host."""
-    (dead,), since = death["members"], picture.view["now"] - death["at"]
-    stopped = [one["members"][0] for one in _recent(picture, "left") if one["id"] > death["id"]]
-    return any(
-        dead["name"] == one["name"]
-        or dead["address"] == one["address"]
-        or (
-            dead["host"]
-            and dead["host"] == one["host"]
-            and picture.samples.get(one.get("id"), {}).get("uptime", since) < since
-        )
-        for one in (*picture.view["members"], *stopped)
-    )
+    live, since = picture.view["members"], picture.view["now"] - death["at"]
+    stops = [event for event in _recent(picture, "left") if event["id"] > death["id"]]
+    others: list[MemberIdentity] = [*live, *(one for event in stops for one in event["members"])]
+    if any(dead["name"] == one["name"] or dead["address"] == one["address"] for one in others):
+        return True
+    neighbours = [one["id"] for one in live if dead["host"] and dead["host"] == one["host"]]
+    samples = filter(None, map(picture.samples.get, neighbours))
+    return any(sample["uptime"] < since for sample in samples)
 
 
-def _member(member: Json, sample: Json | None) -> Json:
-    state, why = member["state"], None
-    if state == "suspect" or sample is None:
-        state, why = "suspect", "It does not answer. If it stays silent, it is declared dead."
-    elif member["leaving"]:
-        state, why = "leaving", f"It still hands over {many(member['copies'], 'copy', 'copies')}."
-    elif member["holds_data"] and not member["copies"]:
-        state, why = "joining", "It is receiving its first copies."
-    parts = (sample or {}).get("maps", {}).values()
-    durations = add_up(one for part in parts for one in part["durations"])
-    is_measured = sample is not None and sample["seconds"] >= SECONDS_MIN
+def _bare_row(member: MemberIdentity, state: str, why: str | None) -> MemberRow:
     return {
-        **{name: member[name] for name in ("name", "address", "zone", "host", "owned", "copies")},
-        **{name: (sample or {}).get(name) for name in ("memory", "memory_limit", "uptime")},
-        **percentiles(durations),
-        "coordinator": member["is_coordinator"],
-        "holds_data": member["holds_data"],
+        "name": member["name"],
+        "address": member["address"],
+        "zone": member["zone"],
+        "host": member["host"],
         "state": state,
         "why": why,
-        "stall": member["lag"],
-        "calls": sum(durations) / sample["seconds"] if sample and is_measured else None,
+        "coordinator": None,
+        "holds_data": None,
+        "owned": None,
+        "copies": None,
+        "memory": None,
+        "memory_limit": None,
+        "uptime": None,
+        "stall": None,
+        "calls": None,
+        "p50": None,
+        "p99": None,
+        "slow": None,
     }
 
 
-def _recent(picture: Picture, kind: str) -> list[Json]:
+def _live_row(picture: Picture, member: ViewedMember, why_slow: str | None) -> MemberRow:
+    state, why = _state(picture, member)
+    if member["lag"] > SLOW_STALL:
+        why_slow = f"Its event loop stood still for {span(member['lag'])}."
+    row: MemberRow = {
+        **_bare_row(member, state, why or why_slow),
+        "coordinator": member["is_coordinator"],
+        "holds_data": member["holds_data"],
+        "owned": member["owned"],
+        "copies": member["copies"],
+        "stall": member["lag"],
+        "slow": why_slow is not None,
+    }
+    if (sample := picture.samples.get(member["id"])) is None:
+        return row
+    durations = add_up(one for part in sample["maps"].values() for one in part["durations"])
+    return {
+        **row,
+        **percentiles(durations),
+        "memory": sample["memory"],
+        "memory_limit": sample["memory_limit"],
+        "uptime": sample["uptime"],
+        "calls": sum(durations) / sample["seconds"] if sample["seconds"] >= SECONDS_MIN else None,
+    }
+
+
+def _state(picture: Picture, member: ViewedMember) -> tuple[str, str | None]:
+    """Return the state of a live member, and its explanation."""
+    has_answered = member["id"] in picture.samples or member["id"] in picture.unreadable
+    if member["state"] == "suspect" or not has_answered:
+        return "suspect", "It does not answer. If it stays silent, it is declared dead."
+    if member["leaving"]:
+        return "leaving", f"It still hands over {many(member['copies'], 'copy', 'copies')}."
+    if member["holds_data"] and not member["copies"]:
+        return "joining", "It is receiving its first copies."
+    return member["state"], None
+
+
+def _unreadable(picture: Picture) -> str:
+    """Return the names of the members whose reports are invalid, as words."""
+    return listed(
+        [one["name"] for one in picture.view["members"] if one["id"] in picture.unreadable]
+    )
+
+
+def _recent(picture: Picture, kind: str) -> list[EventRow]:
     since = picture.view["now"] - RECENT
     return [one for one in picture.events if one["kind"] == kind and one["at"] > since]
 
@@ -163,7 +230,7 @@ def _lost(picture: Picture) -> list[int]:
     return sorted({one for event in _recent(picture, "lost") for one in event["partitions"]})
 
 
-def _standing(view: Json) -> Standing:
+def _standing(view: ViewReport) -> Standing:
     return Standing(
         quorum_count=view["quorum_count"],
         member_quorum=view["member_quorum"],
@@ -176,11 +243,11 @@ def _table_text(picture: Picture) -> str:
     return f"{picture.view['table']}/{len(_lost(picture))}"
 
 
-def _problem(level: str, title: str, detail: str, todo: str, **more: object) -> Json:
-    return {"level": level, "title": title, "detail": detail, "todo": todo, **more}
+def _problem(level: Level, title: str, detail: str, todo: str) -> Problem:
+    return {"level": level, "title": title, "detail": detail, "todo": todo}
 
 
-def _problems(picture: Picture, rows: list[Json]) -> Iterator[Json]:
+def _problems(picture: Picture, rows: list[MemberRow]) -> Iterator[Problem]:
     view, (needed, setting) = picture.view, picture.view["replica_quorum"]
     if lost := _lost(picture):
         title = f"{many(len(lost), 'partition')} lost all copies."
@@ -205,11 +272,17 @@ def _problems(picture: Picture, rows: list[Json]) -> Iterator[Json]:
         if count := len(event["dropped"]):
             title = f"A split healed, and dropped {many(count, 'older write')}."
             detail = f"{event['because']} Where both sides wrote a key, the later write stays."
-            yield _problem("look", title, detail, "See which ones", event=event["id"])
+            yield {**_problem("look", title, detail, "See which ones"), "event": event["id"]}
+    if names := _unreadable(picture):
+        detail = f"The figures are incomplete ({next(iter(picture.unreadable.values()))})."
+        todo = "Run the same release on all members, and here."
+        yield _problem("look", f"The report of {names} cannot be read.", detail, todo)
     yield from _problems_of_members(view, rows, has_lost=bool(lost or view["unheld"]))
 
 
-def _problems_of_members(view: Json, rows: list[Json], *, has_lost: bool) -> Iterator[Json]:
+def _problems_of_members(
+    view: ViewReport, rows: list[MemberRow], *, has_lost: bool
+) -> Iterator[Problem]:
     def named(state: str) -> str:
         return listed([row["name"] for row in rows if row["state"] == state])
 
@@ -235,14 +308,14 @@ def _problems_of_members(view: Json, rows: list[Json], *, has_lost: bool) -> Ite
         yield _problem("wait", "Copies are being made.", detail, "Nothing to do.")
     for row in [row for row in rows if row["slow"]][:3]:
         todo = "Look for a blocking call there, or a busy host."
-        yield _problem("look", f"{row['name']} is slow.", row["why"], todo)
+        yield _problem("look", f"{row['name']} is slow.", row["why"] or "", todo)
     is_alone = sum(bool(row["holds_data"]) for row in rows) == 1 and not named("dead")
     if is_alone and view["replica_quorum"][0] == 1:
         detail = "One member holds all data. If it dies, the data is gone."
         yield _problem("note", "Yes, but it is alone.", detail, "Start a second one.")
 
 
-def _restart(picture: Picture, rows: list[Json]) -> Json:
+def _restart(picture: Picture, rows: list[MemberRow]) -> RestartAdvice:
     """Return whether one more member may stop, and which: the oldest one.
 
     That is usually the coordinator. It cannot come last, because nothing records when a rollout began.
@@ -257,6 +330,8 @@ def _restart(picture: Picture, rows: list[Json]) -> Json:
         why = "Partitions were just lost. Find out first whether the network is split."
     elif busy := [row for row in live if row["state"] != "alive"]:
         why = f"Wait for {busy[0]['name']}. {busy[0]['why']}"
+    elif picture.unreadable:
+        why = f"The report of {_unreadable(picture)} cannot be read, so partitions may still move."
     elif picture.view["missing"]:
         why = f"Wait for {many(picture.view['missing'], 'missing copy', 'missing copies')}."
     elif moving := [one for one in picture.samples.values() if one["unfinished"]]:
@@ -274,7 +349,7 @@ def _restart(picture: Picture, rows: list[Json]) -> Json:
     command, why = f"cache drain --at {chosen['address']}", "The others can take all that it holds."
     # A full cache evicts all the time, so this forbids no restart.
     growth = len(holders) / (len(holders) - 1) if len(holders) > picture.view["wanted"] else 0
-    if any(row["memory"] * growth > (row["memory_limit"] or math.inf) for row in holders):
+    if any((row["memory"] or 0) * growth > (row["memory_limit"] or math.inf) for row in holders):
         why = "The others take over, but may reach their memory limit and evict entries."
     if picture.view["cluster"] != "cache":
         command += f" --cluster-name {picture.view['cluster']}"
@@ -295,7 +370,7 @@ def _restart(picture: Picture, rows: list[Json]) -> Json:
     }
 
 
-def partitions(picture: Picture, table: Json) -> Json:
+def partitions(picture: Picture, table: TableReport) -> PartitionHolders:
     """Return the live holders of each partition, owner first, as places in `members`."""
     live = picture.view["members"]
     places = {one["id"]: place for place, one in enumerate(live)}
@@ -307,37 +382,45 @@ def partitions(picture: Picture, table: Json) -> Json:
     }
 
 
-def events(history: list[Json], dropped: Iterable[Json]) -> list[Json]:
+def events(history: list[EventReport], dropped: Iterable[DroppedReport]) -> list[EventRow]:
     """Return a member's history, newest first. Each healed split gets the writes that it dropped."""
     # Several holders may report one write.
     distinct = {(write["map"], write["key"], write["lost_at"]): write for write in dropped}
     rest = sorted(distinct.values(), key=lambda write: write["at"])
-    found = []
+    found: list[EventRow] = []
     for event in history:
         if event["kind"] != "healed":
-            found.append(event)
+            found.append(cast(EventRow, event))  # A validated event has no other `dropped`.
             continue
         # Another member may have begun to merge shortly before this one noticed.
-        own = [
-            write | {"key": key_text(write["key"])}
-            for write in rest
-            if write["at"] > event["at"] - 5
-        ]
+        own = [_dropped_row(write) for write in rest if write["at"] > event["at"] - 5]
         rest = rest[: len(rest) - len(own)]
-        found.append(event | {"dropped": own})
+        found.append({**event, "dropped": own})
     return found
 
 
-def maps(picture: Picture, trends: Sequence[list[Any]], step: float) -> list[Json]:
+def _dropped_row(write: DroppedReport) -> DroppedRow:
+    return DroppedRow(
+        at=write["at"],
+        map=write["map"],
+        key=key_text(write["key"]),
+        lost_at=write["lost_at"],
+        lost_by=write["lost_by"],
+        kept_at=write["kept_at"],
+        kept_by=write["kept_by"],
+    )
+
+
+def maps(picture: Picture, trends: Sequence[TrendStep], step: float) -> list[MapRow]:
     """Return the figures of each map for the whole cluster. `trends` has the steps of all members."""
     samples = picture.samples.values()
     is_measured = all(one["seconds"] >= SECONDS_MIN for one in samples)
     numbers = sorted({one[0] for one in trends})
-    found = []
+    found: list[MapRow] = []
     for name in sorted({name for sample in samples for name in sample["maps"]}):
         parts = [(one["maps"][name], one["seconds"]) for one in samples if name in one["maps"]]
 
-        def rate(*counts: str, parts: list[tuple[Json, float]] = parts) -> float | None:
+        def rate(*counts: MapField, parts: list[tuple[MapSample, float]] = parts) -> float | None:
             rates = (part[count] / seconds for part, seconds in parts for count in counts)
             return sum(rates) if is_measured else None
 
@@ -367,29 +450,35 @@ def maps(picture: Picture, trends: Sequence[list[Any]], step: float) -> list[Jso
     return found
 
 
-def traffic(trends: Sequence[list[Any]], step: float) -> Json:
+def traffic(trends: Sequence[TrendStep], step: float) -> TrafficSeries:
     """Return the percentiles of all calls for each step, oldest first; None for a step without calls."""
     by_step: dict[int, list[list[int]]] = {}
     for number, durations, _ in trends:
         by_step.setdefault(number, []).append(durations)
     numbers = range(min(by_step, default=0), max(by_step, default=-1) + 1)[-120:]
     steps = [percentiles(add_up(by_step.get(number, ()))) for number in numbers]
-    return {"step": step, **{name: [one[name] for one in steps] for name in ("p50", "p99")}}
+    return {
+        "step": step,
+        "p50": [one["p50"] for one in steps],
+        "p99": [one["p99"] for one in steps],
+    }
 
 
-def keys(picture: Picture) -> Json:
+def keys(picture: Picture) -> NotableKeys:
     """Return the keys whose owners receive most reads, and those with the longest calls."""
     samples = [one for one in picture.samples.values() if one["seconds"] >= SECONDS_MIN]
-    hot = []
+    hot: list[HotKey] = []
     for sample in samples:
         for name, key, count in sample["hot"]:
             total = sum(
-                one["maps"].get(name, {}).get("asked", 0) / one["seconds"] for one in samples
+                one["maps"][name]["asked"] / one["seconds"]
+                for one in samples
+                if name in one["maps"]
             )
             reads = count / sample["seconds"]
             share = min(1.0, reads / total) if total else None
             hot.append({"map": name, "key": key_text(key), "reads": reads, "share": share})
-    slow: dict[tuple[str, bytes], Json] = {}
+    slow: dict[tuple[str, bytes], SlowKey] = {}
     calls = (call for sample in samples for call in sample["slow"])
     for name, key, seconds, is_read in sorted(calls, key=lambda call: -call[2]):
         why = (
@@ -397,22 +486,23 @@ def keys(picture: Picture) -> Json:
             if is_read
             else "A write waited for copies or a store"
         )
-        found = {"map": name, "key": key_text(key), "longest": seconds, "why": why}
-        slow.setdefault((name, key), found | {"call": "read" if is_read else "write"})
+        call = "read" if is_read else "write"
+        found = SlowKey(map=name, key=key_text(key), longest=seconds, why=why, call=call)
+        slow.setdefault((name, key), found)
     hot.sort(key=lambda one: -one["reads"])
     return {"hot": hot[:KEYS_SHOWN], "slow": list(slow.values())[:KEYS_SHOWN]}
 
 
-def groups(picture: Picture) -> list[Json]:
+def groups(picture: Picture) -> list[GroupRow]:
     """Return each consensus group as its leader sees it, or else as the best informed member does."""
     live = {one["name"] for one in picture.view["members"]}
-    found = []
+    found: list[GroupRow] = []
     for name in sorted({name for one in picture.samples.values() for name in one["groups"]}):
         info = max(
             (one["groups"][name] for one in picture.samples.values() if name in one["groups"]),
             key=lambda one: (one["term"], one["role"] == "leader", one["commit"]),
         )
-        voters = []
+        voters: list[VoterRow] = []
         for voter in [] if info["shared_log"] else info["voters"]:
             member, behind = replica_member(voter), info["lag"].get(voter, 0)
             state = "behind" if behind >= BEHIND_MIN else "ok"

@@ -3,10 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import logging
+import math
+from collections.abc import Iterator
 from contextlib import suppress
+from functools import partial
 from itertools import permutations
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -14,7 +19,8 @@ from cache.cluster import LimitsConfig
 from cache.cluster.ids import Address
 from cache.cluster.monitoring import history, meter, views
 from cache.cluster.monitoring.observer import Observer
-from cache.errors import ConfigError, UnavailableError
+from cache.codec import encode_key
+from cache.errors import CacheError, ConfigError, RemoteProtocolError, UnavailableError
 from cache.testing import TestCluster, cluster_test, run_cluster
 from tests.integration.inside import node_of, run_on
 
@@ -225,6 +231,110 @@ async def test_concurrent_readers_share_a_round_that_fails() -> None:
     errors = await asyncio.gather(observer.overview(), observer.maps(), return_exceptions=True)
 
     assert (["view"], {UnavailableError}) == (asked, set(map(type, errors)))
+
+
+def spoiled(report: Any) -> Iterator[Any]:
+    """Yield copies of a report, each with one field missing or odd. The first item stands for a list."""
+    yield from (None, b"odd", 0, math.nan, [])
+    if isinstance(report, dict):
+        for name, value in report.items():
+            yield {other: report[other] for other in report if other != name}
+            yield from (report | {name: odd} for odd in spoiled(value))
+    elif isinstance(report, list | tuple) and report:
+        yield report[1:]
+        yield from ([odd, *report[1:]] for odd in spoiled(report[0]))
+
+
+def replaying(reports: dict[str, Any]) -> Observer:
+    async def ask(_: Address, what: str) -> Any:
+        return reports[what.partition(":")[0]]
+
+    return Observer(ask, lambda: [Address("127.0.0.1:1")])
+
+
+async def test_no_odd_report_breaks_an_answer() -> None:
+    """Each endpoint still returns valid JSON, or raises the error that becomes status 503."""
+    readers = {
+        **dict.fromkeys(("view", "sample", "history"), ("overview", "maps", "groups", "keys")),
+        "dropped": ("events",),
+        "trends": ("maps", "traffic"),
+        "table": ("partitions",),
+        "explain": ("explain",),
+    }
+    reports: dict[str, Any] = {}
+
+    async def record(cluster: TestCluster) -> None:
+        await look(cluster, "maps")
+        cluster.partition([0], [1])
+        await cluster.sleep(30)
+        for member in cluster.members:
+            await member.map("m").set_many(dict.fromkeys("klmnop", 1))
+            await cluster.sleep(1)
+        cluster.heal()
+        await cluster.wait_for_convergence()
+        dropped = [one for index in (0, 1) for one in node_of(cluster, index).inspect("dropped")]
+        await cluster.kill(1)
+        await cluster.wait_for_convergence()
+        await cluster.member(0).map("m").get_many(range(40))
+        await cluster.sleep(1)
+        for topic in (*readers, "metrics"):
+            what = f"explain:m:{encode_key('k').hex()}" if topic == "explain" else topic
+            reports[topic] = await run_on(cluster, 0, partial(node_of(cluster, 0).inspect, what))
+        reports["dropped"] = dropped
+
+    await asyncio.to_thread(run_cluster, record, world="simulated", size=2, partition_count=2)
+    assert all(reports.values())
+
+    for topic, names in readers.items():
+        for odd in spoiled(reports[topic]):
+            endpoints = replaying(reports | {topic: odd}).endpoints()
+            for name in names:
+                with suppress(CacheError):
+                    json.dumps(await endpoints[name]({"map": "m", "key": "k"}), allow_nan=False)
+    for odd in spoiled(reports["metrics"]):
+        await replaying(reports | {"metrics": odd}).metrics()
+
+
+@pytest.mark.parametrize("answer", [[{"older": 1}], RemoteProtocolError("cannot inspect")])
+def test_a_member_of_another_release_is_named_and_not_suspected(answer: object) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        await cluster.sleep(2)
+        older = node_of(cluster, 2)
+        with patch.object(older._services.monitoring, "answer", side_effect=[answer]):
+            overview = await look(cluster, "overview")
+
+        (problem,) = overview["problems"]
+        assert f"The report of {older.name} cannot be read." == problem["title"]
+        assert ["alive"] * 3 == [one["state"] for one in overview["members"]]
+        assert not overview["restart"]["safe"]
+
+    run_cluster(scenario, world="simulated", partition_count=16)
+
+
+@cluster_test("simulated", size=2, partition_count=16)
+async def test_a_member_is_not_asked_in_place_of_a_seed_that_fell_silent(
+    cluster: TestCluster,
+) -> None:
+    """Its calls would count twice."""
+    nodes = {node.address: node for node in (node_of(cluster, 0), node_of(cluster, 1))}
+    (first, second), asked = nodes, []
+
+    async def ask(address: Address, what: str) -> Any:
+        asked.append((address, what))
+        if address not in nodes:
+            raise UnavailableError("frozen")
+        return await run_on(
+            cluster, [first, second].index(address), partial(nodes[address].inspect, what)
+        )
+
+    observer = Observer(ask, lambda: [first])
+    await observer.picture()
+    del nodes[first]
+    await observer.view()
+
+    await observer.traffic()
+
+    assert 1 == asked.count((second, "trends"))
 
 
 def test_a_death_is_a_warning_with_its_cause_and_consequences(

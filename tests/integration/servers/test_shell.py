@@ -15,6 +15,7 @@ from cache.cli.commands import cli
 from cache.cli.options import Target
 from cache.cluster import ClusterConfig, LimitsConfig, Node, Siblings, siblings_config
 from cache.cluster.monitoring.meter import MAPS_MAX
+from cache.cluster.monitoring.view_types import RestartAdvice
 from cache.cluster.opened import ClusterCache
 from cache.errors import OperationTimeoutError, UnavailableError
 from tests.integration.waiting import eventually
@@ -218,13 +219,13 @@ async def test_full_siblings_are_told_that_a_restart_may_evict(tmp_path: Path) -
         await one.map("users").set_many(dict.fromkeys(range(150), b"x" * 1000))
 
         async def may_restart() -> bool:
-            restart.update((await one.observer().overview())["restart"])
-            return bool(restart["safe"])
+            answers.append((await one.observer().overview())["restart"])
+            return answers[-1]["safe"]
 
-        restart: dict[str, str] = {}
+        answers: list[RestartAdvice] = []
         await eventually(may_restart, within=30, what="a safe restart")
 
-        assert (True, True) == ("evict" in restart["why"], "one by one" in restart["why"])
+        assert (True, True) == ("evict" in answers[-1]["why"], "one by one" in answers[-1]["why"])
 
 
 async def test_the_name_of_an_application_before_runs_is_answered_with_its_url() -> None:
