@@ -193,12 +193,24 @@ def _members(overview: Overview) -> Iterator[str]:
             one["name"] + "*" * bool(one["coordinator"]),
             *(one["address"], one["state"], count(one["owned"]), count(one["copies"])),
             *(size(one["memory"]), duration(one["uptime"]), duration(one["stall"] or None)),
+            str(one["pid"] or "-"),
             "/".join(filter(None, (one["zone"], one["host"]))),
         )
         for one in overview["members"]
     ]
-    headings = ("name", "address", "state", "owned", "copies", "memory", "up", "lag", "zone/host")
-    yield from table(headings, rows, right=range(3, 8))
+    headings = (
+        "name",
+        "address",
+        "state",
+        "owned",
+        "copies",
+        "memory",
+        "up",
+        "lag",
+        "pid",
+        "zone/host",
+    )
+    yield from table(headings, rows, right=range(3, 9))
     yield from ("* coordinator", "")
     restart = overview["restart"]
     answer = f"Yes, {restart['next']} is next" if restart["safe"] else "No"

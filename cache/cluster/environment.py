@@ -46,6 +46,9 @@ class Environment:
     has_folders: bool = False
     """Whether a `data_dir` is a real folder that can hold other files."""
 
+    pid: Callable[[], int | None] = lambda: None
+    """Return the id of this process. A simulated one has none."""
+
 
 def member_name(config: ClusterConfig, environment: Environment) -> str:
     """Return the name of a new node: the configured one, the one in its `data_dir`, or a random one.

@@ -7,6 +7,8 @@ hexadecimal digits.
 
 from __future__ import annotations
 
+import re
+from collections.abc import Mapping
 from random import Random
 from typing import Final, NewType
 
@@ -36,6 +38,12 @@ STORE_DIGITS: Final = 8
 def new_member_id(name: str, rng: Random) -> MemberId:
     """Return the id of a new instance of the member called `name`."""
     return MemberId(f"{name}{GENERATION_SEPARATOR}{rng.getrandbits(64):016x}")
+
+
+def tagged_pid(tags: Mapping[str, str]) -> int | None:
+    """Return the process id in a member's `PROCESS_TAG`, or None if it has none."""
+    found = re.match(r"([0-9]{1,10})@", tags.get(PROCESS_TAG, ""))
+    return int(found[1]) if found else None
 
 
 def member_name(member: MemberId) -> str:

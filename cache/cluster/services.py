@@ -263,7 +263,15 @@ def _build_upper_layers(
         dumps=dumps,
         leaving=leaving,
         inspection=inspection,
-        monitoring=Monitoring(inspection, membership, replication, history, meter, metrics),
+        monitoring=Monitoring(
+            inspection,
+            membership,
+            replication,
+            history,
+            meter,
+            metrics,
+            pid=context.environment.pid(),
+        ),
         work_link=WorkLink(context.environment, ShardCalls(context.rpc), membership, consistent),
     )
 

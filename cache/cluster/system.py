@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Sequence
 from functools import partial
 from random import Random, SystemRandom
@@ -35,6 +36,7 @@ def system_environment(
         storage=_storage,
         kept_name=_kept_name,
         has_folders=True,
+        pid=os.getpid,
     )
 
 

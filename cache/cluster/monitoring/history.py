@@ -14,10 +14,10 @@ from dataclasses import dataclass, field
 from typing import Final, TypeVar
 
 from cache.cluster.hlc import made_at, origin_hash
-from cache.cluster.ids import MemberId, member_name
+from cache.cluster.ids import MemberId, member_name, tagged_pid
 from cache.cluster.membership.members import Member, MemberState
 from cache.cluster.membership.service import MembershipService
-from cache.cluster.monitoring.report_types import DroppedReport, EventReport
+from cache.cluster.monitoring.report_types import DroppedReport, EventMember, EventReport
 from cache.cluster.monitoring.words import listed, many, span
 from cache.cluster.partitions.table import Table
 from cache.cluster.replication.differences import Version
@@ -99,10 +99,7 @@ class History:
                 "ended_at": event.ended_at,
                 "partitions": list(event.partitions),
                 "then": event.then if event.ended_at else self._progress(event),
-                "members": [
-                    {"name": one.name, "address": one.address, "zone": one.zone, "host": one.host}
-                    for one in event.members
-                ],
+                "members": list(map(_described, event.members)),
             }
             for event in reversed(self._events)
         ]
@@ -316,6 +313,16 @@ class History:
         """Return the member that wrote a version. `KeyVersion` doubles the origin in some maps."""
         members = (*self._known, *self._absent_since)
         return next((one for one in members if origin_hash(one) in (origin, origin // 2)), None)
+
+
+def _described(member: Member) -> EventMember:
+    return EventMember(
+        name=member.name,
+        address=member.address,
+        zone=member.zone,
+        host=member.host,
+        pid=tagged_pid(member.tags),
+    )
 
 
 def _share(table: Table, member: MemberId) -> tuple[int, int]:

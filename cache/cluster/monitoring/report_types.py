@@ -6,7 +6,7 @@ but must declare it `NotRequired`.
 
 from __future__ import annotations
 
-from typing import Annotated, Final, Literal, TypedDict, TypeVar
+from typing import Annotated, Final, Literal, NotRequired, TypedDict, TypeVar
 
 import msgspec
 from msgspec import Meta
@@ -191,6 +191,7 @@ class SampleReport(Measurements):
     """`inspect("sample")`: the present state of one member."""
 
     name: str
+    pid: NotRequired[Count | None]
     uptime: Seconds
     unfinished: dict[str, Count]
     """The counts of `NodeStats` that keep the member from being settled."""
@@ -233,11 +234,17 @@ class EventText(TypedDict):
     then: list[str]
 
 
+class EventMember(MemberIdentity):
+    """A member that an event concerns."""
+
+    pid: NotRequired[Count | None]
+
+
 class EventReport(EventText):
     """A row of `inspect("history")`. `history.py` explains the fields."""
 
     id: int
-    members: list[MemberIdentity]
+    members: list[EventMember]
     partitions: list[Count]
     owned: Count
     copies: Count

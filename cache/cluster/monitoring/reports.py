@@ -37,6 +37,8 @@ class Monitoring:
         history: History,
         meter: Meter,
         metrics: Metrics,
+        *,
+        pid: int | None,
     ) -> None:
         self.meter = meter
         self._inspect = inspection.answer
@@ -46,6 +48,7 @@ class Monitoring:
         self._config = replication.config
         self._history = history
         self._metrics = metrics
+        self._pid = pid
 
     def answer(self, what: str) -> object:
         """Return the report that `what` names; see `Node.inspect`."""
@@ -109,6 +112,7 @@ class Monitoring:
             **self.meter.recent(),
             "uptime": status["uptime"],
             "name": status["name"],
+            "pid": self._pid,
             "unfinished": {name: status[name] for name in UNFINISHED if status[name]},
             "memory": self._replication.budget.usage.bytes,
             "memory_limit": status["memory_bytes_max"],

@@ -34,6 +34,8 @@ class Problem(TypedDict):
 class MemberRow(MemberIdentity, Percentiles):
     """A live member, or one that died recently. The figures of a dead one are None."""
 
+    pid: int | None
+    """The id of its process on its host. A silent or dead member has one only if `cache.open` started it."""
     state: str
     """One of alive, suspect, joining, leaving and dead."""
     why: str | None

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from statistics import median_low
 from typing import Final, cast, get_args
 
-from cache.cluster.ids import PROCESS_TAG, Address
+from cache.cluster.ids import PROCESS_TAG, Address, tagged_pid
 from cache.cluster.membership.standing import Standing
 from cache.cluster.monitoring.histogram import add_up, percentiles, quantile
 from cache.cluster.monitoring.report_types import (
@@ -117,7 +117,7 @@ def members(picture: Picture) -> list[MemberRow]:
     slow = _slower_than_others(picture)
     rows = [_live_row(picture, one, slow.get(one["id"])) for one in picture.view["members"]]
     rows += [
-        _bare_row(member, "dead", event["because"])
+        _bare_row(member, "dead", event["because"], pid=member.get("pid"))
         for event in _recent(picture, "died")
         for member in event["members"]
         if event["copies"] and not _is_replaced(picture, member, event)
@@ -153,12 +153,13 @@ def _is_replaced(picture: Picture, dead: MemberIdentity, death: EventRow) -> boo
     return any(sample["uptime"] < since for sample in samples)
 
 
-def _bare_row(member: MemberIdentity, state: str, why: str | None) -> MemberRow:
+def _bare_row(member: MemberIdentity, state: str, why: str | None, *, pid: int | None) -> MemberRow:
     return {
         "name": member["name"],
         "address": member["address"],
         "zone": member["zone"],
         "host": member["host"],
+        "pid": pid,
         "state": state,
         "why": why,
         "coordinator": None,
@@ -181,7 +182,7 @@ def _live_row(picture: Picture, member: ViewedMember, why_slow: str | None) -> M
     if member["lag"] > SLOW_STALL:
         why_slow = f"Its event loop stood still for {span(member['lag'])}."
     row: MemberRow = {
-        **_bare_row(member, state, why or why_slow),
+        **_bare_row(member, state, why or why_slow, pid=tagged_pid(member["tags"])),
         "coordinator": member["is_coordinator"],
         "holds_data": member["holds_data"],
         "owned": member["owned"],
@@ -195,6 +196,7 @@ def _live_row(picture: Picture, member: ViewedMember, why_slow: str | None) -> M
     return {
         **row,
         **percentiles(durations),
+        "pid": sample.get("pid", row["pid"]),
         "memory": sample["memory"],
         "memory_limit": sample["memory_limit"],
         "uptime": sample["uptime"],

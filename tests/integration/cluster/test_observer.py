@@ -311,6 +311,16 @@ def test_a_member_of_another_release_is_named_and_not_suspected(answer: object) 
     run_cluster(scenario, world="simulated", partition_count=16)
 
 
+@cluster_test("simulated", size=1, partition_count=16)
+async def test_a_report_needs_no_process_id_and_may_have_later_fields(cluster: TestCluster) -> None:
+    reports = {what: node_of(cluster, 0).inspect(what) for what in ("view", "sample", "history")}
+    reports["sample"]["later"] = reports["sample"].pop("pid")
+
+    picture = await replaying(reports).picture()
+
+    assert ({}, 1) == (picture.unreadable, len(picture.samples))
+
+
 @cluster_test("simulated", size=2, partition_count=16)
 async def test_a_member_is_not_asked_in_place_of_a_seed_that_fell_silent(
     cluster: TestCluster,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import subprocess
 import sys
 from collections.abc import AsyncIterator
@@ -40,6 +41,7 @@ async def test_the_page_follows_a_split_a_kill_and_a_drain(cluster: TestCluster)
     async with browser() as page:
         await page.open(f"http://{nodes[0].http_address}/")
         await page.shows(WHO, "All 4")
+        await page.shows("#members", f"pid {os.getpid()}")
         await page.shows("#maps", "sessions", "2,000")
         await page.evaluate("document.querySelector('#find select').value = 'users'")
         await page.submit("#find input", HOSTILE)

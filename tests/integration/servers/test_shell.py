@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 from collections.abc import AsyncIterator
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 from click.testing import CliRunner, Result
@@ -204,6 +205,25 @@ async def test_no_drain_is_suggested_for_a_member_inside_an_application() -> Non
             assert (shop.node.name, None) == (restart["next"], restart["command"])
 
 
+async def test_a_worker_keeps_its_process_id_while_it_is_silent_and_when_it_is_dead() -> None:
+    """An operator needs the id most to end a frozen worker, or to find a dead one in a log."""
+    async with Node(ClusterConfig.local(partition_count=16)) as ada:
+        config = ClusterConfig.local(partition_count=16, peers=(ada.address,))
+        async with ClusterCache[int](config, "shop") as shop:
+            await settled(ada, shop.node)
+
+            async def is_shown(state: str) -> bool:
+                rows = (await ada.observer().overview())["members"]
+                return (state, os.getpid()) == (rows[-1]["state"], rows[-1]["pid"])
+
+            with patch.object(
+                shop.node._services.monitoring, "answer", side_effect=UnavailableError
+            ):
+                assert await is_shown("suspect")
+            await shop.node.abort()
+            await eventually(lambda: is_shown("dead"), within=30, what="dead, with its id")
+
+
 @pytest.mark.slow
 async def test_full_siblings_are_told_that_a_restart_may_evict(tmp_path: Path) -> None:
     config = siblings_config(
@@ -250,7 +270,13 @@ async def test_a_death_is_shown_at_an_address() -> None:
             (await cache(command, "--at", ada.address)).stdout for command in ("members", "events")
         ]
 
-    for text in ("ada*", ada.address, "z1/h1", "b" * 30, f"cache drain --at {ada.address}"):
+    for text in (
+        "ada*",
+        ada.address,
+        f"{os.getpid()}  z1/h1",
+        "b" * 30,
+        f"cache drain --at {ada.address}",
+    ):
         assert text in healthy
     assert f"{bob.name} died" in members
     assert "May a member restart? No." in members
