@@ -49,7 +49,6 @@ from cache.cluster.resp.atomic import RESP_PROCESSORS
 from cache.cluster.resp.client import Shared
 from cache.cluster.resp.port import GAUGE, SharedPort
 from cache.cluster.resp.server import RespServer
-from cache.cluster.routing.router import Router
 from cache.cluster.scope import Scope
 from cache.cluster.services import NodeContext, Services, build_services
 from cache.cluster.system import system_environment
@@ -107,7 +106,7 @@ class Node:
 
     _http: HttpPort | None = None
     _http_port: Takeover[Address] | None = None
-    _on_built: tuple[Callable[[Router], None], ...] = ()
+    _on_built: tuple[Callable[[Services], None], ...] = ()
 
     def __init__(
         self,
@@ -412,7 +411,7 @@ class Node:
         services.partitions.subscribe(lambda old, new: self._fail_calls_to_dead())
         self._on_members()
         for listener in self._on_built:
-            listener(services.router)
+            listener(services)
         return services
 
     async def _open_resp_port(self) -> None:
@@ -827,6 +826,16 @@ class Node:
             return await RemoteMember(self._rpc, address, ASK_TIMEOUT).inspect(what)
 
         return Observer(ask, lambda: [self._address])
+
+    def with_services(self, listener: Callable[[Services], None]) -> None:
+        """Pass the services to `listener`: now, or as soon as `start` has built them.
+
+        `telemetry.instrument` uses them. They are not part of the API.
+        """
+        if self._built is None:
+            self._on_built += (listener,)
+        else:
+            listener(self._built)
 
     def inspect(self, what: str) -> Any:  # Any: MessagePack values
         """Return a diagnostic report on this node.

@@ -17,9 +17,11 @@ from cache.cluster.client.client import ClusterClient
 from cache.cluster.ids import Address
 from cache.cluster.monitoring.histogram import BOUNDS
 from cache.cluster.monitoring.readings import BY_MAP, COUNTERS, GAUGES
+from cache.cluster.monitoring.reports import Monitoring
 from cache.cluster.node import Node
 from cache.cluster.owner.answers import Answer, confirmed, watch_answer
 from cache.cluster.routing.router import Router
+from cache.cluster.services import Services
 from cache.cluster.transport.messages import Traced
 from cache.cluster.transport.rpc import Handler, Peer, RpcEndpoint
 from cache.cluster.wire.detached import DETACHED_BYTES
@@ -75,25 +77,25 @@ def instrument(
         ClosedError: the client is not open.
     """
 
-    def attach(router: Router) -> None:
+    def attach(router: Router, name: str) -> metrics.Meter:
         if router.site.rpc.serve_traced is not None:
             raise ConfigError(f"{node!r} is instrumented already; call instrument only once")
-        name = node.name if isinstance(node, Node) else "client"
         # A provider keeps only the first callback of an instrument, so each member needs its own scope.
         scope = {"cache.member": name, "cache.scope": str(next(_SCOPES))}
         meter = metrics.get_meter("cachegrid", "", meter_provider, None, scope)
         tracer = trace.get_tracer("cachegrid", tracer_provider=tracer_provider)
         _Spans(tracer, meter, router, name).wrap()
-        if isinstance(node, Node):
-            node._scope.spawn(_Readings(meter, name).follow(node), name="telemetry")
+        return meter
+
+    def attach_member(services: Services) -> None:
+        name = services.membership.local().name
+        readings = _Readings(attach(services.router, name), name)
+        services.replication.scope.spawn(readings.follow(services.monitoring), name="telemetry")
 
     if isinstance(node, ClusterClient):
-        node._require("open")
-        attach(node._maps.router)
-    elif node._built is None:
-        node._on_built += (attach,)
+        attach(node.router, "client")
     else:
-        attach(node._built.router)
+        node.with_services(attach_member)
 
 
 class _Spans:
@@ -219,20 +221,19 @@ class _Readings:
     def _observe(self, name: str, _: metrics.CallbackOptions) -> Iterable[metrics.Observation]:
         return self._latest.get(name, ())
 
-    async def follow(self, node: Node) -> None:
+    async def follow(self, monitoring: Monitoring) -> None:
         """Copy the readings until the node closes."""
         try:
             while True:
-                readings = dict.fromkeys(COUNTERS, 0.0) | node._metrics.snapshot()
+                report = monitoring.readings()
                 latest = {
                     name: [metrics.Observation(value, self._member)]
-                    for name, value in readings.items()
+                    for name, value in (report["counters"] | report["gauges"]).items()
                 }
-                maps = node._services.monitoring.meter.totals()["maps"]
                 for field, one in BY_MAP.items():
                     latest[one.name] = [
                         metrics.Observation(counts[field], {**self._member, "cache.map": name})
-                        for name, counts in maps.items()
+                        for name, counts in report["maps"].items()
                     ]
                 self._latest = latest
                 await asyncio.sleep(INTERVAL)

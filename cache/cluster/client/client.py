@@ -250,6 +250,12 @@ class ClusterClient:
             self._require("open")
         return RemoteMember(self._rpc, Address(address), timeout)
 
+    @property
+    def router(self) -> Router:
+        """The router of the open client, for `telemetry.instrument`. It is not part of the API."""
+        self._require("open")
+        return self._maps.router
+
     def stats(self) -> ClientStats:
         """Return a snapshot of the client's table version and metrics."""
         self._require("open")

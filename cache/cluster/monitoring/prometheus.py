@@ -10,14 +10,7 @@ from itertools import accumulate
 from typing import Final
 
 from cache.cluster.monitoring.histogram import BOUNDS
-from cache.cluster.monitoring.readings import (
-    BY_MAP,
-    BY_TASK,
-    COUNTERS,
-    DURATIONS,
-    Reading,
-    describe,
-)
+from cache.cluster.monitoring.readings import BY_MAP, BY_TASK, DURATIONS, Reading, describe
 from cache.cluster.monitoring.report_types import MetricsReport
 
 CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
@@ -49,9 +42,7 @@ def _head(reading: Reading) -> list[str]:
 
 def _families(report: MetricsReport) -> Iterator[tuple[Reading, list[str]]]:
     member = _label("member", report["name"])
-    # Some counters are created by their first event, which `increase` would miss without a 0 before it.
-    counters = dict.fromkeys(COUNTERS, 0.0) | report["counters"]
-    for kind, values in (("counter", counters), ("gauge", report["gauges"])):
+    for kind, values in (("counter", report["counters"]), ("gauge", report["gauges"])):
         for name, value in values.items():
             reading = describe(name, kind)
             yield reading, [f"{reading.prometheus_name}{{{member}}} {float(value)!r}"]

@@ -65,7 +65,10 @@ class Monitoring:
             case "dropped":
                 return self._history.dropped()
             case "metrics":  # With an address, only the members that share this HTTP port report.
-                return self._readings() if rest in ("", self._config.http_bind) else None
+                if rest not in ("", self._config.http_bind):
+                    return None
+                self.meter.start()
+                return self.readings()
             case "explain":
                 return self._explain(rest)
             case _:
@@ -119,10 +122,11 @@ class Monitoring:
             "groups": self._inspect("consensus"),
         }
 
-    def _readings(self) -> MetricsReport:
-        self.meter.start()
+    def readings(self) -> MetricsReport:
+        """Return all counters and gauges. This does not start the meter."""
         gauges = self._metrics.snapshot()
-        counters = {name: gauges.pop(name) for name in COUNTERS if name in gauges}
+        # Some counters are created by their first event, which `increase` would miss without a 0 before it.
+        counters = {name: gauges.pop(name, 0.0) for name in COUNTERS}
         name = self._membership.local().name
         return {"name": name, "counters": counters, "gauges": gauges, **self.meter.totals()}
 
