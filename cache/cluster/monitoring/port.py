@@ -219,8 +219,11 @@ def _host_name(request: web.BaseRequest) -> str:
 
 
 def _page(name: str) -> web.Response:
-    """Return a page, with a policy that lets only its own script run."""
-    text = (files(__package__) / name).read_text("utf-8")
+    """Return a page with its shared parts, and a policy that lets only its own script run."""
+    text, style, script = (
+        (files(__package__) / one).read_text("utf-8") for one in (name, "common.css", "common.js")
+    )
+    text = text.replace("<style>", f"<style>{style}", 1).replace("<script>", f"<script>{script}", 1)
     script = text.partition("<script>")[2].partition("</script>")[0]
     digest = base64.b64encode(hashlib.sha256(script.encode()).digest()).decode()
     headers = {"Content-Security-Policy": f"{POLICY}; script-src 'sha256-{digest}'"}
