@@ -194,12 +194,14 @@ class Observer:
         view = await self.view()
         addresses = self._addresses(view["members"])
         samples, unreadable = await self._ask_all(addresses, "sample", SampleReport)
-        answering = {member: addresses[member] for member in samples}
         holders = [one["id"] for one in view["members"] if one["holds_data"]]
         witness = [one for one in (*holders, *samples) if one in samples][:1]
         histories, bad_history = await self._ask_all(
             {one: addresses[one] for one in witness}, "history", list[EventReport]
         )
+        if witness and not histories and not bad_history:
+            del samples[witness[0]]  # It counts as silent, because its history may show a loss.
+        answering = {member: addresses[member] for member in samples}
         history = list(chain(*histories.values()))
         has_healed = any(event["kind"] == "healed" for event in history)
         dropped, bad_dropped = await self._ask_all(

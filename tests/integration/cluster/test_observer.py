@@ -311,6 +311,18 @@ def test_a_member_of_another_release_is_named_and_not_suspected(answer: object) 
     run_cluster(scenario, world="simulated", partition_count=16)
 
 
+@cluster_test("simulated", size=2, partition_count=16)
+async def test_no_restart_is_advised_without_the_history(cluster: TestCluster) -> None:
+    """Only the history shows that partitions were just lost."""
+    await cluster.sleep(2)
+    oldest = node_of(cluster, 0)._services.monitoring._history
+
+    with patch.object(oldest, "events", side_effect=UnavailableError("frozen")):
+        overview = await look(cluster, "overview", at=1)
+
+    assert ("suspect", False) == (overview["members"][0]["state"], overview["restart"]["safe"])
+
+
 @cluster_test("simulated", size=1, partition_count=16)
 async def test_a_report_needs_no_process_id_and_may_have_later_fields(cluster: TestCluster) -> None:
     reports = {what: node_of(cluster, 0).inspect(what) for what in ("view", "sample", "history")}
