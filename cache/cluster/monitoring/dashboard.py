@@ -7,19 +7,21 @@ import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
+from dataclasses import asdict
 from functools import partial
 from typing import Any, Final, Literal
 
+from cache.cluster.admission.requests import JoinRequest
 from cache.cluster.monitoring.observer import Observer
 from cache.cluster.monitoring.port import Endpoint
-from cache.cluster.monitoring.report_types import EventText
+from cache.cluster.monitoring.report_types import EventText, validated
 from cache.cluster.monitoring.view_types import Problem
 from cache.cluster.work_link import WorkSource
 from cache.errors import CacheError, ConfigError
 
 # Any: JSON values, in this whole module.
 
-Review = Callable[[Literal["pending", "approve", "reject"], str], Awaitable[Any]]
+Review = Callable[[Literal["pending", "approve", "reject"], str], Awaitable[object]]
 """Lists or decides requests to join, like `RemoteMember.review_joins`."""
 
 LISTS: Final = ("failed", "waiting", "tasks", "schedules", "singletons")
@@ -82,7 +84,8 @@ class Dashboard:
                     cluster=view["cluster"], seen_by=view["seen_by"], version=view["version"]
                 )
                 if view["admit"] == "ask":
-                    head["joins"] = await self._review("pending", "")
+                    joins = validated(await self._review("pending", ""), list[JoinRequest])
+                    head["joins"] = list(map(asdict, joins))
         try:
             return {**head, "is_known": True, **await self._source().read("work", {})}
         except ConfigError as error:

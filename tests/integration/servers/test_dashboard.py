@@ -18,6 +18,7 @@ import pytest
 import cache
 from cache.cli.dashboard_server import VisitedWork, metrics
 from cache.cluster import ClusterConfig, ConsistentConfig, Node
+from cache.cluster.monitoring.dashboard import Dashboard
 from cache.durable import App, TaskFailedError, Tick, signal
 from cache.durable.board import Board
 from cache.errors import OperationTimeoutError, StorageError, UnavailableError
@@ -302,6 +303,14 @@ async def test_a_change_needs_the_token_its_own_origin_and_json() -> None:
             assert 400 == (await post({"run": "unknown"}))[0]
             assert cause["same_code"]
             assert (200, '{"said": "1 run begins again."}') == await post(body)
+
+
+async def test_an_odd_request_to_join_does_not_break_the_page_on_work() -> None:
+    observer = AsyncMock(endpoints=dict)
+    observer.view.return_value = dict.fromkeys(("cluster", "seen_by", "version", "admit"), "ask")
+    pages = Dashboard("shop", observer, AsyncMock(return_value=[{"name": b"odd"}]), lambda: None)
+
+    assert [] == json.loads(json.dumps(await pages.reads["work"]({})))["joins"]
 
 
 async def test_without_a_token_nothing_can_be_changed() -> None:
