@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import Final, TypeVar
+from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -19,12 +19,10 @@ from cache.durable.owner.branch import Branch, Elsewhere, Step
 from cache.durable.owner.execution import Wait
 from cache.durable.records import RunRecord, RunState, StepKind, Why
 from cache.durable.values import Failure, digest_of
-from cache.errors import CacheError, ClosedError, IndeterminateError, RejectedError, WrongLoopError
+from cache.errors import CacheError, ClosedError, WrongLoopError
+from cache.retries import FOREGROUND
 
 T = TypeVar("T")
-
-STEP_RETRY_INTERVAL: Final = 1.0
-"""Seconds for which a step pauses after its request has run out of time."""
 
 MakeRequest = Callable[[str, bool], Request]
 """Builds a request from the id of its operation, and from whether that id must be remembered like a key."""
@@ -77,10 +75,11 @@ class Caller:
         execution = branch.execution
         if isinstance(request, Submit | Send | CallEntity):
             request = replace(request, is_step=True)
-        while True:
-            with suppress(RejectedError, IndeterminateError):
-                return await self.running().ask(request)
-            await execution.pause(Why.RETRY, execution.workplace.clock.wall() + STEP_RETRY_INTERVAL)
+
+        async def park(seconds: float) -> None:
+            await execution.pause(Why.RETRY, execution.workplace.clock.wall() + seconds)
+
+        return await FOREGROUND.run(lambda: self.running().ask(request), sleep=park)
 
     async def delegate(
         self, branch: Branch, make: MakeSubmit, call: Callable[[Elsewhere], Awaitable[T]]
@@ -147,10 +146,7 @@ class Caller:
 
     async def _outcome(self, run_id: str) -> bytes | Exception:
         while True:
-            try:
-                answer = await self.running().watch(run_id)
-            except (RejectedError, IndeterminateError):
-                continue
+            answer = await FOREGROUND.run(lambda: self.running().watch(run_id))
             if answer.failure is not None:
                 return answer.failure.rebuild()
             assert answer.run is not None

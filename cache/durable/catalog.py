@@ -19,6 +19,7 @@ from cronsim import CronSim
 
 from cache.durable.placement import Workers
 from cache.durable.values import PLAIN, Codec, Signature, check_size, digest_of
+from cache.retries import doubled
 
 # Any: the application's functions and values, in this whole module.
 
@@ -40,8 +41,7 @@ class Tick:
 
 def backoff(first: float, failures: int, rng: Random) -> float:
     """Return the seconds before a retry: `first`, doubled for each further failure, plus up to a quarter."""
-    pause = first * 2.0 ** min(failures - 1, 30) * rng.uniform(1.0, 1.25)
-    return min(pause, max(first, BACKOFF_MAX))
+    return doubled(first * rng.uniform(1.0, 1.25), failures, longest=max(first, BACKOFF_MAX))
 
 
 def source_digest(function: Callable[..., Any]) -> int:

@@ -43,7 +43,6 @@ from cache.durable.places import Opened
 from cache.durable.records import decode_shard
 from cache.durable.store import shard_of
 from cache.errors import (
-    CacheError,
     ClosedError,
     IndeterminateError,
     NoQuorumError,
@@ -53,15 +52,9 @@ from cache.errors import (
     StorageMismatchError,
     UnavailableError,
 )
+from cache.retries import BACKGROUND, FOREGROUND
 
 logger = logging.getLogger(__name__)
-
-RETRY_INTERVAL_MIN: Final = 0.005
-RETRY_INTERVAL_MAX: Final = 0.1
-"""Seconds between two attempts of a call. The pause doubles from the minimum to the maximum."""
-
-STORE_RETRY_INTERVAL: Final = 1.0
-"""Seconds before shards are read or given again, after the store has failed."""
 
 FAREWELL_TIMEOUT: Final = 2.0
 """Seconds for which a leaving member waits for its last write."""
@@ -218,20 +211,20 @@ class Member:
                 owner.runs.continue_changed(gone)
 
     async def _follow(self) -> None:
-        attention = self._workplace.attention
+        async def reconcile() -> None:
+            self._workplace.attention.clear()
+            async with self._moving:
+                await self._reconcile()
+
         while True:
-            await attention.wait()
-            attention.clear()
-            try:
-                async with self._moving:
-                    await self._reconcile()
-                self._problem = ""
-            except Exception as error:  # This loop must go on, or shards would stay unserved.
-                if self._problem != (problem := str(error) or repr(error)):
-                    logger.exception("durable.takeover_failed")
-                self._problem = problem
-                await asyncio.sleep(STORE_RETRY_INTERVAL)
-                attention.set()
+            await self._workplace.attention.wait()
+            await BACKGROUND.run(reconcile, on_error=self._note_problem)
+            self._problem = ""
+
+    def _note_problem(self, error: Exception) -> None:
+        if self._problem != (problem := str(error) or repr(error)):
+            logger.error("durable.takeover_failed", exc_info=error)
+        self._problem = problem
 
     def _drop_lost(self) -> None:
         owned = self.store.owned()
@@ -300,22 +293,28 @@ class Member:
             RejectedError: the request was not applied.
             IndeterminateError: it may have been applied.
         """
-        number, pause = shard_of(request.target), RETRY_INTERVAL_MIN
+        number = shard_of(request.target)
         deadline = self.loop.time() + self.config.operation_timeout
         may_be_applied = False
-        while True:
+
+        async def attempt() -> Answer:
             try:
                 return await self._ask_once(number, request, deadline)
-            except RejectedError as error:
-                problem: CacheError = error
-            except (IndeterminateError, ClosedError) as error:
-                problem, may_be_applied = error, True
-            if not self.has_stopped:
-                self.store.hurry()
-                await asyncio.sleep(pause)
-                pause = min(2 * pause, RETRY_INTERVAL_MAX)
-            if self.has_stopped or self.loop.time() + RETRY_INTERVAL_MAX >= deadline:
-                break
+            except ClosedError as error:  # Either member may have stopped during the call.
+                raise IndeterminateError(str(error)) from error
+
+        def note(error: Exception) -> None:
+            nonlocal may_be_applied
+            may_be_applied |= isinstance(error, IndeterminateError)
+            self.store.hurry()
+
+        def may_repeat() -> bool:
+            return not self.has_stopped and self.loop.time() + FOREGROUND.longest < deadline
+
+        try:
+            return await FOREGROUND.run(attempt, on_error=note, may_repeat=may_repeat)
+        except (RejectedError, IndeterminateError) as error:
+            problem = error
         if may_be_applied:
             raise OperationTimeoutError(f"{request.target}: no confirmation in time ({problem})")
         if isinstance(self.store.problem, NoQuorumError):

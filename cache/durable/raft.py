@@ -6,10 +6,10 @@ of its node ends, or as soon as another member finds that node dead.
 
 from __future__ import annotations
 
-import asyncio
 import itertools
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -37,6 +37,7 @@ from cache.durable.grants import Claim, Grant
 from cache.durable.placement import Offer
 from cache.durable.store import Contents, ShardWrite
 from cache.errors import CacheError, OverloadedError
+from cache.retries import BACKGROUND
 
 POLL_INTERVAL: Final = 1.0
 """Seconds between two looks, which renew the lease. A long poll reports changes at once."""
@@ -98,11 +99,8 @@ class RaftStore(ClaimingStore):
     async def _watch_group(self) -> None:
         version = -1
         while True:
-            try:
-                owners = await self._access.poll(ReadOwners(self._name, version), ShardOwners)
-            except CacheError:  # The next look reports it.
-                await asyncio.sleep(self._interval)
-                continue
+            poll = partial(self._access.poll, ReadOwners(self._name, version), ShardOwners)
+            owners = await BACKGROUND.run(poll)  # The next look reports a failure.
             if owners is not None:
                 version = owners.version
                 self.hurry()

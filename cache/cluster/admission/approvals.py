@@ -24,14 +24,15 @@ from cache.cluster.ids import MemberId, member_name
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.scope import Scope
 from cache.cluster.transport.rpc import Peer
-from cache.errors import CacheError, ClosedError, OverloadedError
+from cache.errors import OverloadedError
+from cache.retries import BACKGROUND
 
 logger = logging.getLogger(__name__)
 
 REGISTER: Final = "cachegrid.admission"
 
-RETRY_INTERVAL: Final = 0.5
-"""Seconds between two attempts to use a group that is unavailable."""
+EXPIRY_INTERVAL_MIN: Final = 0.5
+"""The shortest time between two checks for expired requests, in seconds."""
 
 ATTEMPTS_MAX: Final = 32
 """Attempts of one change while other members keep changing the register."""
@@ -68,7 +69,7 @@ class Approvals:
 
     def start(self, scope: Scope) -> None:
         """Start following and maintaining the register. This creates the group, once that is possible."""
-        scope.spawn(self._follow(), name="admission.follow")
+        scope.spawn(BACKGROUND.run(self._follow), name="admission.follow")
         scope.spawn(self._maintain(), name="admission.maintain")
 
     def is_admitted(self, name: str) -> bool:
@@ -119,15 +120,8 @@ class Approvals:
         raise OverloadedError("other members keep changing the requests to join; try again")
 
     async def _follow(self) -> None:
-        while True:
-            try:
-                async for entry in self._register.watch():
-                    self._adopt(_decode(entry.value))
-            except ClosedError:
-                return
-            except CacheError as error:
-                logger.debug("admission.unavailable error=%s", error)
-            await asyncio.sleep(RETRY_INTERVAL)
+        async for entry in self._register.watch():
+            self._adopt(_decode(entry.value))
 
     def _adopt(self, roster: Roster) -> None:
         known = {(one.name, one.asked): one.state for one in self._roster.requests}
@@ -152,18 +146,16 @@ class Approvals:
         while True:
             ends = [one.expires - self._clock.wall() for one in self._roster.requests]
             with suppress(TimeoutError):
-                async with asyncio.timeout(max(min(ends), RETRY_INTERVAL) if ends else None):
+                async with asyncio.timeout(max(min(ends), EXPIRY_INTERVAL_MIN) if ends else None):
                     await self._wake.wait()
-            self._wake.clear()
-            try:
-                if self._updated(self._roster) != self._roster:
-                    await self._change(self._updated)
-            except ClosedError:
-                return
-            except CacheError as error:
-                logger.debug("admission.unavailable error=%s", error)
-                self._wake.set()
-                await asyncio.sleep(RETRY_INTERVAL)
+            await BACKGROUND.run(self._record)
+
+    async def _record(self) -> None:
+        self._wake.clear()
+        try:
+            if self._updated(self._roster) != self._roster:
+                await self._change(self._updated)
+        finally:
             self._arrivals.clear()  # A node whose request was not recorded asks again.
 
     def _updated(self, roster: Roster) -> Roster:
