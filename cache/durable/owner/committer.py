@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Final
 
 from cache.durable.errors import FencedError
@@ -21,11 +22,9 @@ from cache.errors import (
     OverloadedError,
     UnavailableError,
 )
+from cache.retries import BACKGROUND
 
 logger = logging.getLogger(__name__)
-
-RETRY_INTERVAL: Final = 0.25
-"""Seconds between two attempts to write to a failing store."""
 
 PENDING_BYTES_MAX: Final = 64 * 1024 * 1024
 """Bytes of unwritten changes above which new requests are rejected."""
@@ -107,13 +106,14 @@ class Committer:
                 await self._wake.wait()
                 self._wake.clear()
                 writing, self._pending, self._pending_bytes = self._pending, {}, 0
-                await self._write(writing)
+                await BACKGROUND.run(partial(self._write, writing), on_error=self._note_problem)
         finally:
             for batch in (*writing.values(), *self._pending.values()):
                 batch.finish(IndeterminateError("the worker stopped during the write"))
 
     async def _write(self, batches: dict[Ownership, _Batch]) -> None:
-        refusal: type[CacheError] = NotOwnerError
+        # An attempt that failed may have taken effect.
+        refusal = IndeterminateError if self._problem else NotOwnerError
         while batches:
             try:
                 await self._records.write(
@@ -126,11 +126,11 @@ class Committer:
                     batches.pop(min(key for key in batches if key[0] == shard)).finish(
                         refusal(f"shard {shard} has a new owner")
                     )
-            except Exception as error:  # This loop must go on, or every call would hang.
-                if not self._problem:
-                    logger.exception("durable.write_failed")
-                self._problem, refusal = str(error) or repr(error), IndeterminateError
-                await asyncio.sleep(RETRY_INTERVAL)
         self._problem = ""
         for batch in batches.values():
             batch.finish()
+
+    def _note_problem(self, error: Exception) -> None:
+        if not self._problem:
+            logger.error("durable.write_failed", exc_info=error)
+        self._problem = str(error) or repr(error)

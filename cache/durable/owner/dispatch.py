@@ -27,9 +27,7 @@ from cache.durable.owner.stored_run import StoredRun
 from cache.durable.placement import Offer, Rank, Workers
 from cache.durable.records import RunState
 from cache.errors import CacheError
-
-RETRY_INTERVAL: Final = 0.1
-"""Seconds before a request to a worker is repeated."""
+from cache.retries import BACKGROUND
 
 REFUSAL_INTERVAL: Final = 1.0
 """Seconds before a worker is asked again after it refused a task, or did not respond."""
@@ -232,14 +230,16 @@ class Dispatcher:
     async def _ask(self, reservation: Reservation, request: WorkerRequest) -> Progress:
         """Repeat a request until the worker responds, is gone, or has let the lease expire."""
         lease = self._workplace.config.reservation_lease
+
+        async def attempt() -> Progress:
+            if reservation.worker not in self._members:
+                return Progress(Stage.GONE)
+            return await self._send(reservation.offer.address, request, lease)
+
         try:
             async with asyncio.timeout(lease) as reservation.limit:
-                while reservation.worker in self._members:
-                    with suppress(CacheError):
-                        return await self._send(reservation.offer.address, request, lease)
-                    await asyncio.sleep(RETRY_INTERVAL)
+                return await BACKGROUND.run(attempt)
         except TimeoutError:
-            pass
+            return Progress(Stage.GONE)
         finally:
             reservation.limit = None
-        return Progress(Stage.GONE)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 from unittest import mock
 
 import pytest
@@ -11,6 +12,7 @@ from cache.durable.errors import FencedError
 from cache.durable.owner import committer
 from cache.durable.owner.committer import Committer
 from cache.errors import IndeterminateError, NotOwnerError, StorageFullError
+from cache.retries import BACKGROUND
 
 
 async def outcomes(tokens: list[int], writes: list[Exception | None]) -> list[type[object]]:
@@ -28,7 +30,7 @@ async def test_a_fence_after_a_failed_write_is_no_rejection(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The failed write may have counted."""
-    monkeypatch.setattr(committer, "RETRY_INTERVAL", 0)
+    monkeypatch.setattr(committer, "BACKGROUND", replace(BACKGROUND, first=0))
 
     found = await outcomes([1], [StorageFullError("full"), FencedError([0])])
 
