@@ -8,10 +8,9 @@ etcd is down, members use the addresses that they know. The first successful rou
 from __future__ import annotations
 
 import asyncio
-import base64
 import logging
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
@@ -20,8 +19,8 @@ from urllib.parse import urlsplit
 from cache.cluster.config import ClusterConfig
 from cache.cluster.config.checks import check_address, make_absolute, require
 from cache.cluster.discovery.base import Discovery, Presence
-from cache.cluster.discovery.etcd_gateway import Ask, EtcdGateway
-from cache.cluster.discovery.finder import PEERS_MAX
+from cache.cluster.discovery.etcd_folder import EtcdFolder
+from cache.cluster.discovery.etcd_gateway import EtcdGateway
 from cache.cluster.ids import Address
 
 logger = logging.getLogger(__name__)
@@ -107,10 +106,8 @@ class EtcdPresence(Presence):
         self._bad: dict[str, str] = {}
         """Keys of the last response whose values are not addresses, with the reason."""
         self._gateway = settings.gateway()
-        self._folder = ""
-        self._lease_seconds = settings.lease
+        self._folder: EtcdFolder | None = None
         self._own: Address | None = None
-        self._lease: str | None = None
 
     def __repr__(self) -> str:
         return f"<EtcdPeers {self._settings.endpoints} {self._folder}>"
@@ -122,16 +119,12 @@ class EtcdPresence(Presence):
             ConfigError: a certificate file cannot be used.
         """
         self._gateway.load_tls()
-        self._folder = f"{self._settings.prefix.rstrip('/')}/{config.cluster_name}/"
-        rounds = ROUNDS_PER_LEASE * config.gossip.rejoin_interval
-        self._lease_seconds = max(self._settings.lease, rounds)
+        lease = max(self._settings.lease, ROUNDS_PER_LEASE * config.gossip.rejoin_interval)
+        self._folder = EtcdFolder(self._settings.prefix, config.cluster_name, lease)
         return config
 
     async def listening(self, address: Address) -> None:
-        """Store the address, which the next round registers before it reads the others.
-
-        If several nodes start at the same time, at least the last one to read therefore sees all others.
-        """
+        """Store the address, which the next round registers."""
         self._own = address
 
     async def find(self) -> Sequence[Address]:
@@ -140,48 +133,24 @@ class EtcdPresence(Presence):
         Raises:
             OSError: etcd is unreachable or rejects a request.
         """
+        assert self._folder is not None
         async with self._gateway.session() as ask:
-            if self._own is not None:
-                await self._register(ask, self._own)
-            addresses = await self._read(ask)
-            if self._own is not None and self._own not in addresses:
-                self._lease = None  # The key was removed. The next round registers again.
-            return addresses
+            own = self._own
+            if own is None:
+                return self._addresses(await self._folder.read(ask))
+            values = await self._folder.publish(ask, own, own.encode())
+            if self._own is None:  # The node withdrew during the registration.
+                await self._folder.withdraw(ask)
+            return self._addresses(values)
 
-    async def _register(self, ask: Ask, own: Address) -> None:
-        if self._lease is not None and await self._keep_alive(ask, self._lease):
-            return
-        granted = await ask("/v3/lease/grant", {"TTL": str(round(self._lease_seconds))})
-        lease = str(granted["ID"])
-        key = _encode(self._folder + own)
-        await ask("/v3/kv/put", {"key": key, "value": _encode(own), "lease": lease})
-        if self._own is None:  # The node withdrew during the registration.
-            await ask("/v3/lease/revoke", {"ID": lease})
-            return
-        self._lease = lease
-        logger.info("etcd.registered address=%s lease=%s", own, lease)
-
-    async def _keep_alive(self, ask: Ask, lease: str) -> bool:
-        """Renew the lease. Return False if it has already expired."""
-        answer = await ask("/v3/lease/keepalive", {"ID": lease})
-        return int(answer.get("result", {}).get("TTL", 0)) > 0
-
-    async def _read(self, ask: Ask) -> list[Address]:
-        end = self._folder[:-1] + chr(ord("/") + 1)  # The first key after the prefix.
-        question = {
-            "key": _encode(self._folder),
-            "range_end": _encode(end),
-            "limit": str(PEERS_MAX),
-        }
-        answer = await ask("/v3/kv/range", question)
+    def _addresses(self, values: Mapping[str, bytes]) -> list[Address]:
         found, bad = [], {}
-        for pair in answer.get("kvs", ()):
+        for key, value in values.items():
             try:
-                address = _decode(pair.get("value", ""))
-                check_address("etcd", address, port_required=True)
+                check_address("etcd", address := value.decode(), port_required=True)
                 found.append(Address(address))
             except ValueError as error:  # A ConfigError is one, too.
-                bad[str(pair.get("key"))] = str(error)
+                bad[key] = str(error)
         for key, reason in sorted(bad.items() - self._bad.items()):
             logger.warning("etcd.bad_entry key=%r error=%s", key, reason)
         self._bad = bad
@@ -190,15 +159,6 @@ class EtcdPresence(Presence):
     async def withdraw(self) -> None:
         """Remove this node's key. If etcd does not respond, the key expires with its lease."""
         self._own = None
-        lease, self._lease = self._lease, None
-        if lease is not None:
+        if self._folder is not None:
             async with asyncio.timeout(WITHDRAW_TIMEOUT), self._gateway.session() as ask:
-                await ask("/v3/lease/revoke", {"ID": lease})
-
-
-def _encode(text: str) -> str:
-    return base64.b64encode(text.encode()).decode()
-
-
-def _decode(text: object) -> str:
-    return base64.b64decode(str(text)).decode()
+                await self._folder.withdraw(ask)

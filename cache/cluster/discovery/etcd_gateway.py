@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 REQUEST_TIMEOUT: Final = 1.0
 """Seconds for one request, before the next server is tried."""
 
-ANSWER_BYTES_MAX: Final = 1024 * 1024
+ANSWER_BYTES_MAX: Final = 16 * 1024 * 1024
 
 Json = dict[str, Any]  # Any: JSON
 Ask = Callable[[str, Json], Awaitable[Json]]
@@ -115,7 +115,7 @@ class EtcdGateway:
                 name, password = self._user
                 who = {"name": name, "password": password}
                 answer = await self._post(session, endpoint + "/v3/auth/authenticate", who, {})
-                self._token = str(answer["token"])
+                self._token = str(answer.get("token", ""))
             headers["Authorization"] = self._token
         return await self._post(session, endpoint + path, question, headers)
 

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import base64
-import math
-from contextlib import AsyncExitStack
+from collections.abc import Iterator
+from contextlib import AsyncExitStack, contextmanager
 from typing import Protocol
 
 from cache.cluster.discovery.etcd import EtcdPeers
+from cache.cluster.discovery.etcd_folder import EtcdFolder
 from cache.cluster.discovery.etcd_gateway import Ask
 from cache.durable.postgres import statements
 from cache.durable.postgres.connection import Database
@@ -62,65 +62,35 @@ class EtcdRoster:
     def __init__(self, settings: EtcdPeers, folder: str, member: str, ttl: float) -> None:
         self._gateway = settings.gateway()
         self._gateway.load_tls()
-        self._folder = f"{settings.prefix.rstrip('/')}/{folder}/".encode()
-        self._key = self._folder + member.encode()
-        self._ttl = math.ceil(ttl)
+        self._folder = EtcdFolder(settings.prefix, folder, ttl)
+        self._member = member
         self._resources = AsyncExitStack()
         self._ask: Ask | None = None
-        self._lease: str | None = None
+        """Keeps its connections open, because a member sends several heartbeats in a second."""
 
     async def beat(self, heartbeat: bytes) -> dict[str, bytes]:
         """See `Roster.beat`."""
-        ask = self._ask = self._ask or await self._resources.enter_async_context(
-            self._gateway.session()
-        )
-        try:
-            lease = await self._renew(ask)
-            found = await self._read(ask)
-            if lease != self._lease or found.get(self._key) != heartbeat:
-                await ask(
-                    "/v3/kv/put",
-                    {"key": _text(self._key), "value": _text(heartbeat), "lease": lease},
-                )
-                self._lease = lease
-        except (OSError, KeyError, ValueError) as error:
-            raise StorageFailedError(f"etcd: {error}") from error
-        return {
-            key.removeprefix(self._folder).decode(errors="replace"): found[key] for key in found
-        }
+        self._ask = self._ask or await self._resources.enter_async_context(self._gateway.session())
+        with _storage_errors():
+            return await self._folder.publish(self._ask, self._member, heartbeat)
 
     async def count(self) -> int:
         """See `Roster.count`."""
-        try:
+        with _storage_errors():
             async with self._gateway.session() as ask:
-                return len(await self._read(ask))
-        except (OSError, KeyError, ValueError) as error:
-            raise StorageFailedError(f"etcd: {error}") from error
-
-    async def _renew(self, ask: Ask) -> str:
-        if self._lease is not None:
-            answer = await ask("/v3/lease/keepalive", {"ID": self._lease})
-            if int(answer.get("result", {}).get("TTL", 0)) > 0:
-                return self._lease
-        return str((await ask("/v3/lease/grant", {"TTL": str(self._ttl)}))["ID"])
-
-    async def _read(self, ask: Ask) -> dict[bytes, bytes]:
-        end = self._folder[:-1] + b"0"  # The first key after the folder.
-        answer = await ask("/v3/kv/range", {"key": _text(self._folder), "range_end": _text(end)})
-        decode = base64.b64decode
-        return {
-            decode(pair["key"]): decode(pair.get("value", "")) for pair in answer.get("kvs", ())
-        }
+                return len(await self._folder.read(ask))
 
     async def withdraw(self) -> None:
         """See `Roster.withdraw`."""
         async with self._resources:
-            if self._ask is not None and self._lease is not None:
-                try:
-                    await self._ask("/v3/lease/revoke", {"ID": self._lease})
-                except OSError as error:
-                    raise StorageFailedError(f"etcd: {error}") from error
+            if self._ask is not None:
+                with _storage_errors():
+                    await self._folder.withdraw(self._ask)
 
 
-def _text(data: bytes) -> str:
-    return base64.b64encode(data).decode()
+@contextmanager
+def _storage_errors() -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise StorageFailedError(f"etcd: {error}") from error

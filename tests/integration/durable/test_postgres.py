@@ -15,9 +15,11 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from unittest import mock
 
+import msgspec
 import pytest
 
 from cache.cluster.discovery.etcd import EtcdPeers
+from cache.cluster.discovery.etcd_gateway import EtcdError, Json
 from cache.cluster.ids import Address
 from cache.cluster.transport.inherited import let_go
 from cache.durable import App, AppConfig, Entities
@@ -380,13 +382,48 @@ async def test_a_heartbeat_moves_to_the_lease_that_replaces_an_unconfirmed_one(
         roster = EtcdRoster(EtcdPeers(endpoints=(etcd.url,)), "work", "a", 600)
         stack.push_async_callback(roster.withdraw)
         await roster.beat(b"same")
-        old, roster._lease = roster._lease, "1"  # etcd confirms no renewal of this one.
+        folder = roster._folder
+        old, folder._lease = folder._lease, "1"  # etcd confirms no renewal of this one.
 
         await roster.beat(b"same")
         assert roster._ask is not None
         await roster._ask("/v3/lease/revoke", {"ID": old})
 
         assert 1 == await roster.count()
+
+
+async def test_a_roster_lists_members_whose_heartbeats_exceed_a_page_and_a_mebibyte(
+    tmp_path: Path,
+) -> None:
+    heartbeats = {f"m{number}": bytes([number]) * 20_000 for number in range(70)}
+    async with etcd_server(tmp_path) as etcd, AsyncExitStack() as stack:
+        for name, heartbeat in heartbeats.items():
+            pair = {"key": f"/cachegrid/work/{name}".encode(), "value": heartbeat}
+            await etcd.ask("/v3/kv/put", msgspec.to_builtins(pair))
+        roster = EtcdRoster(EtcdPeers(endpoints=(etcd.url,)), "work", "m0", 600)
+        stack.push_async_callback(roster.withdraw)
+
+        assert heartbeats == await roster.beat(heartbeats["m0"])
+
+
+async def test_a_member_withdraws_a_heartbeat_whose_confirmation_was_lost(tmp_path: Path) -> None:
+    async with etcd_server(tmp_path) as etcd:
+        roster = EtcdRoster(EtcdPeers(endpoints=(etcd.url,)), "work", "a", 600)
+
+        async def ask(path: str, question: Json) -> Json:
+            answer: Json = await etcd.ask(path, question)
+            if path == "/v3/kv/put":
+                raise EtcdError("the connection was lost")
+            return answer
+
+        roster._ask = ask
+        with pytest.raises(StorageFailedError):
+            await roster.beat(b"alive")
+        assert 1 == await roster.count()
+
+        await roster.withdraw()
+
+        assert 0 == await roster.count()
 
 
 async def test_workers_with_different_keepers_are_refused(postgres: Postgres) -> None:
