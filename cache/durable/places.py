@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from importlib.util import find_spec
@@ -240,7 +241,7 @@ def _in_postgres(
     from cache.durable.postgres.connection import describe  # noqa: PLC0415  # psycopg is an extra.
 
     describe(url)
-    if isinstance(keeper, str) and keeper.startswith("etcd://"):
+    if isinstance(keeper, str) and re.fullmatch(r"etcd://([^,/@]+:\d+,)*[^,/@]+:\d+/?", keeper):
         servers = keeper.removeprefix("etcd://").split(",")
         keeper = EtcdPeers(endpoints=tuple(f"http://{server}" for server in servers))
     if not isinstance(keeper, EtcdPeers | None):

@@ -67,11 +67,10 @@ class EtcdPeers(Discovery):
         given = self.endpoints
         is_list = isinstance(given, Sequence) and not isinstance(given, str)
         require(is_list and len(given) > 0, "EtcdPeers endpoints", given, "must be a list of URLs")
+        for url in given:
+            shown = re.sub(r"[^/]*@", "…@", str(url))
+            require(_is_url(url), "EtcdPeers endpoints", shown, "must be http(s)://HOST:PORT")
         object.__setattr__(self, "endpoints", tuple(url.rstrip("/") for url in given))
-        for url in self.endpoints:
-            parts, shown = urlsplit(url), re.sub(r"[^/]*@", "…@", url)
-            is_url = parts.scheme in ("http", "https") and parts.hostname and not parts.username
-            require(bool(is_url), "EtcdPeers endpoints", shown, "must be http(s)://HOST:PORT")
         is_prefix = isinstance(self.prefix, str) and bool(self.prefix.strip("/"))
         require(is_prefix, "EtcdPeers prefix", self.prefix, "must be text, such as /cachegrid")
         number = isinstance(self.lease, (int, float)) and not isinstance(self.lease, bool)
@@ -162,3 +161,12 @@ class EtcdPresence(Presence):
         if self._folder is not None:
             async with asyncio.timeout(WITHDRAW_TIMEOUT), self._gateway.session() as ask:
                 await self._folder.withdraw(ask)
+
+
+def _is_url(url: object) -> bool:
+    """Return whether `url` names an HTTP server, and has no password that an error could show."""
+    try:
+        parts = urlsplit(url if isinstance(url, str) and "@" not in url else "")
+        return parts.scheme in ("http", "https") and bool(parts.hostname) and parts.port != 0
+    except ValueError:
+        return False

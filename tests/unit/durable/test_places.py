@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 import cache
-from cache.cluster import ClusterConfig, Node
+from cache.cluster import ClusterConfig, EtcdPeers, Node
 from cache.durable import App
-from cache.durable.places import OnCluster, OnHost
+from cache.durable.places import InPostgres, OnCluster, OnHost
 from cache.errors import ConfigError
 
 
@@ -31,6 +31,11 @@ from cache.errors import ConfigError
             "keeper= and network= apply only to a postgresql:// URL",
         ),
         ("postgresql://a/b", {"keeper": "a:1"}, "keeper: write etcd://HOST:PORT"),
+        ("postgresql://a/b", {"keeper": "etcd://a"}, "keeper: write etcd://HOST:PORT"),
+        ("postgresql://a/b", {"keeper": "etcd://a:1,b"}, "keeper: write etcd://HOST:PORT"),
+        ("postgresql://a/b", {"keeper": "etcd://a:1/jobs"}, "keeper: write etcd://HOST:PORT"),
+        ("postgresql://a/b", {"keeper": "etcd://:hunter2@a:1"}, "keeper: write etcd://HOST:PORT"),
+        ("postgresql://a/b", {"keeper": "etcd://a:70000"}, "must be http.s.://HOST:PORT"),
         ("postgresql://ada:hunter2%@a/b", {}, "the PostgreSQL URL is malformed"),
         ("postgresql://ada:x@hunter2@a/b", {}, "the PostgreSQL URL is malformed"),
         ("postgresql://ada:x/hunter2@a/b", {}, "the PostgreSQL URL is malformed"),
@@ -42,6 +47,13 @@ def test_a_place_that_cannot_store_work_is_refused(where: Any, options: Any, pro
         App(where, **options)
 
     assert "hunter2" not in str(raised.value)
+
+
+def test_a_keeper_may_name_several_servers() -> None:
+    place = App("postgresql://a/b", keeper="etcd://etcd-1.local:2379,[::1]:2380/")._place
+
+    assert isinstance(place, InPostgres)
+    assert EtcdPeers(endpoints=("http://etcd-1.local:2379", "http://[::1]:2380")) == place.etcd
 
 
 def test_a_cluster_without_disks_needs_consent_unless_this_member_has_no_vote() -> None:

@@ -123,6 +123,9 @@ def test_without_dnspython_what_needs_it_says_so(monkeypatch: pytest.MonkeyPatch
         (lambda: EtcdPeers(endpoints=()), "EtcdPeers endpoints"),
         (lambda: EtcdPeers(endpoints="http://a:1"), "EtcdPeers endpoints"),  # type: ignore[arg-type]
         (lambda: EtcdPeers(endpoints=("a:1",)), "EtcdPeers endpoints"),
+        (lambda: EtcdPeers(endpoints=("http://a:x",)), "EtcdPeers endpoints"),
+        (lambda: EtcdPeers(endpoints=("http://[",)), "EtcdPeers endpoints"),
+        (lambda: EtcdPeers(endpoints=("http://:secret!@a:1",)), "EtcdPeers endpoints"),
         (lambda: EtcdPeers(prefix="/"), "EtcdPeers prefix"),
         (lambda: EtcdPeers(lease=1), "EtcdPeers lease"),
         (lambda: EtcdPeers(password="secret!"), "EtcdPeers username"),
