@@ -18,6 +18,7 @@ from psycopg.conninfo import (
     make_conninfo,
     timeout_from_conninfo,
 )
+from psycopg.pq import TransactionStatus
 
 from cache.cluster.transport.inherited import let_go
 from cache.errors import ConfigError, StorageFailedError, StorageFullError
@@ -104,13 +105,19 @@ class Database:
                 return await self._run(connection, statement, values, timeout, is_long=is_long)
             except (psycopg.Error, TimeoutError) as error:
                 # After a fail-over, only a new connection can reach the new primary.
-                is_standby = isinstance(error, psycopg.errors.ReadOnlySqlTransaction)
-                if is_standby or (self._connection is not None and self._connection.closed):
+                if isinstance(error, psycopg.errors.ReadOnlySqlTransaction):
                     await self.close()
                 is_full = isinstance(error, psycopg.errors.DiskFull)
                 kind = StorageFullError if is_full else StorageFailedError
                 problem = " ".join(str(error).split()) or f"no response in {timeout:g} s"
                 raise kind(f"{describe(self._url)}: {problem}") from error
+            finally:
+                # A failure or a cancellation can leave the connection lost, or inside the statement.
+                if (
+                    self._connection
+                    and self._connection.info.transaction_status != TransactionStatus.IDLE
+                ):
+                    await self.close()
 
     async def _connect(self) -> psycopg.AsyncConnection[Row]:
         """Try each address of each host of the URL, until one accepts writes."""

@@ -229,6 +229,23 @@ async def test_a_statement_that_was_given_up_stops_waiting_for_its_lock(postgres
         await holder.close()
 
 
+async def test_a_cancelled_statement_does_not_fail_the_next_one(postgres: Postgres) -> None:
+    """The server is silent, so it confirms no cancellation, and the caller cancels again."""
+    database = Database(postgres.url, 60)
+    try:
+        await database.run("SELECT 1")
+        with postgres.paused():
+            async with asyncio.TaskGroup() as group:
+                statement = group.create_task(database.run("SELECT 2"))
+                while not statement.done():
+                    await asyncio.sleep(0)
+                    statement.cancel()
+
+        assert [(3,)] == await database.run("SELECT 3")
+    finally:
+        await database.close()
+
+
 async def test_a_connection_that_cannot_write_is_replaced(postgres: Postgres) -> None:
     """During a fail-over, the database's name can still lead to the old primary, which is now a standby."""
     database, write = Database(postgres.url, 60), "CREATE TEMPORARY TABLE written ()"
