@@ -4,6 +4,7 @@ import inspect
 import os
 import sys
 from typing import Any, Literal
+from urllib.parse import quote
 
 import msgspec
 from aiohttp import web
@@ -23,23 +24,24 @@ class Call:
     def __call__(self, name: str, kind: Any = str, default: Any = None) -> Any:
         return msgspec.convert(msgspec.convert(self.body, dict).get(name, default), kind)
 
-    def on(self, entities: Any, entity_id: str = "") -> Any:
+    def on(self, entities: Any, name: str = "") -> Any:
         """Return the entity of the path. With a key, a repeated request takes effect once."""
-        keyed = entities.options(key=self.key) if self.key else entities
-        return keyed[entity_id or self.path["id"]]
+        return (entities.options(key=self.key) if self.key else entities)[name or self.path["id"]]
 
 
 async def run_workflow(c: Call, steps: int, fail_at: int | None = None) -> str:
     entity_id, exec_id = c.path["id"], c("exec_id")
     await m.progress[entity_id].break_step(exec_id, fail_at)
-    run = await m.workflow.options(key=f"{entity_id}/{exec_id}").submit(entity_id, exec_id, steps)
+    key = f"{quote(entity_id, safe='')}/{exec_id}"  # Either id may contain a slash.
+    run = await m.workflow.options(key=key).submit(entity_id, exec_id, steps)
     await run.retry()  # This does nothing unless the run has failed before.
     return await run.result()
 
 
 async def send(c: Call) -> None:
     c("target_type", Literal["cross"])  # Only these entities have a mailbox.
-    await c.on(m.mailboxes).send(c("target_id"), c("message"))
+    # A reference checks its id at once. Inside the task, a bad id would fail the run.
+    await c.on(m.mailboxes).send(m.mailboxes[c("target_id")].id, c("message"))
 
 
 async def stored_entities(c: Call) -> dict[str, int]:
@@ -73,7 +75,7 @@ ROUTES = {
     "POST /cross/{id}/receive": lambda c: c.on(m.mailboxes).receive(c("from"), c("message")),
     "GET /cross/{id}/messages": lambda c: c.on(m.mailboxes).messages(),
     "POST /cross/{id}/ping-pong": lambda c: c.on(m.mailboxes).ping_pong(
-        c("partner_id"), c("count", int)
+        m.mailboxes[c("partner_id")].id, c("count", int)
     ),
     "POST /activity/{id}/run": lambda c: m.activities.options(key=c("exec_id"))[c.path["id"]].run(),
     "GET /activity/{id}/log": lambda c: c.on(m.activities).audit_log(),

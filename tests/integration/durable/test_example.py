@@ -303,6 +303,17 @@ async def test_entities_send_messages_and_call_each_other_back(site: Site) -> No
     ]
 
 
+async def test_a_malformed_id_in_a_body_is_the_mistake_of_the_client(site: Site) -> None:
+    bodies = {
+        "send": {"target_type": "cross", "target_id": "", "message": "hello"},
+        "ping-pong": {"partner_id": "", "count": 1},
+    }
+
+    answers = [await site.ask("POST", f"/cross/d/{path}", body) for path, body in bodies.items()]
+
+    assert [(400, {"error": "id='': must be 1 to 256 printable characters"})] * 2 == answers
+
+
 async def test_each_execution_has_its_own_activities(site: Site) -> None:
     actions = ["reserve", "charge", "ship"]
 
@@ -320,6 +331,11 @@ async def test_a_workflow_records_its_steps_in_order(site: Site) -> None:
     execution = {"id": "x", "steps_completed": STEPS, "result": "completed:x"}
     assert execution == await site.get("/workflow/a/execution/x")
     assert [execution] == await site.get("/workflow/a/executions")
+
+
+async def test_a_slash_in_an_id_does_not_confuse_two_workflows(site: Site) -> None:
+    assert "completed:f" == await site.post("/workflow/d%2Fe/run-simple", {"exec_id": "f"})
+    assert "completed:e/f" == await site.post("/workflow/d/run-simple", {"exec_id": "e/f"})
 
 
 async def test_a_failed_workflow_continues_without_repeating_a_step(site: Site) -> None:
