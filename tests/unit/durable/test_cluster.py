@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 from typing import Any
 
@@ -267,6 +267,36 @@ async def test_a_join_moves_shards_without_interrupting_a_body(
     assert 60 == len(steps(events))
     assert all(set(worker.owned()) <= held for worker, held in zip(workers, before, strict=True))
     assert SHARD_COUNT == sum(len(worker.owned()) for worker in cluster.running)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_all_shards_are_in_balance_within_two_seconds_of_a_join_a_leave_or_a_kill(
+    seed: int,
+) -> None:
+    """In balance, each shard is served once, and each worker has its even share, give or take a third."""
+
+    async def scenario(cluster: Cluster[Code]) -> list[float]:
+        one, *_others = [await cluster.start() for _ in range(3)]
+        await cluster.until(cluster.is_settled)
+        for number in range(20):
+            await one.run(one.code.hold.options(key=f"k{number}").submit(b""))
+
+        async def seconds_to_balance(change: Callable[[], Awaitable[object]]) -> float:
+            began_at = cluster.world.now
+            await change()
+            await cluster.until(cluster.is_settled)
+            shares = [len(worker.owned()) * len(cluster.running) for worker in cluster.running]
+            assert [pytest.approx(SHARD_COUNT, rel=1 / 3)] * len(shares) == shares
+            return cluster.world.now - began_at
+
+        async def kill() -> None:
+            cluster.running[0].kill()
+
+        changes = (cluster.start, one.close, cluster.start, kill)
+        return [await seconds_to_balance(change) for change in changes]
+
+    load = partial(Code, [], AppConfig())
+    assert max(seconds := simulate_cluster(load, scenario, size=4, seed=seed)) <= 2, seconds
 
 
 @on_cluster()
