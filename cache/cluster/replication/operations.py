@@ -50,8 +50,10 @@ DROPPED: Final = b"\x01"
 Completed = bytes | OperationRecord
 """The key of a plain write, or the result of another operation."""
 
-LOWEST_INTERVAL: Final = 64
-"""Only one in this many unbatched sets carries `OperationIds.lowest`, because sets leave no results."""
+LOWEST_INTERVAL: Final = 61
+"""An unbatched set carries `OperationIds.lowest` only if its id is a multiple of this, because sets leave no
+results. The number is prime, so that each set in a short loop of operations gets such an id in turn.
+"""
 
 
 class OperationIds:

@@ -255,6 +255,36 @@ async def test_results_are_kept_only_while_they_can_be_asked_for(cluster: TestCl
     assert 0 == sum(map(len, kept))
 
 
+def key_on(cluster: TestCluster, index: int) -> str:
+    """Return a key that this member owns."""
+    users = node_of(cluster, index).map("users")
+    return next(
+        f"k{n}" for n in range(100) if users.owner_of(f"k{n}") == node_of(cluster, index).id
+    )
+
+
+@cluster_test("simulated", size=2, replica_count=1, partition_count=8)
+async def test_an_owner_that_gets_every_second_operation_discards_their_records(
+    cluster: TestCluster,
+) -> None:
+    """The sets get only odd ids, and their owner gets no other request of this caller."""
+    here, there, rounds = key_on(cluster, 0), key_on(cluster, 1), 150
+
+    async def alternate(node: Node) -> None:
+        users = node.map("users")
+        if users._access.operations.last % 2:
+            await users.incr(here)
+        for number in range(rounds):
+            await users.set(there, number)
+            await users.incr(here)
+
+    await cluster.member(0).run(alternate)
+    await cluster.sleep(2 * SWEEP_INTERVAL)
+
+    copies = node_of(cluster, 1)._services.replication.copies.values()
+    assert sum(len(copy.operations) for copy in copies) < rounds / 2
+
+
 @cluster_test("simulated", size=2, replica_count=2, partition_count=8, chunk_bytes=1024)
 async def test_a_new_copy_counts_only_with_the_operations(cluster: TestCluster) -> None:
     """Those whose keys are gone included, and more than fit into one message."""
