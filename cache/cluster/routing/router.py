@@ -19,7 +19,7 @@ from cache.clock import Clock
 from cache.cluster.config import ClusterConfig
 from cache.cluster.config.maps import Policies
 from cache.cluster.ids import Address, MemberId
-from cache.cluster.maps.messages import Get, Set, Value
+from cache.cluster.maps.messages import Get, GetEntry, Set, TimeToLive, Value
 from cache.cluster.near.messages import GetNear
 from cache.cluster.owner.answers import Answer, confirmed, outcome
 from cache.cluster.partitions.table import Table
@@ -163,8 +163,9 @@ class Router:
     ) -> Reply:
         """Run a request on the partition's owner, retrying until the operation timeout or `deadline`."""
         # Any: a map request.
+        is_read = False  # A pipeline passes its deadline, and sends no read after it either.
         if deadline is None:
-            deadline = self.deadline()
+            deadline, is_read = self.deadline(), type(request) in (GetEntry, TimeToLive)
 
         def ask(remaining: float) -> Awaitable[Reply]:
             return self._ask(self.owner(partition), request, remaining)
@@ -172,7 +173,7 @@ class Router:
         if self.on_write is not None:
             self.on_write(request)
         try:
-            return await self._until_answered(ask, deadline)
+            return await self._until_answered(ask, deadline, idempotent=is_read)
         finally:
             if self.on_write is not None:
                 self.on_write(request)

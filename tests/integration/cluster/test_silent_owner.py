@@ -12,8 +12,8 @@ from typing import Any, Final
 
 import pytest
 
-from cache.cluster import DistributedMap
-from cache.errors import CacheError
+from cache.cluster import DistributedMap, Node
+from cache.errors import CacheError, UnavailableError
 from cache.testing import TestCluster, run_cluster
 from tests.integration.counting import Counter, consensus_test
 from tests.integration.inside import node_of, run_on
@@ -183,3 +183,21 @@ def test_a_client_gets_the_next_table_although_all_followed_members_hang(seed: i
         assert old != site.table.id
 
     run_cluster(scenario, size=6, replica_count=3, partition_count=16, seed=seed)
+
+
+@pytest.mark.parametrize("name", ["get", "ttl", "get_entry"])
+def test_a_read_that_times_out_is_rejected(name: str) -> None:
+    """A read applies nothing, so its outcome is never unknown."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        reader = node_of(cluster, 0)
+        key = next(n for n in range(100) if reader.map("users").owner_of(n) != reader.id)
+        await cluster.pause(1)
+
+        async def read(node: Node) -> None:
+            with pytest.raises(UnavailableError, match="no answer within"):
+                await getattr(node.map("users"), name)(key)
+
+        await cluster.member(0).run(read)
+
+    run_cluster(scenario, size=2, replica_count=1, partition_count=8, operation_timeout=0.5)
