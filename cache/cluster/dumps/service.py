@@ -120,7 +120,7 @@ class _Dump:
     written_at: float
     """The instant of writing, on this member's monotonic clock."""
     shares: Sequence[Share] = ()
-    """Set when the dump has been read to its end."""
+    """Read from the last record. A torn dump has none, unless no other host could complete it."""
     evicted: list[Evicted] = field(default_factory=list)
     """Collected by `blocks`. They apply last, because a watermark would stop the dump's own old entries."""
 
@@ -329,7 +329,8 @@ class Dumps:
             self._owned.update(header.owned)
             self._last_run += header.others
             self._awaited.merge(header.awaited, self._clock.monotonic())
-            self._found.append(_Dump(path, file, header, self._clock.monotonic() - age))
+            shares = [Share(header.owned)] if self._is_only_host else []
+            self._found.append(_Dump(path, file, header, self._clock.monotonic() - age, shares))
             return
         file.close()
 
@@ -840,11 +841,10 @@ class Dumps:
         except OSError as error:
             with suppress(OSError):
                 (folder / f"{name}{WAITING}").unlink()
-            logger.warning(
-                "dumps.not_written folder=%s error=%s: the entries of this member are lost",
-                folder,
-                error,
-            )
+            effect = "the next start here may not wait for the hosts that have the entries"
+            if copies:
+                effect = "the entries of this member are lost"
+            logger.warning("dumps.not_written folder=%s error=%s: %s", folder, error, effect)
             return None
         self._written.add(count)
         return count

@@ -14,7 +14,7 @@ from contextlib import AsyncExitStack, ExitStack, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, BinaryIO, Final
-from unittest.mock import AsyncMock, patch
+from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 from msgspec import structs
@@ -567,6 +567,22 @@ async def test_a_host_whose_dump_is_damaged_waits_for_the_others(
     assert (True, [(True, 11), (True, 12)]) == (has_waited, found)
 
 
+async def test_the_only_host_waits_for_no_other_after_a_torn_dump(
+    folder: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """No other host can bring the missing entries."""
+    async with worker(folder) as first:
+        await first.map("shop").set_many(KEYS)
+    [torn] = dumps(folder)
+    torn.write_bytes(torn.read_bytes()[:5_000])
+
+    async with worker(folder) as after:
+        assert 0 < await after.map("shop").size() < len(KEYS)
+
+    warnings = [one.msg.split()[0] for one in caplog.records if one.levelno >= logging.WARNING]
+    assert ["dumps.torn"] == [one for one in warnings if one.startswith("dumps.")]
+
+
 async def test_no_entry_reaches_the_disk_when_dumps_are_turned_off(folder: Path) -> None:
     """The receipt says what was lost then."""
     async with worker(folder, dump_lifetime=None) as first:
@@ -619,6 +635,26 @@ async def test_a_disk_that_fails_is_a_warning(
     assert "No space left" in warnings[0]
     assert str(volume) in warnings[1]
     assert [] == dumps(folder)
+
+
+@pytest.mark.slow
+async def test_a_full_disk_after_a_complete_migration_reports_no_loss(
+    folder: Path,
+    ports: list[int],
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    """The dump would have been empty, because another host has all entries."""
+    leaver, other = await filled([host(folder, ports, index) for index in range(2)])
+    monkeypatch.setattr(service, "append", Mock(side_effect=OSError(errno.ENOSPC, "full")))
+
+    await leaver.drain()
+    found = await other.map("shop").get_many(KEYS)
+    await other.abort()
+
+    [warning] = [one.getMessage() for one in caplog.records if "dumps.not_written" in one.msg]
+    assert KEYS == found
+    assert "lost" not in warning
 
 
 @pytest.mark.parametrize("field", ["dump_dir", "data_dir"])
