@@ -13,7 +13,7 @@ UNSETTLED: Final = -1
 
 
 class Stage(enum.IntEnum):
-    """The part of its life that a member is in."""
+    """The stage of a member's lifecycle."""
 
     STARTING = 0
     SERVING = 1

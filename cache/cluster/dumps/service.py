@@ -136,14 +136,14 @@ class _Dump:
                 self.shares = [Share(record.whole), *record.shares]
 
 
-def _discard_large(block: Block, bytes_max: int) -> None:
+def _expire_large(block: Block, bytes_max: int) -> None:
     """Expire the entries that cannot be replicated, because their partition would get no backup.
 
     Writes that wait for a store stay, because nothing else has them.
     """
     if max(map(len, block.keys)) + max(map(len, filter(None, block.values)), default=0) > bytes_max:
         block.ttls[:] = for_each(block.ttls, len(block.keys))
-        for index, name in enumerate(_names(block)):
+        for index, name in enumerate(_map_names(block)):
             size = len(block.keys[index]) + len(block.values[index] or b"")
             if size > bytes_max and not name.startswith((QUEUE, INTENTS)):
                 block.values[index], block.ttls[index] = b"", 0.0
@@ -160,7 +160,7 @@ def _expire_idle(block: Block, maps: set[str]) -> None:
     """
     block.ttls[:] = for_each(block.ttls, len(block.keys))
     block.origins[:] = for_each(block.origins, len(block.keys))
-    for index, name in enumerate(_names(block)):
+    for index, name in enumerate(_map_names(block)):
         if name in maps and block.values[index] is not None:
             block.ttls[index], block.origins[index] = 0.0, max(0, block.origins[index] - 1)
 
@@ -236,7 +236,7 @@ class Dumps:
         """Files that this member cannot load. It examines each of them once."""
         self._kept: list[tuple[float, Path, BinaryIO]] = []
         """Loaded dumps that are still kept, each with the instant of loading."""
-        self._names: list[str] = []
+        self._dump_names: list[str] = []
         self._shares: list[Share] = []
         """The names and shares of the dumps that were found, until this member serves."""
         self._owned: set[int] = set()
@@ -316,7 +316,7 @@ class Dumps:
             return
         if not isinstance(header, Header):
             if is_dump(path, FIRST_LINE):  # Its entries may also be on other hosts.
-                self._names.append(path.stem)
+                self._dump_names.append(path.stem)
                 self._remove(path, file)
                 return
             self._ignore(path, NO_DUMP)
@@ -324,7 +324,7 @@ class Dumps:
             theirs = f"cluster_name={header.cluster!r} and partition_count={header.partition_count}"
             self._ignore(path, f"it has {theirs}, this member has other settings")
         else:
-            self._names.append(path.stem)
+            self._dump_names.append(path.stem)
             self._replication.hlc.observe(header.hlc, self._replication.clock.wall())
             self._owned.update(header.owned)
             self._last_run += header.others
@@ -416,7 +416,7 @@ class Dumps:
     def _blocks_of(self, dump: _Dump) -> Iterator[Block]:
         """Yield the blocks of a dump. An entry expires if it exceeds a frame or its map's `max_idle`."""
         for block in dump.blocks():
-            _discard_large(block, self._config.limits.frame_bytes_max - FRAME_RESERVE_BYTES)
+            _expire_large(block, self._config.limits.frame_bytes_max - FRAME_RESERVE_BYTES)
             age, policies = self._clock.monotonic() - dump.written_at, self._replication.policies
             if idle := {name for name in block.maps if age >= policies.of(name).max_idle}:
                 _expire_idle(block, idle)
@@ -431,13 +431,13 @@ class Dumps:
             block.values,
             block.hlcs,
             [replication.shared_origin(origin) for origin in block.origins],
-            self._left(block, written_at),
+            self._ttls_left(block, written_at),
             now=now,
             tombstone_lifetime=self._config.tombstone_lifetime,
         )
         replica, start = replication.copy_of(block.partition), 0
         if replica.watermarks():
-            rows = zip(_names(block), block.keys, entries, strict=True)
+            rows = zip(_map_names(block), block.keys, entries, strict=True)
             entries = [replica.screen(*row, now) for row in rows]
         for name, count in zip(block.maps, block.counts, strict=True):
             end = start + count
@@ -459,7 +459,7 @@ class Dumps:
         replication, partitions = self._replication, range(self._config.partition_count)
         return [(one, replication.copy_of(one), (replication.member,)) for one in partitions]
 
-    def _left(self, block: Block, written_at: float) -> Sequence[float]:
+    def _ttls_left(self, block: Block, written_at: float) -> Sequence[float]:
         """Return the seconds that entries have left.
 
         Deletes are remembered for the full `tombstone_lifetime` again if other hosts may start later.
@@ -544,7 +544,7 @@ class Dumps:
         self._replication.set_awaiting_dumps(awaits=False)
         self._replication.partitions.expects_dumps = False
         if self._folder is not None:
-            self._replication.scope.spawn(self._look(), name="dumps")
+            self._replication.scope.spawn(self._watch_folder(), name="dumps")
 
     def _others(self) -> list[Member]:
         local = self._membership.local().id
@@ -595,8 +595,8 @@ class Dumps:
             return Offer(block.partition, [], [], block.evictions)
         size = len(block.keys)
         columns = zip(
-            *(_names(block), block.keys, block.values, block.hlcs),
-            *(for_each(block.origins, size), for_each(self._left(block, written_at), size)),
+            *(_map_names(block), block.keys, block.values, block.hlcs),
+            *(for_each(block.origins, size), for_each(self._ttls_left(block, written_at), size)),
             strict=True,
         )
         operations = _operations(block, self._clock.monotonic() - written_at)
@@ -617,8 +617,8 @@ class Dumps:
             before=history.before,
             downtime=history.downtime,
             was_last=len(self._owned) >= self._config.partition_count,
-            expects_dumps=stage is Stage.STARTING and (bool(self._names) or saw_dumping),
-            dumps=tuple(self._names),
+            expects_dumps=stage is Stage.STARTING and (bool(self._dump_names) or saw_dumping),
+            dumps=tuple(self._dump_names),
             shares=tuple(self._shares),
             settled_version=self._settled_version(),
             awaited=self._awaited.report(self._clock.monotonic()),
@@ -647,17 +647,17 @@ class Dumps:
         `is_late` means that absent hosts are no longer awaited.
         """
         others = self._others()
-        told = [one for one in await asyncio.gather(*map(self._ask, others)) if one is not None]
+        answers = [one for one in await asyncio.gather(*map(self._ask, others)) if one is not None]
         if not self._history.is_known:
             now = self._clock.monotonic()
-            if known := [answer for answer in told if answer.lived < math.inf]:
+            if known := [answer for answer in answers if answer.lived < math.inf]:
                 self._history = DeleteHistory(
                     now - known[0].lived, known[0].before, known[0].downtime
                 )
-            elif len(told) == len(others) and (
-                is_late or knows_last_run([self._progress(), *told])
+            elif len(answers) == len(others) and (
+                is_late or knows_last_run([self._progress(), *answers])
             ):
-                self._history = self._history_of_dumps([one for one in told if one.is_loading])
+                self._history = self._history_of_dumps([one for one in answers if one.is_loading])
 
     async def _ask(self, member: Member) -> StartProgress | None:
         try:
@@ -678,10 +678,10 @@ class Dumps:
 
     # -- while serving -----------------------------------------------------------------------
 
-    async def _look(self) -> None:
+    async def _watch_folder(self) -> None:
         """Remove dumps whose entries others have, and load those whose reader or writer was killed."""
         while True:
-            self._names, self._shares = [], []
+            self._dump_names, self._shares = [], []
             await asyncio.sleep(LOOK_INTERVAL)
             self.discard_copied()
             if self._stage is Stage.SERVING:
@@ -750,7 +750,7 @@ class Dumps:
     def _follow(self, table: Table) -> None:
         """Record the replicas of this leaving member. Stop serving if one replaces a dumped partition."""
         if not self._is_only_host:
-            self._this_run.update(_name(member.id) for member in self._others())
+            self._this_run.update(_dump_name(member.id) for member in self._others())
         for partition, row in enumerate(table.rows):
             if self._replication.member not in row.replicas:
                 continue
@@ -801,7 +801,9 @@ class Dumps:
         for partition in sorted(self._held):
             row = table.rows[partition]
             if self._stage is Stage.DUMPING and me in row.replicas:
-                shares.setdefault((tuple(map(_name, row.replicas)), None), []).append(partition)
+                shares.setdefault((tuple(map(_dump_name, row.replicas)), None), []).append(
+                    partition
+                )
             if row.owner not in (me, None):
                 shares.setdefault(((), row.owner), []).append(partition)
         return owned, End(
@@ -811,7 +813,7 @@ class Dumps:
     async def _write(self, folder: Path, copies: Mapping[int, PartitionReplica]) -> int | None:
         self.discard()  # Older dumps must go even if the new one cannot be written.
         now, count = self._clock.monotonic(), 0
-        name = _name(self._replication.member)
+        name = _dump_name(self._replication.member)
         owned, end = self._holdings()
         header = Header(
             cluster=self._config.cluster_name,
@@ -860,12 +862,12 @@ def _blocks(partition: int, replica: PartitionReplica, now: float) -> Iterator[B
         done = []
 
 
-def _name(member: MemberId) -> str:
+def _dump_name(member: MemberId) -> str:
     """Return the name of a member's dump, without the suffix."""
     return member.replace(GENERATION_SEPARATOR, ".")
 
 
-def _names(block: Block) -> list[str]:
+def _map_names(block: Block) -> list[str]:
     """Return the name of the map of each entry."""
     pairs = zip(block.maps, block.counts, strict=True)
     return [name for name, count in pairs for _ in range(count)]

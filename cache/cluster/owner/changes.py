@@ -20,7 +20,7 @@ class Follower(Protocol):
     def on_serving(
         self, partition: int, before: PartitionReplica | None, now: PartitionReplica | None
     ) -> None:
-        """Handle that this member starts or stops serving a partition, before another member may serve it."""
+        """Handle the start or end of serving a partition here, before another member may serve it."""
         ...
 
     def on_change(

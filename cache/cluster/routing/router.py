@@ -184,6 +184,7 @@ class Router:
         """Write a key unconditionally, retrying until the operation timeout.
 
         This is the hot path of writes, so the first attempt bypasses the retry loop and may join a batch.
+        The three branches are: no shortcut applies; another member owns the key; this member owns it.
         """
         if self.on_write is not None:
             self.on_write(Set(map_name, partition, key, value, ttl, 0))
@@ -395,6 +396,7 @@ class Router:
         """Send each request to its member, once and concurrently; return the replies and errors.
 
         The requests get `share` of the operation timeout, which leaves the rest for the caller's retries.
+        A local handler that returns a coroutine starts only after the requests before it have ended.
         """
         # Any: a map request.
         timeout = share * self.config.operation_timeout
