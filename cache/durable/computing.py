@@ -13,9 +13,9 @@ from contextvars import Context
 from functools import partial
 
 from cache.durable.catalog import TaskSpec
-from cache.durable.frames import CURRENT, Stepless
+from cache.durable.frames import Stepless
 from cache.durable.messages import Compute, Progress, Release, Reserve, Stage, WorkerRequest
-from cache.durable.owner.branch import call_function
+from cache.durable.owner.branch import attempt_task
 from cache.durable.owner.gates import Gate, Slot
 from cache.durable.owner.shard import Workplace
 from cache.durable.owner.stacks import awaits_lock
@@ -130,23 +130,12 @@ class Computations:
             args, kwargs = spec.signature.decode(request.arguments)
         except CodecError as error:
             return Progress(Stage.CHANGED, str(error).encode())
-        CURRENT.set(Stepless(request.call_id, request.token, request.version))
-        threads, limit = self._workplace.threads, None
+        frame = Stepless(request.call_id, request.token, request.version)
         try:
-            codec = spec.signature.result  # It may raise, which must precede the body's effects.
-            if not spec.is_async:
-                await threads.reserve()
-            async with asyncio.timeout(spec.timeout) as limit:
-                result = await call_function(spec, args, kwargs, threads)
-            size_max = self._workplace.config.payload_bytes_max
-            return Progress(
-                Stage.ENDED, codec.encode(result, f"the result of {spec.name}", size_max)
-            )
+            result = await attempt_task(spec, args, kwargs, frame, self._workplace)
         except Exception as error:  # noqa: BLE001  # The root of the application's code.
-            is_late = isinstance(error, TimeoutError) and limit is not None and limit.expired()
-            return Progress(
-                Stage.ENDED, failure=Failure.of(spec.timeout_error() if is_late else error)
-            )
+            return Progress(Stage.ENDED, failure=Failure.of(error))
+        return Progress(Stage.ENDED, result)
 
     def _gone(self) -> Progress:
         return Progress(Stage.GONE, is_leaving=not self._workplace.is_worker)

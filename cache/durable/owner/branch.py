@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import sys
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import partial
 from types import FrameType
 from typing import Any, Final, NoReturn, TypeVar
@@ -17,6 +17,7 @@ from cache.durable.catalog import TaskSpec, backoff
 from cache.durable.errors import TooLargeError, UsageError
 from cache.durable.frames import CURRENT, Frame, Stepless
 from cache.durable.owner.execution import Changed, Execution, Outcome, Restarted, Wait
+from cache.durable.owner.shard import Workplace
 from cache.durable.owner.stacks import time_left
 from cache.durable.owner.threads import Threads
 from cache.durable.records import Attempt, StepKind, StepRecord, Why
@@ -157,36 +158,21 @@ class Branch(Frame):
         self.execution.run.record.may_hide_timeout |= may_be_hidden
         return left + self.execution.workplace.clock.wall()
 
-    async def invoke(
+    def invoke(
         self, spec: TaskSpec, args: tuple[object, ...], kwargs: Mapping[str, object]
-    ) -> bytes:
-        """Run one attempt of a task as the body of this branch; return its encoded result."""
-        workplace = self.execution.workplace
-        codec = spec.signature.result  # It may raise, which must come before the body's effects.
-        if not spec.is_async:  # Before the timeout begins, or a task could fail without running.
-            await workplace.threads.reserve()
-        previous = CURRENT.set(self)
+    ) -> Awaitable[bytes]:
+        """Run one attempt of a task as the body of this branch, see `attempt_task`."""
+        return attempt_task(spec, args, kwargs, self, self.execution.workplace, self._track)
+
+    @contextmanager
+    def _track(self, limit: asyncio.Timeout, seconds: float) -> Iterator[None]:
+        """Let the steps and the next owner know the timeout of this branch's body."""
+        self._limits += (limit,)
+        self.execution.deadlines.append(deadline := self.execution.workplace.clock.wall() + seconds)
         try:
-            if spec.timeout is None:
-                result = await call_function(spec, args, kwargs, workplace.threads)
-            else:
-                self.execution.deadlines.append(deadline := workplace.clock.wall() + spec.timeout)
-                try:
-                    async with asyncio.timeout(spec.timeout) as own:
-                        self._limits += (own,)
-                        result = await call_function(spec, args, kwargs, workplace.threads)
-                finally:
-                    self.execution.deadlines.remove(deadline)
-        except TimeoutError as error:
-            if spec.timeout is None or not own.expired():
-                raise
-            raise spec.timeout_error() from error
+            yield
         finally:
-            # The garbage collector closes a coroutine in another context.
-            with suppress(ValueError):
-                CURRENT.reset(previous)
-        limit = workplace.config.payload_bytes_max
-        return codec.encode(result, f"the result of {spec.name}", limit)
+            self.execution.deadlines.remove(deadline)
 
     async def step(self, kind: StepKind, name: str, digest: int, work: Work) -> bytes:
         """Return the recorded result of the next step, or raise its error. Run it first if it has neither."""
@@ -433,6 +419,39 @@ def decode_result(decode: Callable[[bytes], T], result: bytes, name: str) -> T:
         if isinstance(branch := CURRENT.get(), Branch):
             branch.stop(Changed(f"the recorded result of {name}: {error}"))
         raise
+
+
+async def attempt_task(
+    spec: TaskSpec,
+    args: tuple[object, ...],
+    kwargs: Mapping[str, object],
+    frame: Frame,
+    workplace: Workplace,
+    track: Callable[[asyncio.Timeout, float], AbstractContextManager[None]] | None = None,
+) -> bytes:
+    """Call a task once in `frame`, within its timeout; return its encoded result.
+
+    Runs, steps and placed calls all use this function. `track` encloses a call that has a timeout.
+    """
+    codec = spec.signature.result  # It may raise, which must come before the body's effects.
+    if not spec.is_async:  # Before the timeout begins, or a task could fail without running.
+        await workplace.threads.reserve()
+    previous = CURRENT.set(frame)
+    try:
+        if spec.timeout is None:
+            result = await call_function(spec, args, kwargs, workplace.threads)
+        else:
+            async with asyncio.timeout(spec.timeout) as limit:
+                with nullcontext() if track is None else track(limit, spec.timeout):
+                    result = await call_function(spec, args, kwargs, workplace.threads)
+    except TimeoutError as error:
+        if spec.timeout is None or not limit.expired():
+            raise
+        raise spec.timeout_error() from error
+    finally:
+        with suppress(ValueError):  # The garbage collector closes a coroutine in another context.
+            CURRENT.reset(previous)
+    return codec.encode(result, f"the result of {spec.name}", workplace.config.payload_bytes_max)
 
 
 async def call_function(
