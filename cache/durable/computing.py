@@ -1,7 +1,15 @@
 """`Computations`: executes the runs that owners place on this worker. `owner/dispatch.py` is their side.
 
-A *reservation* holds a slot, then the running call, then its outcome. It ends when its owner releases it, is
-gone, or stops asking. Nothing here is stored: the owner records the outcome, or repeats the run.
+A *reservation* holds a slot, then the running call, then its outcome. Nothing here is stored: the owner
+records the outcome, or repeats the run.
+
+    from       to         cause
+    -          QUEUED     the first `Reserve`
+    QUEUED     RESERVED   the gates grant the slot
+    RESERVED   RUNNING    the first `Compute`
+    RUNNING    ENDED      the call returns, raises, or ends after a cancellation
+    RUNNING    CHANGED    the arguments do not fit the code
+    any other  GONE       the owner releases it, is gone, or lets its lease expire
 """
 
 from __future__ import annotations
@@ -11,6 +19,7 @@ from collections.abc import Collection
 from contextlib import suppress
 from contextvars import Context
 from functools import partial
+from typing import Final
 
 from cache.durable.catalog import TaskSpec
 from cache.durable.frames import Stepless
@@ -21,6 +30,14 @@ from cache.durable.owner.shard import Workplace
 from cache.durable.owner.stacks import awaits_lock
 from cache.durable.values import Failure
 from cache.errors import CodecError
+
+_PREVIOUS: Final = {
+    Stage.RESERVED: Stage.QUEUED,
+    Stage.RUNNING: Stage.RESERVED,
+    Stage.ENDED: Stage.RUNNING,
+    Stage.CHANGED: Stage.RUNNING,
+}
+"""The only stage from which a reservation can reach each of these."""
 
 
 class _Reservation:
@@ -34,11 +51,18 @@ class _Reservation:
         granted = partial(self.advance, Progress(Stage.RESERVED))
         self.slot = Slot(list(gates), granted, request.priority, gates)
         self.task: asyncio.Task[None] | None = None
-        self.is_cancelled = False
         self.lease: asyncio.TimerHandle | None = None
+        self.is_cancelled = False
+        """Whether the owner has cancelled the call. A repeated request must not end its clean-up."""
+
+    @property
+    def stage(self) -> Stage:
+        """The current stage."""
+        return self.progress.stage
 
     def advance(self, progress: Progress) -> None:
-        """Wake the requests that wait for the next stage."""
+        """Enter the next stage, and wake the requests that wait for it."""
+        assert progress.stage is Stage.GONE or self.stage is _PREVIOUS[progress.stage]
         self.progress = progress
         self.changed.set()
         self.changed = asyncio.Event()
@@ -55,7 +79,7 @@ class Computations:
     @property
     def is_idle(self) -> bool:
         """Whether no call executes here, and no outcome waits for its owner."""
-        return all(one.progress.stage is Stage.QUEUED for one in self._reservations.values())
+        return all(one.stage is Stage.QUEUED for one in self._reservations.values())
 
     async def serve(self, request: WorkerRequest) -> Progress:
         """Apply a request. While the reservation is queued or running, wait a little for the next stage."""
@@ -65,22 +89,19 @@ class Computations:
             self._reserve(request)
         if (reservation := self._reservations.get(request.id)) is None:
             return self._gone()
-        config = self._workplace.config
-        if reservation.lease is not None:
-            reservation.lease.cancel()
-        loop = asyncio.get_running_loop()
-        reservation.lease = loop.call_later(config.reservation_lease, self._drop, request.id)
-        if isinstance(request, Reserve):
-            reservation.slot.reorder(request.priority)
-            if not request.may_wait:
-                return reservation.progress
-        if isinstance(request, Release) and reservation.task and not reservation.is_cancelled:
-            reservation.is_cancelled = reservation.task.cancel()
-        if isinstance(request, Compute) and reservation.progress.stage is Stage.RESERVED:
-            self._start(reservation, request)
-        if reservation.progress.stage in (Stage.QUEUED, Stage.RUNNING):
+        self._renew(request.id, reservation)
+        match request, reservation.stage:
+            case Reserve(priority=priority), Stage.QUEUED:
+                reservation.slot.reorder(priority)
+            case Compute() as compute, Stage.RESERVED:
+                self._start(reservation, compute)
+            case Release(), Stage.RUNNING if not reservation.is_cancelled:
+                assert reservation.task is not None
+                reservation.is_cancelled = reservation.task.cancel()
+        may_wait = isinstance(request, Compute) or request.may_wait
+        if may_wait and reservation.stage in (Stage.QUEUED, Stage.RUNNING):
             with suppress(TimeoutError):
-                async with asyncio.timeout(config.reservation_hold):
+                async with asyncio.timeout(self._workplace.config.reservation_hold):
                     await reservation.changed.wait()
         return reservation.progress
 
@@ -107,15 +128,21 @@ class Computations:
         reservation = self._reservations[request.id] = _Reservation(request, spec, gates)
         reservation.slot.request()
 
+    def _renew(self, name: str, reservation: _Reservation) -> None:
+        if reservation.lease is not None:
+            reservation.lease.cancel()
+        lease = self._workplace.config.reservation_lease
+        reservation.lease = asyncio.get_running_loop().call_later(lease, self._drop, name)
+
     def _start(self, reservation: _Reservation, request: Compute) -> None:
         async def compute() -> None:
             outcome = await self._call(reservation.spec, request)
-            if reservation.progress.stage is Stage.RUNNING:
+            if reservation.stage is Stage.RUNNING:  # Otherwise it is gone.
                 reservation.advance(outcome)
 
         def end(_: object) -> None:
             reservation.slot.release()
-            if reservation.progress.stage is Stage.RUNNING:
+            if reservation.stage is Stage.RUNNING:
                 failure = Failure.of(reservation.spec.cancelled_error())
                 reservation.advance(Progress(Stage.ENDED, failure=failure))
 

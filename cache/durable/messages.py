@@ -135,7 +135,7 @@ WorkerRequest = Reserve | Compute | Release
 
 
 class Stage(IntEnum):
-    """The state of a reservation. The numbers are on the wire."""
+    """The state of a reservation; `computing.py` has the transitions. The numbers are on the wire."""
 
     GONE = 0
     QUEUED = 1

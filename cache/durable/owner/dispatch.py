@@ -3,6 +3,15 @@
 The runs of one task and one selection wait in a *lane*. While any waits, the lane queues for one slot at each
 selected worker. Whichever worker has a free slot first gets the first run, so nobody polls a busy worker.
 The lane queues with the priority of its first run, and notifies the workers when that changes.
+
+A `RemoteSlot` is the owner's handle of one reservation. It passes through these methods of `Dispatcher`:
+
+    stage at the worker   method          request            until
+    QUEUED                `_reserve`      `Reserve`          the worker has a slot, or no run waits
+    RESERVED              `_renew_later`  `Reserve`          the start of the run is stored
+    RUNNING               `compute`       `Compute`          the call ends
+    RUNNING, cancelled    `compute`       waiting `Release`  the call has cleaned up
+    any                   `_release`      `Release`
 """
 
 from __future__ import annotations
@@ -37,8 +46,8 @@ CallWorker = Callable[[Address, WorkerRequest, float], Awaitable[Progress]]
 
 
 @dataclass(eq=False, slots=True)
-class Reservation:
-    """A slot in a worker."""
+class RemoteSlot:
+    """A slot that this owner has reserved in a worker, or queues for."""
 
     id: str
     worker: str
@@ -56,18 +65,24 @@ class Reservation:
 
 
 class Lane(Gate):
-    """The last gate of a placed run. It admits a run for each slot that a worker grants."""
+    """The last gate of a placed run. Each admitted run holds a slot in a worker until it leaves the gate."""
 
-    def __init__(self, wish: Reserve, on_waiting: Callable[[Lane], None]) -> None:
+    def __init__(
+        self,
+        wish: Reserve,
+        on_waiting: Callable[[Lane], None],
+        on_left: Callable[[RemoteSlot], None],
+    ) -> None:
         super().__init__(0)
         self.wish = wish
         """The request for a slot, without its id, worker and priority."""
         self.asked: set[str] = set()
         """The workers at which it queues."""
-        self.granted: Reservation | None = None
         self.requests: dict[asyncio.Timeout, int] = {}
         """The priority of each open request for a slot, by the timeout that interrupts it."""
+        self._admitted: dict[Slot, RemoteSlot] = {}
         self._on_waiting = on_waiting
+        self._on_left = on_left
 
     def enter(self, slot: Slot) -> None:
         """See `Gate.enter`."""
@@ -77,10 +92,19 @@ class Lane(Gate):
         if is_first:
             self._on_waiting(self)
 
-    def take(self) -> Reservation | None:
-        """Return the slot for the run that is being admitted. That run must release it."""
-        granted, self.granted = self.granted, None
-        return granted
+    def assign(self, slot: Slot, remote: RemoteSlot) -> None:
+        """Admit a waiting run, which holds `remote` from now on."""
+        self._admitted[slot] = remote
+        self.admit(slot)
+
+    def remote_of(self, slot: Slot) -> RemoteSlot:
+        """Return the slot in a worker that an admitted run holds."""
+        return self._admitted[slot]
+
+    def leave(self, slot: Slot) -> None:
+        """See `Gate.leave`."""
+        super().leave(slot)
+        self._on_left(self._admitted.pop(slot))
 
     def _remove(self, slot: Slot) -> None:
         super()._remove(slot)
@@ -104,17 +128,17 @@ class Dispatcher:
         self._holds = holds
         self._members: Mapping[str, Offer] = {}
         self._lanes: WeakValueDictionary[str, Lane] = WeakValueDictionary()
-        self._reservations: dict[Reservation, None] = {}
+        self._remotes: dict[RemoteSlot, None] = {}
 
     def lane(self, task: str, on: Workers, *, is_suspect: bool) -> Lane:
         """Return the gate for the runs of a task with this selection."""
         wish = Reserve("", self._workplace.member, "", task, on, 0, is_suspect)
-        return self._lanes.setdefault(repr(wish), Lane(wish, self._ask_workers))
+        return self._lanes.setdefault(repr(wish), Lane(wish, self._ask_workers, self._release))
 
     def follow(self, members: Mapping[str, Offer]) -> Collection[str]:
         """Replace the list of living members, which begins with this one; return those that are gone."""
         gone, self._members = self._members.keys() - members.keys(), members
-        for one in self._reservations:
+        for one in self._remotes:
             one.offer = members.get(one.worker, one.offer)
             if one.worker in gone and one.limit is not None and not one.limit.expired():
                 one.limit.reschedule(0)
@@ -126,54 +150,51 @@ class Dispatcher:
         """Return whether the latest list of living members includes `member`."""
         return member in self._members
 
-    async def compute(self, reservation: Reservation, run: StoredRun) -> Outcome:
-        """Let a worker execute one attempt of a run. The caller releases the reservation."""
-        reservation.stop_renewal()
+    async def compute(self, remote: RemoteSlot, run: StoredRun) -> Outcome:
+        """Let a worker execute one attempt of a run."""
+        remote.stop_renewal()
         record = run.record
         call_id = record.call_id or record.id
-        request = Compute(reservation.id, call_id, run.shard.token, record.version, run.arguments)
+        request = Compute(remote.id, call_id, run.shard.token, record.version, run.arguments)
         try:
-            while (progress := await self._ask(reservation, request)).stage is Stage.RUNNING:
+            while (progress := await self._ask(remote, request)).stage is Stage.RUNNING:
                 request = replace(request, arguments=b"")
         except asyncio.CancelledError:
             # The run keeps its place in its queue while the call cleans up. A halt ends this wait.
             if record.state is RunState.CANCELLED and not run.shard.is_lost:
-                cancel = Release(reservation.id, may_wait=True)
-                while (await self._ask(reservation, cancel)).stage is Stage.RUNNING:
+                cancel = Release(remote.id, may_wait=True)
+                while (await self._ask(remote, cancel)).stage is Stage.RUNNING:
                     pass
             raise
         if progress.stage is Stage.ENDED:
             return progress.failure or progress.value
         if progress.stage is Stage.CHANGED:
             return Changed(progress.value.decode())
-        is_leaving = progress.is_leaving or reservation.offer.rank is Rank.LEAVING
+        is_leaving = progress.is_leaving or remote.offer.rank is Rank.LEAVING
         return Interrupted(is_crash=not is_leaving)
 
-    def release(self, reservation: Reservation) -> None:
+    def _release(self, remote: RemoteSlot) -> None:
         """Ask the worker to cancel the call and to discard it. If that fails, the lease expires."""
-        reservation.stop_renewal()
-        del self._reservations[reservation]
-        self._spawn(self._release(reservation), "release")
+        remote.stop_renewal()
+        del self._remotes[remote]
+        self._spawn(self._ask(remote, Release(remote.id)), "release")
 
-    async def _release(self, reservation: Reservation) -> None:
-        await self._ask(reservation, Release(reservation.id))
-
-    def _renew_later(self, reservation: Reservation, wish: Reserve) -> None:
+    def _renew_later(self, remote: RemoteSlot, wish: Reserve) -> None:
         """Keep a granted slot. If its lease expired, a stalled store would look like a crashed worker."""
         config = self._workplace.config
 
         async def send() -> None:
-            request = replace(wish, id=reservation.id, worker=reservation.worker)
+            request = replace(wish, id=remote.id, worker=remote.worker)
             with suppress(CacheError):
-                await self._send(reservation.offer.address, request, config.reservation_lease)
+                await self._send(remote.offer.address, request, config.reservation_lease)
 
         def renew() -> None:
             self._spawn(send(), "renew")
-            self._renew_later(reservation, wish)
+            self._renew_later(remote, wish)
 
-        reservation.renewal = asyncio.get_running_loop().call_later(config.reservation_hold, renew)
+        remote.renewal = asyncio.get_running_loop().call_later(config.reservation_hold, renew)
 
-    def _spawn(self, work: Coroutine[Any, Any, None], name: str) -> None:
+    def _spawn(self, work: Coroutine[Any, Any, Any], name: str) -> None:
         Context().run(self._workplace.scope.spawn_if_open, work, name=name)
 
     def _ask_workers(self, lane: Lane) -> None:
@@ -196,50 +217,47 @@ class Dispatcher:
         """Pass the runs of a lane to one worker, as its slots become free."""
         rng = self._workplace.rng
         while self._next(lane, worker):
-            reservation = Reservation(f"{rng.getrandbits(96):024x}", worker, self._members[worker])
-            self._reservations[reservation] = None
+            remote = RemoteSlot(f"{rng.getrandbits(96):024x}", worker, self._members[worker])
+            self._remotes[remote] = None
             stage = Stage.QUEUED
             while stage is Stage.QUEUED and (slot := self._next(lane, worker)) is not None:
-                stage = await self._reserve(lane, reservation, slot.priority)
-            lane.granted = reservation
+                stage = await self._reserve(lane, remote, slot.priority)
             if stage is Stage.RESERVED and (slot := self._next(lane, worker)) is not None:
-                self._renew_later(reservation, lane.wish)
-                lane.admit(slot)
-            if lane.take() is not None:
-                self.release(reservation)
+                self._renew_later(remote, lane.wish)
+                lane.assign(slot, remote)
+            else:
+                self._release(remote)
             if stage is Stage.GONE:
                 await asyncio.sleep(REFUSAL_INTERVAL)
         lane.asked.discard(worker)
 
-    async def _reserve(self, lane: Lane, reservation: Reservation, priority: int) -> Stage:
+    async def _reserve(self, lane: Lane, remote: RemoteSlot, priority: int) -> Stage:
         """Wait a little for a slot, but only while the lane's first run has this priority."""
-        request = replace(
-            lane.wish, id=reservation.id, worker=reservation.worker, priority=priority
-        )
+        request = replace(lane.wish, id=remote.id, worker=remote.worker, priority=priority)
         wait = self._workplace.config.reservation_hold
         try:
             async with asyncio.timeout(None) as limit:
                 lane.requests[limit] = priority
-                async with self._holds.enter(reservation.offer.address, wait) as may_wait:
-                    return (await self._ask(reservation, replace(request, may_wait=may_wait))).stage
+                async with self._holds.enter(remote.offer.address, wait) as may_wait:
+                    return (await self._ask(remote, replace(request, may_wait=may_wait))).stage
         except TimeoutError:
             return Stage.QUEUED
         finally:
             del lane.requests[limit]
 
-    async def _ask(self, reservation: Reservation, request: WorkerRequest) -> Progress:
+    async def _ask(self, remote: RemoteSlot, request: WorkerRequest) -> Progress:
         """Repeat a request until the worker responds, is gone, or has let the lease expire."""
         lease = self._workplace.config.reservation_lease
 
         async def attempt() -> Progress:
-            if reservation.worker not in self._members:
+            if remote.worker not in self._members:
                 return Progress(Stage.GONE)
-            return await self._send(reservation.offer.address, request, lease)
+            return await self._send(remote.offer.address, request, lease)
 
         try:
-            async with asyncio.timeout(lease) as reservation.limit:
+            async with asyncio.timeout(lease) as remote.limit:
                 return await BACKGROUND.run(attempt)
         except TimeoutError:
             return Progress(Stage.GONE)
         finally:
-            reservation.limit = None
+            remote.limit = None

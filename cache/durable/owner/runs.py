@@ -28,7 +28,7 @@ from cache.durable.catalog import TaskSpec, backoff
 from cache.durable.errors import Fatal, KeyConflictError, UnknownRunError
 from cache.durable.messages import Answer, Cancel, Send, Submit, Watch
 from cache.durable.owner.branch import execute
-from cache.durable.owner.dispatch import Dispatcher, Lane, Reservation
+from cache.durable.owner.dispatch import Dispatcher, Lane, RemoteSlot
 from cache.durable.owner.execution import Changed, Execution, Interrupted, Outcome, Restarted, Wait
 from cache.durable.owner.gates import Gate, Slot
 from cache.durable.owner.shard import Shard
@@ -483,9 +483,10 @@ class Runs:
             return
         run.record.difference, run.record.may_hide_timeout = "", False
         seat.take()
-        reservation = None if lane is None else lane.take()
-        if reservation is not None and reservation.worker != self._workplace.member:
-            run.record.member, run.record.why = reservation.worker, Why.WORKER
+        assert seat.slot is not None
+        remote = None if lane is None else lane.remote_of(seat.slot)
+        if remote is not None and remote.worker != self._workplace.member:
+            run.record.member, run.record.why = remote.worker, Why.WORKER
             run.save()
         # A run that was cancelled in storage first replays its steps, to reach the place where it waited.
         on_replayed = partial(self._interrupt, run) if run.record.needs_cleanup else None
@@ -496,20 +497,16 @@ class Runs:
             run.save()
         execution = Execution(run, spec, seat, on_replayed=on_replayed)
         run.execution = seat.execution = execution
-        task = self._shard.spawn(self._execute(run, execution, reservation), f"run.{spec.name}")
-        if reservation is not None:
-            task.add_done_callback(lambda _: self._dispatcher.release(reservation))
+        task = self._shard.spawn(self._execute(run, execution, remote), f"run.{spec.name}")
         task.add_done_callback(lambda _: seat.close())
 
-    async def _execute(
-        self, run: _Run, execution: Execution, reservation: Reservation | None
-    ) -> None:
+    async def _execute(self, run: _Run, execution: Execution, remote: RemoteSlot | None) -> None:
         with suppress(CacheError):  # The shard is lost, which the execution notices.
             await self._shard.commit()
-        if reservation is None:
+        if remote is None:
             outcome = await execute(execution)
         else:
-            outcome = await execution.conclude(partial(self._dispatcher.compute, reservation, run))
+            outcome = await execution.conclude(partial(self._dispatcher.compute, remote, run))
         if run.execution is execution and not self._shard.is_lost:
             self._detach(run)
             self._conclude(run, execution.spec, outcome)

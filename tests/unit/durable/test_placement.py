@@ -280,11 +280,13 @@ async def test_a_worker_cancels_a_call_for_which_its_living_owner_no_longer_asks
     site: Site,
 ) -> None:
     a, _ = await site.start("a"), await site.start("b", tags=["gpu"])
-    run = await a.run(a.code.work.options(key=site.key_of(a), on=GPU).submit(100))
+    await a.run(a.code.work.options(key=site.key_of(a), on=GPU).submit(100))
     await wait(1)
 
-    with mock.patch.object(Dispatcher, "_release", mock.AsyncMock()):
-        await a.run(run.cancel())
+    async def hang(*_: object) -> None:
+        await wait(100)
+
+    with mock.patch.object(Dispatcher, "_ask", hang):
         await wait(2 * site.config.session_ttl)
 
     assert ["b starts", "b is cancelled"] == site.events
