@@ -95,24 +95,25 @@ class Caller:
             execution.check()  # The replay of a halted execution still needs the run.
             step = execution.run.steps.get(place)
             # `App.check` only replays, and must cancel nothing.
-            if step is not None and step.operation and execution.on_replayed is None:
-                target = make(b"", step.operation).target
+            if step is not None and step.run and execution.on_replayed is None:
                 with suppress(CacheError):
-                    await self.running().ask(Cancel(target, self.new_id(), is_keyed=False))
+                    await self.running().ask(Cancel(step.run, self.new_id(), is_keyed=False))
             raise
 
     async def _submit_and_wait(
         self, branch: Branch, make: MakeSubmit, arguments: bytes, step: Step
     ) -> bytes | Failure:
         """Record the step's run first, so that a replay finds it. A retry discards the record."""
-        execution = branch.execution
-        step.record.operation = step.record.operation or self.new_id()
+        execution, request = branch.execution, make(arguments, self.new_id())
+        run_id = step.record.run = step.record.run or request.target
         step.save()
         await execution.commit()
-        request = replace(make(arguments, step.record.operation), call_id=branch.id_of(step.place))
+        # The task may have another queue by now. The run stays in the one that its id names.
+        queue = run_id.rpartition("::")[0] or None
+        request = replace(request, target=run_id, queue=queue, call_id=branch.id_of(step.place))
         if (failure := (await self._insist(branch, request)).failure) is not None:
             return failure
-        outcome = await execution.wait(Wait(Why.RUN, 0.0), self._outcome(request.target))
+        outcome = await execution.wait(Wait(Why.RUN, 0.0), self._outcome(run_id))
         if isinstance(outcome, bytes):
             return outcome
         return Failure.of(

@@ -147,8 +147,8 @@ class StepRecord(msgspec.Struct, array_like=True):
     """The end of its sleep, of its wait for a signal, or of its pause before a retry."""
     failures: int = 0
     attempts: tuple[Attempt, ...] = ()
-    operation: str = ""
-    """Identifies the run that does the step's work, if its task has `on=`."""
+    run: str = ""
+    """The id of the run that does the step's work, if its task had `on=` when the step began."""
     is_followed: bool = False
     """Whether its branch has begun a later step. Set only if this step, or one of its branches, failed."""
 

@@ -224,7 +224,7 @@ class BaseTask(Generic[P, R]):
         if self._key is not None or self._delay or (is_directed and not is_placed):
             raise UsageError(f"{self.name}.options(…) applies only to submit; add .submit(…)")
         result: R
-        if isinstance(frame, Branch) and is_placed:
+        if isinstance(frame, Branch) and frame.delegates(spec):
             call = functools.partial(frame.call, spec, args, kwargs)
             result = await self._caller.delegate(frame, self._request, call)
         elif isinstance(frame, Branch):

@@ -138,6 +138,16 @@ class Branch(Frame):
         """The place of the step that this branch makes next."""
         return f"{self._prefix}{self._count + 1}"
 
+    def delegates(self, spec: TaskSpec) -> bool:
+        """Return whether the next step, a call of `spec`, is a run of its own.
+
+        A step that older code has begun ends in the same way, or its work would be repeated.
+        """
+        run, place = self.execution.run, self.next_place
+        if (record := run.steps.get(place)) is not None and record.run:
+            return True
+        return spec.on is not None and not run.steps_below(f"{place}/")
+
     def id_of(self, place: str) -> str:
         """Return the `call_id` of the step at `place`, or of the run if that is empty."""
         record = self.execution.run.record

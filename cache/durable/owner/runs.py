@@ -613,13 +613,9 @@ class Runs:
 
     def _cancel_placed(self, run: _Run) -> None:
         """Cancel the runs of the open steps that have `on=`, because no body will await them."""
-        if not self._workplace.is_worker:  # It may lack the tasks. The next worker does this.
-            return
         for step in run.steps.values():
-            if step.operation and not step.has_ended:
-                spec = self._workplace.catalog.tasks.get(step.name)
-                queue = "" if spec is None or spec.queue is None else f"{spec.queue}::"
-                request = Cancel(queue + step.operation, step.operation, is_keyed=False)
+            if step.run and not step.has_ended:
+                request = Cancel(step.run, "abandoned", is_keyed=False)
                 self._shard.spawn(self._insist(request), "cancel")
 
     async def _insist(self, request: Cancel) -> None:

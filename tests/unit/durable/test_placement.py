@@ -958,3 +958,69 @@ def test_a_clean_up_waits_for_its_placed_step_without_a_slot(has_crashed: bool) 
     simulate(app, scenario)
 
     assert [2, 2, 3, 3, 4, 4] == ends
+
+
+def _release_with(calls: list[str], **options: Any) -> tuple[App, Any]:
+    """Return an app and its workflow, whose step has these options and makes a step if it may."""
+    app = App("local://")
+
+    @app.task
+    async def prepare() -> None:
+        calls.append("prepare")
+
+    @app.task(**options)
+    async def render() -> None:
+        await prepare()
+        await wait(100)
+        calls.append(call_id())
+
+    @app.task
+    async def flow() -> None:
+        await render()
+
+    return app, flow
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [
+        ({"on": GPU, "queue": "a"}, {"on": ANY, "queue": "b"}),
+        ({"on": GPU, "queue": "a"}, {"on": ANY}),
+        ({"on": GPU}, {"on": ANY, "queue": "b"}),
+        ({"on": GPU, "queue": "a"}, {}),
+    ],
+)
+def test_an_open_step_keeps_its_run_when_its_queue_or_selection_changes(
+    before: Any, after: Any, is_cancelled: bool
+) -> None:
+    calls = list[str]()
+    (old, flow), (new, _) = _release_with(calls, **before), _release_with(calls, **after)
+
+    async def scenario() -> None:
+        await flow.options(key="order").submit()
+        await wait(1)
+        await deploy(old, new)
+        await wait(1)
+        if is_cancelled:
+            await new.run("order").cancel()
+        await wait(200)
+        await new.close()
+
+    simulate(old, scenario)
+    assert ["prepare"] + ["order/1"] * (not is_cancelled) == calls
+
+
+def test_an_open_step_keeps_its_inner_steps_when_its_task_gains_a_selection() -> None:
+    calls = list[str]()
+    (old, flow), (new, _) = _release_with(calls), _release_with(calls, on=ANY)
+
+    async def scenario() -> None:
+        await flow.options(key="order").submit()
+        await wait(1)
+        await deploy(old, new)
+        await new.run("order").result()
+        await new.close()
+
+    simulate(old, scenario)
+    assert ["prepare", "order/1"] == calls
