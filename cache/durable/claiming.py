@@ -53,6 +53,8 @@ class ClaimingStore(ABC):
     def __init__(self, member: str, *, clock: Clock, interval: float, lease: float | None) -> None:
         self.problem: Exception | None = None
         """See `Keeper.problem`."""
+        self.is_cut_off = False
+        """See `Keeper.is_cut_off`."""
         self._member = member
         self._clock = clock
         self._interval = interval
@@ -202,6 +204,7 @@ class ClaimingStore(ABC):
         loop, offer = asyncio.get_running_loop(), self._offer
         began_at = loop.time()
         grants, members = await self._observe(offer)
+        self.is_cut_off = False
         view = View(grants, {**members, self._member: offer})
         if view.members != self._view.members:
             self._plan = plan(view.members)
@@ -218,7 +221,8 @@ class ClaimingStore(ABC):
         if owned := self.owned():
             logger.warning("durable.lease_lapsed shards=%d: the store does not respond", len(owned))
             self._lapsed.update(owned)
-            self._changed.set()
+        self.is_cut_off = True
+        self._changed.set()
 
     # -- records ---------------------------------------------------------------------------------
 

@@ -9,7 +9,7 @@ records the outcome, or repeats the run.
     RESERVED   RUNNING    the first `Compute`
     RUNNING    ENDED      the call returns, raises, or ends after a cancellation
     RUNNING    CHANGED    the arguments do not fit the code
-    any other  GONE       the owner releases it, is gone, or lets its lease expire
+    any other  GONE       the owner releases it, is gone, or lets its lease expire; or this worker is cut off
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ from cache.durable.owner.branch import attempt_task
 from cache.durable.owner.gates import Gate, Slot
 from cache.durable.owner.shard import Workplace
 from cache.durable.owner.stacks import awaits_lock
+from cache.durable.store import Keeper
 from cache.durable.values import Failure
 from cache.errors import CodecError
 
@@ -71,8 +72,9 @@ class _Reservation:
 class Computations:
     """Serves the requests of owners. Each may be repeated."""
 
-    def __init__(self, workplace: Workplace) -> None:
+    def __init__(self, workplace: Workplace, keeper: Keeper) -> None:
         self._workplace = workplace
+        self._keeper = keeper
         self._resources = {name: Gate(size) for name, size in workplace.config.resources.items()}
         self._reservations: dict[str, _Reservation] = {}
 
@@ -110,14 +112,15 @@ class Computations:
         for name in [name for name, one in self._reservations.items() if one.owner in owners]:
             self._drop(name)
 
-    def close(self) -> None:
+    def drop_all(self) -> None:
         """End all reservations."""
         self.drop_owners({one.owner for one in self._reservations.values()})
 
     def _reserve(self, request: Reserve) -> None:
         workplace = self._workplace
         spec = workplace.catalog.tasks.get(request.task)
-        if request.worker != workplace.member or spec is None or not workplace.is_worker:
+        is_open = workplace.is_worker and not self._keeper.is_cut_off
+        if request.worker != workplace.member or spec is None or not is_open:
             return
         # All slots take their resources in the order of the names, so none waits for another in a circle.
         gates = {workplace.suspects: 1} if request.is_suspect else {}

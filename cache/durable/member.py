@@ -93,7 +93,7 @@ class Member:
             threads=Threads(config.threads_max),
             bodies=SoftGate(config.bodies_max if is_worker else 0),
         )
-        self._computations = Computations(self._workplace)
+        self._computations = Computations(self._workplace, store)
         # Waits for results and for slots have separate shares of a connection. A quarter stays free.
         room = sys.maxsize if self._network is None else self._network.in_flight_max
         self._watches = Holds(max(1, room // 2), self.rng)
@@ -188,7 +188,7 @@ class Member:
             steps.push_async_callback(self._scope.close)
             while self._owners:
                 self._owners.popitem()[1].close()
-            self._computations.close()
+            self._computations.drop_all()
 
     # -- shards ----------------------------------------------------------------------------------
 
@@ -196,6 +196,8 @@ class Member:
         while True:
             await self.store.changed()
             self._drop_lost()
+            if self.store.is_cut_off:
+                self._computations.drop_all()
             self._follow_members()
             self._workplace.attention.set()
             # A call to a paused member would otherwise wait until its deadline.

@@ -59,6 +59,11 @@ class Keeper(Protocol):
         """The reason why the view cannot be updated, if there is one."""
         ...
 
+    @property
+    def is_cut_off(self) -> bool:
+        """Whether this member has lost its store for so long that others may repeat its work."""
+        ...
+
     async def join(self, offer: Offer) -> None:
         """Offer to own a share of the shards. A member that is no worker gets some only while none lives."""
         ...
@@ -153,6 +158,7 @@ class MemoryStore:
     """A `Store` for one member, which owns all shards. It forgets everything when the process ends."""
 
     problem = None
+    is_cut_off = False
 
     def __init__(self) -> None:
         self._contents: Contents = {shard: {} for shard in range(SHARD_COUNT)}

@@ -177,22 +177,25 @@ class Dispatcher:
         """Ask the worker to cancel the call and to discard it. If that fails, the lease expires."""
         remote.stop_renewal()
         del self._remotes[remote]
-        self._spawn(self._ask(remote, Release(remote.id)), "release")
+        # A worker that counts as gone may still execute the call.
+        send = self._ask if self.is_alive(remote.worker) else self._send_once
+        self._spawn(send(remote, Release(remote.id)), "release")
 
     def _renew_later(self, remote: RemoteSlot, wish: Reserve) -> None:
         """Keep a granted slot. If its lease expired, a stalled store would look like a crashed worker."""
-        config = self._workplace.config
-
-        async def send() -> None:
-            request = replace(wish, id=remote.id, worker=remote.worker)
-            with suppress(CacheError):
-                await self._send(remote.offer.address, request, config.reservation_lease)
 
         def renew() -> None:
-            self._spawn(send(), "renew")
+            request = replace(wish, id=remote.id, worker=remote.worker)
+            self._spawn(self._send_once(remote, request), "renew")
             self._renew_later(remote, wish)
 
-        remote.renewal = asyncio.get_running_loop().call_later(config.reservation_hold, renew)
+        hold = self._workplace.config.reservation_hold
+        remote.renewal = asyncio.get_running_loop().call_later(hold, renew)
+
+    async def _send_once(self, remote: RemoteSlot, request: WorkerRequest) -> None:
+        lease = self._workplace.config.reservation_lease
+        with suppress(CacheError):
+            await self._send(remote.offer.address, request, lease)
 
     def _spawn(self, work: Coroutine[Any, Any, Any], name: str) -> None:
         Context().run(self._workplace.scope.spawn_if_open, work, name=name)

@@ -33,7 +33,7 @@ from cache.durable import (
 from cache.durable.host.files import LogFile
 from cache.durable.owner.dispatch import Dispatcher
 from cache.durable.store import shard_of
-from cache.errors import ConfigError
+from cache.errors import ConfigError, NoQuorumError
 from tests.unit.durable.worlds import (
     Cluster,
     Host,
@@ -1024,3 +1024,39 @@ def test_an_open_step_keeps_its_inner_steps_when_its_task_gains_a_selection() ->
 
     simulate(old, scenario)
     assert ["prepare", "order/1"] == calls
+
+
+@pytest.mark.slow
+def test_a_worker_that_is_cut_off_from_the_store_cancels_its_calls_and_takes_no_more() -> None:
+    events, ttl = list[str](), 2
+    configs = [AppConfig(session_ttl=ttl, tags=tags) for tags in ([], ["gpu"], [])]
+
+    async def scenario(cluster: Cluster[Code]) -> None:
+        owner, worker, _ = await cluster.start_all()
+        member = worker.code.app._caller.member
+        assert member is not None
+        task = owner.code.work.options(key=Site().key_of(owner), on=GPU)
+        run = await owner.run(task.submit(100))
+        await wait(1)
+
+        with mock.patch.object(member.store, "_observe", side_effect=NoQuorumError("cut off")):
+            await wait(ttl)
+            assert [" starts", " is cancelled"] == events
+            await wait(10)
+            assert [" starts", " is cancelled"] == events
+
+        assert "" == await owner.run(run.result())
+
+    simulate_cluster(lambda: Code(events, configs.pop()), scenario)
+
+
+@on_host
+async def test_an_owner_cancels_its_call_in_a_worker_that_only_looks_hung(site: Site) -> None:
+    a, b = await site.start("a"), await site.start("b", tags=["gpu"])
+    await a.run(a.code.work.options(key=site.key_of(a), on=GPU).submit(100))
+    await wait(1)
+
+    with mock.patch.object(b.store, "_exchange", side_effect=OSError(errno.EMFILE, "No files")):
+        await wait(1.25 * site.config.session_ttl)
+
+    assert ["b starts", "b is cancelled"] == site.events
