@@ -76,7 +76,10 @@ class AppConfig:
     """A run fails when its worker has died this often without the run making progress."""
 
     payload_bytes_max: int = 2 * MIB
-    """Size of the arguments of a call, a result, a signal or the state of an entity."""
+    """Size of the arguments of a call, a result, a signal or the state of an entity.
+
+    A worker starts only if this is at least 128 KiB below the `limits.frame_bytes_max` of its network.
+    """
 
     steps_max: int = 10_000
     """Steps of one run. `restart` begins a new count."""

@@ -128,11 +128,14 @@ class Member:
         """Join, and read the first shards.
 
         Raises:
+            ConfigError: a payload may be too large for the network.
             StorageError: the store cannot be read or written.
         """
         try:
             self._spawn(self._workplace.committer.run(), "commit")
             if self._network is not None:
+                if self._workplace.is_worker:  # Another process may lack the application's config.
+                    self._network.check_payload(self.config.payload_bytes_max)
                 self._offer = replace(
                     self._offer, address=await self._network.listen(self._on_call)
                 )

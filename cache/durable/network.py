@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import AsyncExitStack
+from typing import Final
 
 from cache.cluster.client.messages import CallShard
 from cache.cluster.config import ClusterConfig
+from cache.cluster.config.checks import require
 from cache.cluster.environment import Environment
 from cache.cluster.ids import Address, MemberId, reachable
 from cache.cluster.scope import Scope
@@ -14,6 +16,9 @@ from cache.cluster.transport.rpc import RpcEndpoint
 from cache.cluster.wire.registry import Reply
 from cache.cluster.work_link import ShardCalls, ShardHandler
 from cache.metrics import Metrics
+
+ENVELOPE_BYTES: Final = 128 * 1024
+"""Bytes of a frame that stay free for the record around a payload, with its last failure."""
 
 
 class Network:
@@ -24,6 +29,12 @@ class Network:
         self._name = name
         self._calls = calls
         self._handler: ShardHandler | None = None
+
+    def check_payload(self, bytes_max: int) -> None:
+        """Raise `ConfigError` unless a call can carry arguments or a result of this size."""
+        frame = self._calls.rpc.frame_bytes_max
+        rule = f"must be at least 128 KiB below limits.frame_bytes_max ({frame})"
+        require(bytes_max + ENVELOPE_BYTES <= frame, "payload_bytes_max", bytes_max, rule)
 
     async def listen(self, handler: ShardHandler) -> Address:
         """Pass the requests of other members to `handler`; return the address that they call."""

@@ -76,6 +76,7 @@ class RpcEndpoint:
         self.partition_count = config.partition_count if member else 0
         """The count that new connections require. A client sets it from its first table."""
         self.in_flight_max = config.limits.in_flight_max
+        self.frame_bytes_max = config.limits.frame_bytes_max
         self.guard: LoopGuard | None = None
         """Checks the thread and process of each call. A node sets it, and a client does not."""
         self.on_refused: Callable[[Address], None] | None = None

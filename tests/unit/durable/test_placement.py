@@ -1060,3 +1060,15 @@ async def test_an_owner_cancels_its_call_in_a_worker_that_only_looks_hung(site: 
         await wait(1.25 * site.config.session_ttl)
 
     assert ["b starts", "b is cancelled"] == site.events
+
+
+@pytest.mark.slow
+def test_a_worker_refuses_to_start_if_a_result_may_not_fit_into_a_frame() -> None:
+    """Otherwise the result would never reach the owner, and the run would count as crashed."""
+
+    async def scenario(cluster: Cluster[Code]) -> None:
+        with pytest.raises(ConfigError, match=r"payload_bytes_max=2097152.*frame_bytes_max"):
+            await cluster.start()
+
+    limits = LimitsConfig(value_bytes_max=1 << 20, frame_bytes_max=2 << 20)
+    simulate_cluster(lambda: Code([], AppConfig()), scenario, size=1, limits=limits)
