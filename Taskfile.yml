@@ -101,6 +101,7 @@ tasks:
     cmds:
       - "{{.PYTHON}} -m pytest tests/integration/durable -m '{{.ONLY}}' -n {{.JOBS}} --dist worksteal {{.CLI_ARGS}}"
       - "{{.PYTHON}} -m tests.simulations.work --seeds {{div (int .SEEDS) 30}}"
+      - "{{.PYTHON}} -m tests.simulations.placement --first 3 --seeds {{div (int .SEEDS) 60}}"
       - "{{.PYTHON}} -m tests.simulations.work --cluster --first 2 --seeds {{div (int .SEEDS) 60}}"
 
   test-task-cluster:

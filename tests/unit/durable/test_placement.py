@@ -34,6 +34,7 @@ from cache.durable.host.files import LogFile
 from cache.durable.owner.dispatch import Dispatcher
 from cache.durable.store import shard_of
 from cache.errors import ConfigError, NoQuorumError
+from tests.simulations.placement import run_seed
 from tests.unit.durable.worlds import (
     Cluster,
     Host,
@@ -1072,3 +1073,10 @@ def test_a_worker_refuses_to_start_if_a_result_may_not_fit_into_a_frame() -> Non
 
     limits = LimitsConfig(value_bytes_max=1 << 20, frame_bytes_max=2 << 20)
     simulate_cluster(lambda: Code([], AppConfig()), scenario, size=1, limits=limits)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(3))
+def test_random_work_ends_within_the_limits_and_leaves_nothing_behind(seed: int) -> None:
+    """In these seeds, workers only join; also drain; and also die and hang."""
+    run_seed(seed)
