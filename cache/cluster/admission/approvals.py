@@ -1,4 +1,4 @@
-"""Keeps the `Roster` in a consistent register, and a copy of it on every member.
+"""Keeps the `AdmissionList` in a consistent register, and a copy of it on every member.
 
 Each change is a compare-and-set by the member that wants it, so no member has a role that could be lost.
 """
@@ -16,7 +16,13 @@ import msgspec
 
 from cache.clock import Clock
 from cache.cluster.admission.messages import ReviewJoins
-from cache.cluster.admission.requests import NAMES_MAX, REQUESTS_MAX, JoinRequest, JoinState, Roster
+from cache.cluster.admission.requests import (
+    NAMES_MAX,
+    REQUESTS_MAX,
+    AdmissionList,
+    JoinRequest,
+    JoinState,
+)
 from cache.cluster.client.messages import Inspected
 from cache.cluster.cluster_events import ClusterEvent, JoinDecided, JoinRequested
 from cache.cluster.consistent.map import ConsistentRegister
@@ -63,7 +69,7 @@ class Approvals:
         self._clock = clock
         self._timeout = timeout
         self._publish = publish
-        self._roster = Roster()
+        self._admissions = AdmissionList()
         self._arrivals: dict[str, JoinRequest] = {}
         self._wake = asyncio.Event()
 
@@ -79,8 +85,11 @@ class Approvals:
     def ask(self, member: MemberId, *, address: str, host: str | None) -> JoinState:
         """Return the state of a node's request. A new one is recorded in the background, if there is room."""
         name, now = member_name(member), self._clock.wall()
-        state = self._roster.state_of(name, member, now)
-        if state is None and max(len(self._arrivals), len(self._roster.requests)) < REQUESTS_MAX:
+        state = self._admissions.state_of(name, member, now)
+        if (
+            state is None
+            and max(len(self._arrivals), len(self._admissions.requests)) < REQUESTS_MAX
+        ):
             self._arrivals[name] = JoinRequest(
                 name=name,
                 id=member,
@@ -94,13 +103,13 @@ class Approvals:
 
     async def pending(self) -> list[JoinRequest]:
         """See `Node.pending`."""
-        roster = _decode(await self._register.get()).updated(self._clock.wall())
-        return [one for one in roster.requests if one.state == "pending"]
+        admissions = _decode(await self._register.get()).updated(self._clock.wall())
+        return [one for one in admissions.requests if one.state == "pending"]
 
     async def decide(self, name: str, state: JoinState) -> bool:
         """Approve or reject a pending request. Return whether the request has this outcome."""
-        roster = await self._change(lambda old: old.decided(name, state, self._clock.wall()))
-        return roster.state_of(name, "", self._clock.wall()) == state
+        admissions = await self._change(lambda old: old.decided(name, state, self._clock.wall()))
+        return admissions.state_of(name, "", self._clock.wall()) == state
 
     async def on_review(self, message: ReviewJoins, peer: Peer) -> Inspected:
         """Serve the request of an operator."""
@@ -109,7 +118,7 @@ class Approvals:
         state: JoinState = "approved" if message.action == "approve" else "rejected"
         return Inspected(msgspec.msgpack.encode(await self.decide(message.name, state)))
 
-    async def _change(self, change: Callable[[Roster], Roster]) -> Roster:
+    async def _change(self, change: Callable[[AdmissionList], AdmissionList]) -> AdmissionList:
         for _ in range(ATTEMPTS_MAX):
             entry = await self._register.get_entry()
             old = _decode(entry.value)
@@ -123,10 +132,10 @@ class Approvals:
         async for entry in self._register.watch():
             self._adopt(_decode(entry.value))
 
-    def _adopt(self, roster: Roster) -> None:
-        known = {(one.name, one.asked): one.state for one in self._roster.requests}
-        self._roster = roster
-        for one in roster.requests:
+    def _adopt(self, admissions: AdmissionList) -> None:
+        known = {(one.name, one.asked): one.state for one in self._admissions.requests}
+        self._admissions = admissions
+        for one in admissions.requests:
             before = known.get((one.name, one.asked))
             if before != one.state:
                 logger.info("admission.%s name=%s address=%s", one.state, one.name, one.address)
@@ -134,7 +143,7 @@ class Approvals:
                 self._publish(JoinRequested(replace(one, state="pending")))
             if one.state not in (before, "pending"):
                 self._publish(JoinDecided(one))
-        listed = dict.fromkeys(roster.names)
+        listed = dict.fromkeys(admissions.names)
         names = (*(one for one in self.names if one not in listed), *listed)[-NAMES_MAX:]
         if names != self.names:
             self.names = names
@@ -144,7 +153,7 @@ class Approvals:
     async def _maintain(self) -> None:
         """Record arrivals and this member's name, and expire requests."""
         while True:
-            ends = [one.expires - self._clock.wall() for one in self._roster.requests]
+            ends = [one.expires - self._clock.wall() for one in self._admissions.requests]
             with suppress(TimeoutError):
                 async with asyncio.timeout(max(min(ends), EXPIRY_INTERVAL_MIN) if ends else None):
                     await self._wake.wait()
@@ -153,17 +162,17 @@ class Approvals:
     async def _record(self) -> None:
         self._wake.clear()
         try:
-            if self._updated(self._roster) != self._roster:
+            if self._updated(self._admissions) != self._admissions:
                 await self._change(self._updated)
         finally:
             self._arrivals.clear()  # A node whose request was not recorded asks again.
 
-    def _updated(self, roster: Roster) -> Roster:
+    def _updated(self, admissions: AdmissionList) -> AdmissionList:
         # This member's copy restores the names after the group was given up.
-        founders = () if roster.names else self._membership.names()
+        founders = () if admissions.names else self._membership.names()
         names = (*self.names, *founders, self._membership.local().name)
-        return roster.updated(self._clock.wall(), names=names, arrivals=self._arrivals.values())
+        return admissions.updated(self._clock.wall(), names=names, arrivals=self._arrivals.values())
 
 
-def _decode(value: bytes | None) -> Roster:
-    return Roster() if value is None else msgspec.msgpack.decode(value, type=Roster)
+def _decode(value: bytes | None) -> AdmissionList:
+    return AdmissionList() if value is None else msgspec.msgpack.decode(value, type=AdmissionList)

@@ -43,7 +43,7 @@ class JoinRequest:
 
 
 @dataclass(frozen=True, slots=True)
-class Roster:
+class AdmissionList:
     """The admitted names and the requests, each oldest first."""
 
     names: tuple[str, ...] = ()
@@ -58,8 +58,8 @@ class Roster:
 
     def updated(
         self, now: float, *, names: Iterable[str] = (), arrivals: Iterable[JoinRequest] = ()
-    ) -> Roster:
-        """Return the roster with these names admitted, these requests recorded and old ones expired."""
+    ) -> AdmissionList:
+        """Return the admissions with these names admitted, these requests recorded and old ones expired."""
         admitted = tuple(dict.fromkeys((*self.names, *names)))[-NAMES_MAX:]
         requests = {}
         for one in self.requests:
@@ -69,18 +69,18 @@ class Roster:
                 requests[one.name] = one
             elif one.state == "pending":
                 requests[one.name] = one.decided("expired", now)
-        current = Roster(admitted, tuple(requests.values()))
+        current = AdmissionList(admitted, tuple(requests.values()))
         for one in arrivals:
             is_new = one.name not in admitted and not current.state_of(one.name, one.id, now)
             if is_new and len(requests) < REQUESTS_MAX:
                 requests[one.name] = one
-        return Roster(admitted, tuple(requests.values()))
+        return AdmissionList(admitted, tuple(requests.values()))
 
-    def decided(self, name: str, state: JoinState, now: float) -> Roster:
-        """Return the roster with the request of `name` approved or rejected, if it is pending."""
+    def decided(self, name: str, state: JoinState, now: float) -> AdmissionList:
+        """Return the admissions with the request of `name` approved or rejected, if it is pending."""
         if self.state_of(name, "", now) != "pending":
             return self
         if state == "approved":
             return self.updated(now, names=[name])
         requests = (one.decided(state, now) if one.name == name else one for one in self.requests)
-        return Roster(self.names, tuple(requests))
+        return AdmissionList(self.names, tuple(requests))

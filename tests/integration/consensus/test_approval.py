@@ -26,7 +26,7 @@ from cache.cluster import (
     Siblings,
 )
 from cache.cluster.admission import approvals, requests
-from cache.cluster.admission.requests import JoinRequest, Roster
+from cache.cluster.admission.requests import AdmissionList, JoinRequest
 from cache.cluster.consistent.state.commands import VALUE_BYTES_MAX
 from cache.errors import CacheError, ConfigError, JoinRefusedError, NoQuorumError
 from cache.testing import TestCluster, cluster_test, run_cluster
@@ -457,7 +457,7 @@ def test_the_fullest_roster_fits_into_a_register() -> None:
             name=name, id=wide[:127] + name, address=wide, host=name, asked=0, expires=9
         )
 
-    full = Roster().updated(
+    full = AdmissionList().updated(
         1.0, names=[f"{number:n>128}" for number in range(2000)], arrivals=map(request, range(99))
     )
 
