@@ -28,9 +28,9 @@ from cache.durable.check import Difference, differences
 from cache.durable.config import AppConfig, Duration, seconds
 from cache.durable.entities import TASK_MARK, E, Entities, Entity
 from cache.durable.host.store import HostStore
+from cache.durable.locations import OnCluster, location_of
 from cache.durable.member import Member
 from cache.durable.placement import Workers, check_priority
-from cache.durable.places import OnCluster, place_of
 from cache.durable.records import decode_shard
 from cache.durable.reports import Report
 from cache.durable.store import SHARD_COUNT, Store
@@ -84,7 +84,7 @@ class App:
     """The tasks, schedules and entities of an application. Use as `async with app:` in every worker.
 
     Args:
-        where: the place of the work.
+        where: the location of the work.
 
             * `cluster://siblings/shop`: the folder `~/.local/state/cachegrid/shop/work` of this host, or
               `/var/lib/jobs/shop/work` with `?data_dir=/var/lib/jobs`.
@@ -93,15 +93,15 @@ class App:
             * `postgresql://…`: tables of that database.
             * `local://`: the memory of this process, for tests.
         config: timeouts and limits.
-        name: distinguishes the applications in one place. By default it is the name in a `cluster://` URL, or
-            else "app". On one host, another name has the folder `work-NAME` beside `work`.
+        name: distinguishes the applications in one location. By default it is the name in a `cluster://`
+            URL, or else "app". On one host, another name has the folder `work-NAME` beside `work`.
         memory: accepts a cluster without `data_dir`, which loses the work when most of its members stop.
         keeper: with PostgreSQL, lists the living workers in etcd instead of a table: `etcd://HOST:PORT`.
         network: with PostgreSQL, gives `bind`, `advertise`, `port_range` and `tls` for the calls between
             workers. By default a worker listens on a free port of the address that reaches the database.
 
     Raises:
-        ConfigError: the URL is malformed, or the place cannot store durable work.
+        ConfigError: the URL is malformed, or the location cannot store durable work.
     """
 
     def __init__(
@@ -118,7 +118,9 @@ class App:
             is_plain = isinstance(name, str) and re.fullmatch(r"\w[\w.-]{0,63}", name, re.ASCII)
             require(bool(is_plain), "name", name, "must be 1 to 64 letters, digits, dots or dashes")
         self.config = config or AppConfig()
-        self._place = place_of(where, name=name, keeper=keeper, network=network, memory=memory)
+        self._location = location_of(
+            where, name=name, keeper=keeper, network=network, memory=memory
+        )
         self._catalog = Catalog()
         self._caller = Caller(self.config)
         self._is_open = False
@@ -314,7 +316,7 @@ class App:
             create: whether to create the folder or the tables if they are missing.
 
         Raises:
-            ConfigError: the app is already running, or its place cannot be used.
+            ConfigError: the app is already running, or its location cannot be used.
             StorageError: the journal is damaged, the disk is full, or the database cannot be reached.
         """
         if (member := self._caller.member) is not None and member.has_stopped:
@@ -323,13 +325,13 @@ class App:
             raise ConfigError("the app is already running in this process; start it once")
         self._is_open, self._caller.member = True, None
         try:
-            opened = await self._place.open(self.config, is_worker=worker, may_create=create)
+            opened = await self._location.open(self.config, is_worker=worker, may_create=create)
             member = self._caller.member = Member(
                 opened, catalog=self._catalog, config=self.config, is_worker=worker
             )
             await member.start()
-            if isinstance(self._place, OnCluster) and self._place.link is not None:
-                self._place.link.board = self._board(self.report)
+            if isinstance(self._location, OnCluster) and self._location.link is not None:
+                self._location.link.board = self._board(self.report)
         except BaseException:
             self._forget_member()
             raise
@@ -404,7 +406,7 @@ class App:
 
     @asynccontextmanager
     async def _own_store(self) -> AsyncIterator[tuple[Store, Clock]]:
-        opened = await self._place.open(self.config, is_worker=False, may_create=False)
+        opened = await self._location.open(self.config, is_worker=False, may_create=False)
         try:
             yield opened.store, opened.environment.clock
         finally:

@@ -22,6 +22,7 @@ from cache.durable.catalog import Catalog
 from cache.durable.computing import Computations
 from cache.durable.config import AppConfig
 from cache.durable.holds import Holds
+from cache.durable.locations import Opened
 from cache.durable.messages import (
     ANSWERS,
     PROGRESS,
@@ -39,7 +40,6 @@ from cache.durable.owner.shard import Workplace
 from cache.durable.owner.stalls import SoftGate
 from cache.durable.owner.threads import Threads
 from cache.durable.placement import Offer, Profile, Rank
-from cache.durable.places import Opened
 from cache.durable.records import decode_shard
 from cache.durable.store import shard_of
 from cache.errors import (

@@ -12,7 +12,7 @@ from cache.cluster.opened import ClusterCache
 from cache.durable.app import App
 from cache.durable.config import Duration, seconds
 from cache.durable.errors import UsageError
-from cache.durable.places import OnCluster
+from cache.durable.locations import OnCluster
 from cache.durable.reports import RunStatus
 from cache.durable.tasks import BaseTask, Run
 from cache.errors import ClosedError
@@ -73,8 +73,8 @@ class SyncApp:
                 loop = thread.loop()
                 is_worker = self._is_worker and not (thread.is_ending or IS_INSPECTED.get())
                 wait_for(Context().run(submit, loop, self.app.start, worker=is_worker))
-                place = self.app._place
-                lender = place.source if isinstance(place, OnCluster) else None
+                location = self.app._location
+                lender = location.source if isinstance(location, OnCluster) else None
                 if isinstance(lender, ClusterCache) and lender.loop is loop:
                     thread.adopt(lender)  # If the app has opened it, nothing else closes it.
                     thread.adopt_worker(self.app)  # The app must close before its member.

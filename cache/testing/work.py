@@ -13,7 +13,7 @@ from typing import Final, TypeVar
 from cache.background import wait_for
 from cache.durable import App
 from cache.durable.errors import FencedError
-from cache.durable.places import InMemory
+from cache.durable.locations import InMemory
 from cache.durable.store import MemoryStore, ShardWrite
 from cache.errors import ConfigError
 from cache.testing.sim.world import World
@@ -137,12 +137,12 @@ class WorkSimulator:
         lockstep = _Lockstep()
         worker.loop.run_in_executor = lockstep.run_in_executor  # type: ignore[method-assign,assignment]  # Only this loop has threads.
         app._wait_for = lockstep.wait_for
-        place, app._place = app._place, InMemory(store, worker.environment())
+        location, app._location = app._location, InMemory(store, worker.environment())
         catalog = app._catalog
         if not schedules:
             app._catalog = replace(catalog, schedules={}, singletons={})
         try:
             return world.run(worker.run(main()), limit=LIMIT)
         finally:
-            app._place, app._catalog, app._wait_for = place, catalog, wait_for
+            app._location, app._catalog, app._wait_for = location, catalog, wait_for
             app._forget_member()

@@ -65,7 +65,7 @@ async def has_stopped_serving(app: App) -> None:
 
 @asynccontextmanager
 async def joined(app: App, config: AppConfig) -> AsyncIterator[PostgresStore]:
-    store = (await app._place.open(config, is_worker=True)).store
+    store = (await app._location.open(config, is_worker=True)).store
     assert isinstance(store, PostgresStore)
     async with asyncio.timeout(60):
         try:
@@ -106,7 +106,7 @@ async def test_a_silent_server_hangs_neither_a_call_nor_the_shutdown(postgres: P
 async def test_a_write_that_its_sender_gave_up_cannot_overwrite_a_later_one(
     postgres: Postgres,
 ) -> None:
-    store = (await load(postgres.url)[0]._place.open(AppConfig(), is_worker=True)).store
+    store = (await load(postgres.url)[0]._location.open(AppConfig(), is_worker=True)).store
     assert isinstance(store, PostgresStore)
     try:
         await store.join(Offer(Address("127.0.0.1:1"), Rank.WORKER))

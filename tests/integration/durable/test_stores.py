@@ -20,8 +20,8 @@ from cache.cluster.config import ConsistentConfig, RaftConfig
 from cache.cluster.ids import Address
 from cache.durable import App, AppConfig, Entity, Workers, signal
 from cache.durable.errors import FencedError
+from cache.durable.locations import OnCluster
 from cache.durable.placement import Offer, Rank
-from cache.durable.places import OnCluster
 from cache.durable.records import RUN, RunRecord, RunState, key_of
 from cache.durable.store import SHARD_COUNT, ShardWrite, Store, shard_of
 from cache.errors import NoQuorumError
@@ -34,11 +34,11 @@ CONFIG = AppConfig(session_ttl=30, operation_timeout=15)
 """A loaded machine must not end a lease."""
 
 shared_only = pytest.mark.parametrize(
-    "place", ["files", "raft", "postgresql", "etcd"], indirect=True
+    "location", ["files", "raft", "postgresql", "etcd"], indirect=True
 )
 
 
-class Place:
+class Location:
     """Creates the apps and the stores of one application."""
 
     def __init__(self, create: Callable[[], App], stack: AsyncExitStack) -> None:
@@ -46,7 +46,7 @@ class Place:
         self._ports = itertools.count(1)
 
     async def open(self) -> Store:
-        opened = await self.create()._place.open(CONFIG, is_worker=True)
+        opened = await self.create()._location.open(CONFIG, is_worker=True)
         self._stack.push_async_callback(opened.store.close)
         return opened.store
 
@@ -62,7 +62,7 @@ class Place:
 
 
 @pytest.fixture(params=["memory", "files", "raft", "postgresql", "etcd"])
-async def place(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[Place]:
+async def location(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[Location]:
     name, kind = uuid.uuid4().hex, request.param
     async with AsyncExitStack() as stack:
         nodes: list[Node] = []
@@ -75,7 +75,7 @@ async def place(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator
                 consistent=ConsistentConfig(raft=RaftConfig(election_timeout_max=1.0)),
             )
             nodes.append(await stack.enter_async_context(Node(config)))
-        turns, memory, keeper = itertools.cycle(nodes), App("local://")._place, None
+        turns, memory, keeper = itertools.cycle(nodes), App("local://")._location, None
         url = f"cluster://siblings/shop?data_dir={tmp_path}"
         if kind in ("postgresql", "etcd"):
             url = request.getfixturevalue("postgres").url
@@ -86,10 +86,10 @@ async def place(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator
 
         def create() -> App:
             app = App(next(turns, url), CONFIG, name=name, keeper=keeper)
-            app._place = memory if kind == "memory" else app._place
+            app._location = memory if kind == "memory" else app._location
             return app
 
-        yield Place(create, stack)
+        yield Location(create, stack)
 
 
 async def owns_all(store: Store) -> None:
@@ -117,11 +117,11 @@ async def give_unwanted(giver: Store, taker: Store) -> dict[int, int]:
 
 
 @shared_only
-async def test_the_dashboard_sees_that_a_running_run_has_no_worker(place: Place) -> None:
-    store, shard = await place.first(), shard_of("a")
+async def test_the_dashboard_sees_that_a_running_run_has_no_worker(location: Location) -> None:
+    store, shard = await location.first(), shard_of("a")
     record = RunRecord("a", "order", 1, 0, None, False, 0.0, 0, 0.0, state=RunState.RUNNING)
     await store.write([ShardWrite(shard, store.owned()[shard], {key_of(RUN, "a"): encode(record)})])
-    app = place.create()
+    app = location.create()
 
     async with app._reading() as read:
 
@@ -144,7 +144,7 @@ async def test_the_dashboard_still_reads_after_a_change_that_came_first(tmp_path
     )
     async with Node(config) as node, App(node, CONFIG, name="shop"), AsyncExitStack() as stack:
         app = App("local://", CONFIG)
-        app._place = OnCluster(config.with_changes(peers=(node.address,)), "shop")
+        app._location = OnCluster(config.with_changes(peers=(node.address,)), "shop")
         work = VisitedWork(app, stack)
 
         await work.change("retry", {"causes": [], "until": 0})
@@ -170,7 +170,7 @@ async def test_a_visitor_neither_fills_the_member_quorum_nor_waits_for_it(tmp_pa
                 await lost.abort()
             await eventually(is_alone, within=60, what="the death")
             visitor = App("local://", CONFIG)
-            visitor._place = OnCluster(config, "shop")
+            visitor._location = OnCluster(config, "shop")
 
             await visitor.start(worker=False)
 
@@ -182,8 +182,8 @@ async def test_a_visitor_neither_fills_the_member_quorum_nor_waits_for_it(tmp_pa
                 await visitor.close()
 
 
-async def test_records_are_stored_replaced_and_deleted(place: Place) -> None:
-    store = await place.first()
+async def test_records_are_stored_replaced_and_deleted(location: Location) -> None:
+    store = await location.first()
     tokens, long_key = (
         {shard: store.owned()[shard] for shard in (0, 7, 255)},
         Random(0).randbytes(9000),
@@ -202,26 +202,26 @@ async def test_records_are_stored_replaced_and_deleted(place: Place) -> None:
     expected = {0: {b"b": b"3", b"\0\xff": b"", long_key: b"4"}, 7: large, 255: {}}
     assert expected == await store.read(tokens)
     assert {shard: {} for shard in range(SHARD_COUNT)} | expected == await (
-        await place.open()
+        await location.open()
     ).read_all()
 
 
-async def test_a_successor_has_the_records_and_higher_tokens(place: Place) -> None:
-    old = await place.first()
+async def test_a_successor_has_the_records_and_higher_tokens(location: Location) -> None:
+    old = await location.first()
     tokens = dict(old.owned())
     await old.write([ShardWrite(3, tokens[3], {b"key": b"value"})])
 
     await old.close()
-    new = await place.first()
+    new = await location.first()
 
     assert all(token > tokens[shard] for shard, token in new.owned().items())
     assert {3: {b"key": b"value"}} == await new.read({3: new.owned()[3], 4: tokens[4]})
 
 
 @shared_only
-async def test_one_outdated_token_voids_a_whole_write(place: Place) -> None:
-    old = await place.first()
-    given = await give_unwanted(old, await place.join())
+async def test_one_outdated_token_voids_a_whole_write(location: Location) -> None:
+    old = await location.first()
+    given = await give_unwanted(old, await location.join())
     lost, kept = min(given), min(old.owned())
 
     with pytest.raises(FencedError) as raised:
@@ -238,9 +238,9 @@ async def test_one_outdated_token_voids_a_whole_write(place: Place) -> None:
 
 
 @shared_only
-async def test_a_gift_with_an_outdated_token_changes_nothing(place: Place) -> None:
-    old = await place.first()
-    given = await give_unwanted(old, new := await place.join())
+async def test_a_gift_with_an_outdated_token_changes_nothing(location: Location) -> None:
+    old = await location.first()
+    given = await give_unwanted(old, new := await location.join())
     tokens = dict(new.owned())
 
     await old.give(given)
@@ -249,11 +249,11 @@ async def test_a_gift_with_an_outdated_token_changes_nothing(place: Place) -> No
 
 
 @shared_only
-async def test_weights_divide_the_shards_and_a_caller_gets_none(place: Place) -> None:
-    light = await place.first()
-    caller = await place.join(is_worker=False)
+async def test_weights_divide_the_shards_and_a_caller_gets_none(location: Location) -> None:
+    light = await location.first()
+    caller = await location.join(is_worker=False)
 
-    given = await give_unwanted(light, await place.join(weight=3))
+    given = await give_unwanted(light, await location.join(weight=3))
 
     # The names are random. The share of 3 in 4 is 192 shards, with a standard deviation of 7.
     assert 150 < len(given) < 234
@@ -268,9 +268,9 @@ class Counter(Entity):
         return self.value
 
 
-async def test_another_process_continues_a_workflow(place: Place) -> None:
+async def test_another_process_continues_a_workflow(location: Location) -> None:
     def load() -> App:
-        app = place.create()
+        app = location.create()
         counter = app.entity(Counter)["a"]
 
         @app.task
@@ -291,9 +291,9 @@ async def test_another_process_continues_a_workflow(place: Place) -> None:
 
 
 @shared_only
-async def test_a_placed_task_runs_in_the_selected_worker(place: Place) -> None:
+async def test_a_placed_task_runs_in_the_selected_worker(location: Location) -> None:
     def load(name: str) -> tuple[App, Any]:
-        app = place.create()
+        app = location.create()
         app.config = replace(CONFIG, worker_name=name, tags=[name.upper()])
         return app, app.task(lambda: name, name="where", on=Workers())
 

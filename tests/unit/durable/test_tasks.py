@@ -944,7 +944,7 @@ def test_a_process_that_is_no_worker_does_not_forget_stored_runs() -> None:
         await bill.options(key="k").submit(is_refused=False)
         await wait(8 * day)
         await app.close()
-        command._place = app._place
+        command._location = app._location
         await command.start(worker=False)
         await wait(100)
         await deploy(command, app)
@@ -967,7 +967,7 @@ def test_a_process_that_is_no_worker_leaves_a_crash_for_a_worker_to_count() -> N
         await wait(1)
         await app._caller.running().abort()
         await app.close()
-        command._place = app._place
+        command._location = app._location
         await command.start(worker=False)
         await deploy(command, app)
         await wait(20)

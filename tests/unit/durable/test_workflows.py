@@ -783,7 +783,7 @@ def test_changed_code_runs_nothing_until_matching_code_returns(
     async def scenario() -> None:
         run = await order.options(key="o").submit()
         await wait(1)
-        new._place = old._place
+        new._location = old._location
         assert [] == await old.check()
         assert [("o", expected)] == [(one.run, one.text) for one in await new.check()]
         await deploy(old, new)
@@ -860,7 +860,7 @@ def test_check_runs_no_body_that_has_no_steps_and_names_unknown_tasks() -> None:
     async def scenario() -> list[str]:
         for one in tasks:
             await one.options(delay=5).submit(1)
-        new._place = old._place
+        new._location = old._location
         return [one.text for one in await new.check()]
 
     assert [
@@ -1065,7 +1065,7 @@ def test_a_change_is_noticed_at_an_open_step_that_has_recorded_steps(has_failed:
     async def scenario() -> tuple[list[str], str]:
         run = await order.submit()
         await wait(1)
-        new._place = old._place
+        new._location = old._location
         differences = [one.text.partition(" (")[0] for one in await new.check()]
         await deploy(old, new)
         await (new.run(run.id).retry() if has_failed else new.run(run.id).send("go"))

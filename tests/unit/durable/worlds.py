@@ -16,7 +16,7 @@ from cache.durable import App
 from cache.durable.host import files, journal
 from cache.durable.host import store as host_store
 from cache.durable.host.store import HostStore
-from cache.durable.places import InMemory, OnHost, place_of
+from cache.durable.locations import InMemory, OnHost, location_of
 from cache.durable.store import SHARD_COUNT
 from cache.testing import WorkSimulator
 from cache.testing.sim.loop import SimLoop
@@ -53,15 +53,15 @@ def elapsed() -> float:
 
 async def crash(app: App) -> None:
     """Make the worker of an app in memory lose all but its records."""
-    assert isinstance(app._place, InMemory)
-    app._place.store.renew()
+    assert isinstance(app._location, InMemory)
+    app._location.store.renew()
     await wait(0.0001)
 
 
 async def deploy(old: App, new: App) -> None:
     """Replace the code of an app in memory."""
     await old.close()
-    new._place = old._place
+    new._location = old._location
     await new.start()
 
 
@@ -119,7 +119,7 @@ class Host(Generic[C]):
 
     def create(self) -> Worker[C]:
         process, code = self.world.process(f"w{len(self.workers)}"), self.load()
-        code.app._place = OnHost(self.folder, process.environment)
+        code.app._location = OnHost(self.folder, process.environment)
         self.workers.append(Worker(process, code))
         return self.workers[-1]
 
@@ -157,7 +157,7 @@ class Cluster(Generic[C]):
             bind=f"{host}:7400", peers=peers, data_dir="/data", partition_count=8, **self.settings
         )
         node = Node(config, environment=process.environment())
-        code.app._place = place_of(node)
+        code.app._location = location_of(node)
         self.workers.append(Worker(process, code, node))
         return self.workers[-1]
 

@@ -1,4 +1,4 @@
-"""The places where an `App` can store its work, and the URLs that name them."""
+"""The locations where an `App` can store its work, and the URLs that name them."""
 
 from __future__ import annotations
 
@@ -48,14 +48,14 @@ class Opened(NamedTuple):
     """None if there is only one member."""
 
 
-class Place(Protocol):
+class Location(Protocol):
     """The storage of one application."""
 
     async def open(self, config: AppConfig, *, is_worker: bool, may_create: bool = True) -> Opened:
         """Return a store for a new member.
 
         Raises:
-            ConfigError: the place cannot be used, or is missing and must not be created.
+            ConfigError: the location cannot be used, or is missing and must not be created.
             StorageError: it cannot be reached.
         """
         ...
@@ -70,7 +70,7 @@ class InMemory:
     _count: int = 0
 
     async def open(self, config: AppConfig, *, is_worker: bool, may_create: bool = True) -> Opened:
-        """See `Place.open`."""
+        """See `Location.open`."""
         self._count += 1
         return Opened(f"local-{self._count}", self.store, self.environment, None)
 
@@ -84,7 +84,7 @@ class OnHost:
     """Replaces the clock and the network, for tests."""
 
     async def open(self, config: AppConfig, *, is_worker: bool, may_create: bool = True) -> Opened:
-        """See `Place.open`."""
+        """See `Location.open`."""
         if not may_create and not self.folder.is_dir():
             raise ConfigError(
                 f"{self.folder} does not exist; use the same URL, user and XDG_STATE_HOME as the workers"
@@ -111,7 +111,7 @@ class OnCluster:
     """The link of the node that a worker opened last, if it has an HTTP port."""
 
     async def open(self, config: AppConfig, *, is_worker: bool, may_create: bool = True) -> Opened:
-        """See `Place.open`."""
+        """See `Location.open`."""
         source, close = self.source, None
         if is_worker:
             settings = source if isinstance(source, ClusterConfig) else source.config
@@ -165,7 +165,7 @@ class InPostgres:
     network: ClusterConfig | None
 
     async def open(self, config: AppConfig, *, is_worker: bool, may_create: bool = True) -> Opened:
-        """See `Place.open`."""
+        """See `Location.open`."""
         from cache.durable.postgres.store import PostgresStore  # noqa: PLC0415  # psycopg is an extra.
 
         given = self.network or ClusterConfig()
@@ -189,18 +189,18 @@ def _member_name(environment: Environment, process: int) -> str:
     return f"{process}-{environment.seed('member').getrandbits(48):012x}"
 
 
-def place_of(
+def location_of(
     where: object,
     *,
     name: str | None = None,
     keeper: str | EtcdPeers | None = None,
     network: ClusterConfig | None = None,
     memory: bool = False,
-) -> Place:
-    """Return the place that the arguments of `App` name. A URL may have options that concern only a cache.
+) -> Location:
+    """Return the location that the arguments of `App` name. A URL may have options that concern only a cache.
 
     Raises:
-        ConfigError: the URL is malformed, or the place cannot store durable work.
+        ConfigError: the URL is malformed, or the location cannot store durable work.
     """
     scheme = where.partition("://")[0].lower() if isinstance(where, str) else None
     if isinstance(where, str) and scheme in ("postgresql", "postgres"):
