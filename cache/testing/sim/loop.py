@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import math
 from asyncio import events
 from collections.abc import Callable, Coroutine, Generator
 from typing import Any, TypeVar
@@ -116,7 +117,10 @@ class SimLoop(asyncio.AbstractEventLoop):
         """Run a callback at an instant of this process's clock."""
         handle = asyncio.TimerHandle(when, callback, args, self, context)
         delay = (when - self.time()) / (1 + self.drift)
-        self._kernel.at(self._kernel.now + delay, self.lane, handle)
+        now = self._kernel.now
+        # A tiny delay must not round to zero, or code that waits again for the remainder would stop the time.
+        earliest = math.nextafter(now, math.inf) if delay > 0 else now
+        self._kernel.at(max(now + delay, earliest), self.lane, handle)
         return handle
 
     def _timer_handle_cancelled(self, handle: asyncio.TimerHandle) -> None:

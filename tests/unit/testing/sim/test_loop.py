@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from random import Random
 
 import pytest
@@ -217,3 +218,19 @@ def test_a_dead_process_is_closed_and_not_running() -> None:
         return [*alive, a.loop.is_running(), a.loop.is_closed()]
 
     assert [True, False, False, True] == run_simulation(0, scenario)
+
+
+def test_the_smallest_delay_lets_time_pass_for_a_process_that_starts_late() -> None:
+    """Its clock is finer than the world's. Code that waits again for a remainder would otherwise spin."""
+
+    async def wait() -> float:
+        now = asyncio.get_running_loop().time
+        began_at = now()
+        await asyncio.sleep(math.ulp(began_at))
+        return now() - began_at
+
+    async def scenario(world: World) -> float:
+        await asyncio.sleep(10_000.0)
+        return await world.process("late").run(wait())
+
+    assert run_simulation(0, scenario, limit=20_000.0) > 0
