@@ -31,6 +31,7 @@ from xxhash import xxh3_64_digest
 from cache.clock import Clock
 from cache.cluster.dumps.footprint import Footprint
 from cache.cluster.dumps.messages import Share
+from cache.cluster.dumps.rules import Runs
 from cache.cluster.replication.messages import Evictions, OperationRecord
 from cache.file_locks import HAS_FILE_LOCKS, lock_file
 
@@ -77,6 +78,8 @@ class Header(_Record, frozen=True, tag=1):
     """The size of the cluster when the writer began to leave."""
     hlc: int = 0
     """The writer's latest timestamp. A store may have it although no entry does."""
+    runs: Runs = Runs()
+    """The runs of the cluster since `remembered` was last cut."""
 
     def age(self, boot: str, clock: Clock) -> float:
         """Return the seconds since the dump was written.

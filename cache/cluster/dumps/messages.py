@@ -7,6 +7,7 @@ from typing import Final
 
 import msgspec
 
+from cache.cluster.dumps.rules import Runs
 from cache.cluster.wire.messages import SecondsRemaining, WireMessage
 
 UNSETTLED: Final = -1
@@ -64,3 +65,5 @@ class StartProgress(WireMessage, frozen=True, tag=56):
     """The `AwaitedDumps.report` of the member."""
     is_closing: bool = False
     """Whether the member is about to leave, even if it has not announced that yet."""
+    runs: Runs = Runs()
+    """The earlier runs, according to the dump whose age is `downtime`."""

@@ -4,6 +4,9 @@ A dump may hold a key that was deleted later. It is valid while the cluster has 
 since it was written. Members discard a tombstone after `tombstone_lifetime`, but downtime does not count,
 because dumps contain tombstones. Dumps therefore stay valid through hours of downtime, whichever host starts
 first. A dump written more than `tombstone_lifetime` before the other members stopped is invalid.
+
+A start renews the tombstones of this history, because other hosts may start later. Short runs would renew
+them without end, so the history is cut whenever their running times add up to `tombstone_lifetime`.
 """
 
 from __future__ import annotations
@@ -11,6 +14,16 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable
 from dataclasses import dataclass
+from typing import NamedTuple
+
+
+class Runs(NamedTuple):
+    """The runs of a cluster since its delete history was last cut."""
+
+    seconds: float = 0.0
+    """The time from that cut to the end of the last run, including downtime."""
+    lived: float = 0.0
+    """The sum of their running times."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,11 +34,13 @@ class DeleteHistory:
         began_at: the instant at which the cluster started.
         before: seconds before that in which no tombstone was discarded; infinite without earlier runs.
         downtime: the age of the latest dump at the start; 0 without one.
+        runs: the earlier runs, according to the latest dump.
     """
 
     began_at: float = -math.inf
     before: float = 0.0
     downtime: float = 0.0
+    runs: Runs = Runs()  # noqa: RUF009  # It is immutable.
 
     @property
     def is_known(self) -> bool:
@@ -40,6 +55,12 @@ class DeleteHistory:
         """Return the seconds before `now` for which all tombstones exist, given their `lifetime`."""
         lived = now - self.began_at
         return lived + self.before if lived < lifetime else lifetime
+
+    def to_pass_on(self, now: float, lifetime: float) -> tuple[float, Runs]:
+        """Return the reach and the runs for a dump that is written `now`."""
+        reach, lived = self.reach(now, lifetime), now - self.began_at
+        runs = Runs(self.runs.seconds + self.downtime + lived, self.runs.lived + lived)
+        return (reach, runs) if runs.lived < lifetime else (min(reach, runs.seconds), Runs())
 
 
 def reach_at_start(found: Iterable[tuple[float, float]]) -> float:

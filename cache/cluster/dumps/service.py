@@ -55,10 +55,10 @@ from cache.cluster.dumps.file import (
 )
 from cache.cluster.dumps.footprint import Footprint, footprint_of
 from cache.cluster.dumps.messages import UNSETTLED, FetchProgress, Share, Stage, StartProgress
-from cache.cluster.dumps.rules import DeleteHistory, reach_at_start
+from cache.cluster.dumps.rules import DeleteHistory, Runs, reach_at_start
 from cache.cluster.dumps.start import Phase, Start, knows_last_run
 from cache.cluster.environment import Environment
-from cache.cluster.hlc import wall_of
+from cache.cluster.hlc import made_at, wall_of
 from cache.cluster.ids import GENERATION_SEPARATOR, MemberId
 from cache.cluster.membership.members import Member
 from cache.cluster.membership.service import MembershipService
@@ -163,6 +163,15 @@ def _expire_idle(block: Block, maps: set[str]) -> None:
     for index, name in enumerate(_map_names(block)):
         if name in maps and block.values[index] is not None:
             block.ttls[index], block.origins[index] = 0.0, max(0, block.origins[index] - 1)
+
+
+def _renew_tombstones(block: Block, since: float, lifetime: float) -> None:
+    """Give the tombstones whose versions are from the wall time `since` or later their full lifetime."""
+    if None in block.values:
+        block.ttls[:] = for_each(block.ttls, len(block.keys))
+        for index, origin in enumerate(for_each(block.origins, len(block.keys))):
+            if block.values[index] is None and made_at(block.hlcs[index], origin) >= since:
+                block.ttls[index] = lifetime
 
 
 def _read(path: Path, file: BinaryIO) -> Iterator[Record]:
@@ -393,9 +402,12 @@ class Dumps:
     def _history_of_dumps(self, others: Sequence[StartProgress] = ()) -> DeleteHistory:
         """Return the delete history of a cluster that starts now with the dumps here and of `others`."""
         now = self._clock.monotonic()
-        found = [(now - dump.written_at, dump.header.remembered) for dump in self._found]
-        found += [(one.downtime, one.before - one.downtime) for one in others]
-        return DeleteHistory(now, reach_at_start(found), min(found, default=(0.0,))[0])
+        found = [
+            (now - one.written_at, one.header.remembered, one.header.runs) for one in self._found
+        ]
+        found += [(one.downtime, one.before - one.downtime, one.runs) for one in others]
+        downtime, _, runs = min(found, default=(0.0, 0.0, Runs()))
+        return DeleteHistory(now, reach_at_start(one[:2] for one in found), downtime, runs)
 
     def _valid_dumps(self) -> list[_Dump]:
         """Return the found dumps that are still valid, and remove the others."""
@@ -414,8 +426,18 @@ class Dumps:
         return list(self._found)
 
     def _blocks_of(self, dump: _Dump) -> Iterator[Block]:
-        """Yield the blocks of a dump. An entry expires if it exceeds a frame or its map's `max_idle`."""
+        """Yield the blocks of a dump. An entry expires if it exceeds a frame or its map's `max_idle`.
+
+        If other hosts may start later, the tombstones that are later than any valid dump are renewed.
+        """
+        now, lifetime = self._clock.monotonic(), self._config.tombstone_lifetime
+        # The writer's timestamp is the reference, because the wall clock may have been set since.
+        since = (
+            wall_of(dump.header.hlc) + now - dump.written_at - self._history.reach(now, lifetime)
+        )
         for block in dump.blocks():
+            if not self._is_only_host:
+                _renew_tombstones(block, since, lifetime)
             _expire_large(block, self._config.limits.frame_bytes_max - FRAME_RESERVE_BYTES)
             age, policies = self._clock.monotonic() - dump.written_at, self._replication.policies
             if idle := {name for name in block.maps if age >= policies.of(name).max_idle}:
@@ -460,18 +482,13 @@ class Dumps:
         return [(one, replication.copy_of(one), (replication.member,)) for one in partitions]
 
     def _ttls_left(self, block: Block, written_at: float) -> Sequence[float]:
-        """Return the seconds that entries have left.
-
-        Deletes are remembered for the full `tombstone_lifetime` again if other hosts may start later.
-        """
+        """Return the seconds that entries have left. Downtime does not count for tombstones."""
         if block.ttls == [NEVER]:
             return block.ttls
         age = self._clock.monotonic() - written_at
 
         def left(value: bytes | None, ttl: float) -> float:
-            if value is None:
-                return ttl if self._is_only_host else self._config.tombstone_lifetime
-            return ttl if ttl == NEVER else max(0.0, ttl - age)
+            return ttl if value is None or ttl == NEVER else max(0.0, ttl - age)
 
         return list(map(left, block.values, for_each(block.ttls, len(block.keys))))
 
@@ -623,6 +640,7 @@ class Dumps:
             settled_version=self._settled_version(),
             awaited=self._awaited.report(self._clock.monotonic()),
             is_closing=self.is_closing,
+            runs=history.runs,
         )
 
     def _on_fetch_progress(self, message: FetchProgress, peer: Peer) -> Reply:
@@ -651,9 +669,8 @@ class Dumps:
         if not self._history.is_known:
             now = self._clock.monotonic()
             if known := [answer for answer in answers if answer.lived < math.inf]:
-                self._history = DeleteHistory(
-                    now - known[0].lived, known[0].before, known[0].downtime
-                )
+                one = known[0]
+                self._history = DeleteHistory(now - one.lived, one.before, one.downtime, one.runs)
             elif len(answers) == len(others) and (
                 is_late or knows_last_run([self._progress(), *answers])
             ):
@@ -815,18 +832,20 @@ class Dumps:
         now, count = self._clock.monotonic(), 0
         name = _dump_name(self._replication.member)
         owned, end = self._holdings()
+        remembered, runs = self._history.to_pass_on(now, self._config.tombstone_lifetime)
         header = Header(
             cluster=self._config.cluster_name,
             partition_count=self._config.partition_count,
             boot=self._boot,
             monotonic=now,
             wall=self._clock.wall(),
-            remembered=self._history.reach(now, self._config.tombstone_lifetime),
+            remembered=remembered,
             owned=[] if self._awaited.is_waiting(now) else owned,
             others=sorted(self._this_run),
             awaited=self._awaited.report(now),
             footprint=self._footprint if copies else Footprint(),
             hlc=self._replication.hlc.last,
+            runs=runs,
         )
         try:
             with create(folder, name) as file:

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from cache.cluster.dumps.file import dumps_in
 from cache.cluster.partitions.table import Row
 from cache.errors import CacheError
 from cache.testing import TestCluster, run_cluster
@@ -183,6 +184,60 @@ def test_the_dump_of_a_late_host_is_loaded_only_while_deletes_are_remembered(
     run_cluster(scenario, size=0, partition_count=8, tombstone_lifetime=60.0)
 
     assert is_loaded != ("dumps.outlived" in caplog.text)
+
+
+@pytest.mark.slow
+def test_short_runs_do_not_keep_every_tombstone(tmp_path: Path) -> None:
+    """Each run is shorter than `tombstone_lifetime`, like those of a script, and deletes one key."""
+    dumped = []
+
+    async def scenario(cluster: TestCluster) -> None:
+        for number in range(16):
+            shop = cluster.member(0).map("shop")
+            await shop.set(number, 1)
+            await shop.delete(number)
+            await cluster.sleep(6.0)
+            dumped.append((await cluster.remove_member(0))["dumped"])
+            await cluster.restart(0)
+
+    run_cluster(
+        scenario, size=1, partition_count=2, tombstone_lifetime=10.0, dump_dir=str(tmp_path)
+    )
+
+    assert max(dumped[:8]) == max(dumped[8:])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("run_count", [1, 3])
+def test_a_restart_renews_the_tombstones_that_a_late_dump_needs(
+    tmp_path: Path, run_count: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The delete follows the old dump, and 80 s of running lie between the delete and that dump's return."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await cluster.member(0).map("shop").set("deleted", 1)
+        await cluster.remove_member(0)
+        (path,) = dumps_in(tmp_path)
+        old = path.read_bytes()
+        await (await cluster.restart(0)).map("shop").delete("deleted")
+        for _ in range(run_count):
+            await cluster.sleep(40.0 / run_count)
+            await cluster.remove_member(0)
+            await cluster.sleep(600.0)
+            await cluster.restart(0)
+        await cluster.sleep(40.0)
+
+        path.write_bytes(old)
+        await cluster.sleep(3.0)
+
+        assert [] == dumps_in(tmp_path)
+        assert not await cluster.member(0).map("shop").exists("deleted")
+
+    run_cluster(
+        scenario, size=1, partition_count=2, tombstone_lifetime=60.0, dump_dir=str(tmp_path)
+    )
+
+    assert "dumps.outlived" not in caplog.text
 
 
 @pytest.mark.parametrize("seed", range(3))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 
-from cache.cluster.dumps.rules import DeleteHistory, reach_at_start
+from cache.cluster.dumps.rules import DeleteHistory, Runs, reach_at_start
 
 HOUR = 3600.0
 LIFETIME = 600.0
@@ -43,3 +43,12 @@ def test_what_a_short_run_leaves_behind_does_not_outdate_what_it_loaded() -> Non
     remembered = DeleteHistory(began_at=0.0, before=before).reach(5.0, LIFETIME)
 
     assert 20 * HOUR + 5 + 1 <= reach_at_start([(1.0, remembered), (20 * HOUR + 6, LIFETIME)])
+
+
+def test_the_history_is_cut_when_short_runs_add_up_to_the_lifetime() -> None:
+    """It still covers all of those runs, and the downtime between them."""
+    earlier = Runs(seconds=2 * HOUR, lived=LIFETIME - 10)
+    history = DeleteHistory(began_at=0.0, before=9 * HOUR, downtime=HOUR, runs=earlier)
+
+    assert (9 * HOUR + 9, Runs(3 * HOUR + 9, LIFETIME - 1)) == history.to_pass_on(9.0, LIFETIME)
+    assert (3 * HOUR + 10, Runs()) == history.to_pass_on(10.0, LIFETIME)
