@@ -13,9 +13,10 @@ from dataclasses import asdict
 from typing import Any, Final
 
 from cache.cli.inspecting import describe_receipt
-from cache.cli.outcome import INTERRUPTED, NOT_FOUND, OK, fail, say
+from cache.cli.outcome import INTERRUPTED, NOT_FOUND, OK, USAGE, fail, say
 from cache.cluster import ClusterConfig, Node
 from cache.cluster.scope import Scope
+from cache.errors import ClosedError
 
 logger = logging.getLogger(__name__)
 
@@ -33,7 +34,6 @@ class NodeProcess:
         self._config = config
         self._as_json = as_json
         self._stop_at_eof = stop_at_eof
-        self._serving = False
         self._stopping = False
 
     def run(self, loop_name: str) -> int:
@@ -44,12 +44,9 @@ class NodeProcess:
     async def _main(self) -> int:
         node = Node(self._config)
         scope = Scope("process")
-        task = asyncio.current_task()
-        assert task is not None, "a coroutine runs in a task"
-        self._watch_signals(node, scope, task)
+        self._watch_signals(node, scope)
         try:
             await node.start()
-            self._serving = True
             if self._config.data and self._config.limits.memory_bytes_max is None:
                 logger.warning(
                     "node.no_memory_limit: this member grows until the system kills it, unless entries"
@@ -58,31 +55,25 @@ class NodeProcess:
             self._report_ready(node)
             await node.wait_closed()
             receipt = asdict(await node.drain())  # Returns the result of the finished drain.
-        except asyncio.CancelledError:
+        except ClosedError:
             if not self._stopping:
                 raise
-            return INTERRUPTED  # The node was stopped while it started.
+            return INTERRUPTED  # The signal has interrupted the start.
         finally:
             await node.abort()
             await scope.close()
         self._report({"event": "drained", **receipt}, describe_receipt(receipt))
         return OK if receipt["complete"] else NOT_FOUND
 
-    def _watch_signals(self, node: Node, scope: Scope, task: asyncio.Task[Any]) -> None:
-        """Drain on the first signal, and exit at once on the second."""
+    def _watch_signals(self, node: Node, scope: Scope) -> None:
+        """Close the node on the first signal, and exit at once on the second."""
         loop = asyncio.get_running_loop()
-
-        async def drain() -> None:
-            await node.drain()
 
         def stop() -> None:
             if self._stopping:
                 os._exit(INTERRUPTED)
             self._stopping = True
-            if self._serving:
-                scope.spawn(drain(), name="drain")
-            else:
-                task.cancel()
+            scope.spawn(node.close(), name="close")
 
         def at_end_of_input() -> None:
             if not os.read(STDIN, 4096):
@@ -121,5 +112,5 @@ def _loop_factory(name: str) -> Callable[[], asyncio.AbstractEventLoop] | None:
     except ModuleNotFoundError:
         if name == "auto":
             return None
-        fail("--loop uvloop: it is not installed: pip install 'cachegrid[uvloop]'", 2)
+        fail("--loop uvloop: it is not installed: pip install 'cachegrid[uvloop]'", USAGE)
     return uvloop.new_event_loop
