@@ -70,12 +70,14 @@ async def _ready(members: Members, wait: float) -> str:
     while True:
         try:
             unfinished = _unfinished(await (await members.first()).inspect("status"))
-        except (ClosedError, UnavailableError, IndeterminateError):  # The member is starting.
+        except ClosedError:
+            unfinished = "the member is starting or stopping"
+        except (UnavailableError, IndeterminateError):  # The process may not listen yet.
             if time.monotonic() >= deadline:
                 raise
-        else:
-            if not unfinished or time.monotonic() >= deadline:
-                return unfinished
+            unfinished = "no answer"
+        if not unfinished or time.monotonic() >= deadline:
+            return unfinished
         await asyncio.sleep(READY_INTERVAL)
 
 

@@ -10,7 +10,7 @@ from cache.cluster.client.member import RemoteMember
 from cache.cluster.config import TlsConfig
 from cache.cluster.ids import Address
 from cache.cluster.monitoring.observer import Observer
-from cache.errors import IndeterminateError, JoinRefusedError, UnavailableError
+from cache.errors import ClosedError, IndeterminateError, JoinRefusedError, UnavailableError
 
 # Any: MessagePack values, in this whole module.
 
@@ -32,7 +32,12 @@ class Members:
         self.observer = Observer(self._inspect, self._seeds)
 
     async def first(self) -> RemoteMember:
-        """Return the first member that answers, or raise one of `NO_ANSWER`."""
+        """Return the first member that answers.
+
+        Raises:
+            CacheError: the error of the last member: one of `NO_ANSWER`, or `ClosedError` if it is starting
+                or stopping.
+        """
         problem: Exception = UnavailableError("no worker has joined")
         seeds, timeout = self._seeds(), self._target.timeout
         for address in seeds:
@@ -41,7 +46,7 @@ class Members:
             )
             try:
                 await member.inspect("status")
-            except NO_ANSWER as error:
+            except (*NO_ANSWER, ClosedError) as error:
                 problem = error
             else:
                 return await self._member(address, timeout)

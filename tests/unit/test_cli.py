@@ -494,6 +494,24 @@ def test_ready_says_what_is_unfinished(
     assert said in result.output
 
 
+def test_a_member_that_is_starting_is_not_ready(fake: type[FakeClient]) -> None:
+    fake.results["status"] = ClosedError("node a is starting; start it (or create a new one)")
+
+    result = run("ready")
+
+    assert 1 == result.exit_code
+    assert "not ready: the member is starting or stopping\n" == result.output
+
+
+def test_a_command_skips_a_worker_that_is_starting(
+    fake: type[FakeClient], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("cache.cli.options.Target.find", lambda _: (["a:1", "b:1"], None))
+    monkeypatch.setattr(fake, "_answer", Mock(side_effect=[ClosedError("starting"), {}, 7]))
+
+    assert "7\n" == run("--app", "shop", "incr", "visits").output
+
+
 @pytest.mark.parametrize("error", [ClosedError, UnavailableError, OperationTimeoutError])
 def test_ready_waits_for_a_member_that_is_starting(
     fake: type[FakeClient], monkeypatch: pytest.MonkeyPatch, error: type[Exception]
