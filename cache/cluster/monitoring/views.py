@@ -206,9 +206,11 @@ def _live_row(picture: Picture, member: ViewedMember, why_slow: str | None) -> M
 
 def _state(picture: Picture, member: ViewedMember) -> tuple[str, str | None]:
     """Return the state of a live member, and its explanation."""
-    has_answered = member["id"] in picture.samples or member["id"] in picture.unreadable
-    if member["state"] == "suspect" or not has_answered:
+    if member["state"] == "suspect":
         return "suspect", "It does not answer. If it stays silent, it is declared dead."
+    if member["id"] not in picture.samples and member["id"] not in picture.unreadable:
+        causes = f"It is starting or stalled, or {member['address']} cannot be reached from here."
+        return "suspect", f"It does not answer. {causes}"
     if member["leaving"]:
         return "leaving", f"It still hands over {many(member['copies'], 'copy', 'copies')}."
     if member["holds_data"] and not member["copies"]:

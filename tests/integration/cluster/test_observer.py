@@ -312,6 +312,21 @@ def test_a_member_of_another_release_is_named_and_not_suspected(answer: object) 
 
 
 @cluster_test("simulated", size=2, partition_count=16)
+async def test_no_death_is_predicted_for_a_member_that_only_the_observer_misses(
+    cluster: TestCluster,
+) -> None:
+    """Through a forwarded port, an operator reaches only one member."""
+    await cluster.sleep(2)
+    other = node_of(cluster, 1)
+
+    with patch.object(other._services.monitoring, "answer", side_effect=UnavailableError):
+        restart = (await look(cluster, "overview"))["restart"]
+
+    assert (False, False) == (restart["safe"], "declared dead" in restart["why"])
+    assert other.address in restart["why"]
+
+
+@cluster_test("simulated", size=2, partition_count=16)
 async def test_no_restart_is_advised_without_the_history(cluster: TestCluster) -> None:
     """Only the history shows that partitions were just lost."""
     await cluster.sleep(2)
