@@ -30,6 +30,9 @@ FRESH: Final = 0.9
 BUSY_SHARE: Final = 0.1
 """A report is reused for `FRESH` seconds, or so long that reading takes at most this share of the time."""
 
+AGE_MAX: Final = 60.0
+"""Seconds for which a report is reused at most, because a read is also slow if the store stalls once."""
+
 RATE_WINDOW: Final = 60.0
 """Seconds over which ended runs are counted. It is below the default of `keep_finished`."""
 
@@ -63,7 +66,9 @@ class Board:
         self._report = report
         self._run = run
         self._tasks = tasks
-        self._pages = SharedRead(self._read_pages, lambda took: max(FRESH, took / BUSY_SHARE))
+        self._pages = SharedRead(
+            self._read_pages, lambda took: min(max(FRESH, took / BUSY_SHARE), AGE_MAX)
+        )
 
     async def read(self, name: str, query: Mapping[str, Any]) -> Any:
         """See `WorkSource.read`."""

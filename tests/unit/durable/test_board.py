@@ -171,3 +171,23 @@ async def test_concurrent_requests_share_a_read_that_fails() -> None:
     errors = await asyncio.gather(*reads, return_exceptions=True)
 
     assert (1, {NoQuorumError}) == (report.await_count, set(map(type, errors)))
+
+
+async def test_a_store_that_stalls_once_does_not_freeze_the_page(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    now = 0.0
+    monkeypatch.setattr("cache.cluster.monitoring.shared_read._now", lambda: now)
+
+    async def report() -> Report:
+        nonlocal now
+        now = max(now, 600.0)
+        return Report([], now)
+
+    no_runs: Any = None
+    board = Board(report, no_runs, {})
+    await board.read("work", {})
+
+    now += 61.0
+
+    assert now == (await board.read("work", {}))["now"]
