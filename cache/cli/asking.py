@@ -1,4 +1,4 @@
-"""Runs a command's requests at its target. Each function exits with a message if they fail."""
+"""Runs a command's requests at its target. Each function exits with a message if a request fails."""
 
 from __future__ import annotations
 

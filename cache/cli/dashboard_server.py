@@ -68,7 +68,7 @@ async def serve(
         members = Members(target, patience=ASK_TIMEOUT)
         stack.push_async_callback(members.close)
         work = None if app is None else VisitedWork(app, stack)
-        await _require_something(members.observer, work, target)
+        await _require_cluster_or_work(members.observer, work, target)
         pages = Dashboard(target.name, members.observer, members.review, lambda: work)
         port = HttpPort(
             token=token,
@@ -109,7 +109,9 @@ async def metrics(observer: Observer, work: VisitedWork | None) -> str:
     raise UnavailableError("neither a member nor the store of durable work answers")
 
 
-async def _require_something(observer: Observer, work: VisitedWork | None, target: Target) -> None:
+async def _require_cluster_or_work(
+    observer: Observer, work: VisitedWork | None, target: Target
+) -> None:
     try:
         await observer.view()
     except CacheError as error:

@@ -259,4 +259,5 @@ def _without_query(read: Callable[[], Awaitable[object]]) -> Callable[[object], 
 
 
 def _place(member: ViewedMember) -> tuple[str | None, str]:
+    """Return the host and the IP address, which the members behind one HTTP port share."""
     return member["host"], member["address"].rpartition(":")[0]

@@ -28,7 +28,7 @@ Histogram = Annotated[list[Count], Meta(min_length=len(BOUNDS) + 1, max_length=l
 
 
 def validated(report: object, kind: type[R]) -> R:
-    """Return a copy of a member's report that has the type `kind`.
+    """Check that a member's report has the type `kind`, and return it without unknown fields.
 
     Raises:
         RemoteProtocolError: a field is missing, or has another type or range.
