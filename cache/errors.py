@@ -64,7 +64,7 @@ class SignatureError(CacheError):
 
 
 class LoaderError(CacheError):
-    """The factory of `get_or_set` failed on another member, with an exception unknown here."""
+    """The factory of `get_or_set` failed on another member, with an exception that cannot be rebuilt here."""
 
 
 class UnknownProcessorError(RejectedError):
@@ -72,7 +72,7 @@ class UnknownProcessorError(RejectedError):
 
 
 class ProcessorError(CacheError):
-    """A function run by `execute` raised an exception unknown here; nothing was changed."""
+    """A function run by `execute` raised an exception that cannot be rebuilt here; nothing was changed."""
 
 
 class NotLeaderError(RejectedError):

@@ -429,7 +429,8 @@ class RedisCache(ConnectedCache[V]):
 
         One caller across all processes runs `factory`, under a lease on the server. If its process dies,
         another caller takes over within 10 seconds. Callers in other processes get the value within 0.2
-        seconds. They get an error as the same exception if they know its class, or else as `LoaderError`.
+        seconds. They get an error as the same exception if they know its class and it holds plain data, or
+        else as `LoaderError`.
 
         Raises:
             RejectedError, IndeterminateError: the server does not respond, and `factory` did not run. With an

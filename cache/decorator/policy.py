@@ -22,14 +22,17 @@ from cache.codec import UnusableKeyError
 from cache.decorator.options import Settings
 from cache.durations import Default, parse_ttl
 from cache.entries import CacheEntry
-from cache.errors import NO_RESPONSE, IndeterminateError, RejectedError
+from cache.errors import NO_RESPONSE, IndeterminateError, LoaderError, RejectedError
 from cache.flights import Loaded
 from cache.keys import Key, Ttl
 
 logger = logging.getLogger(__name__)
 
-FAULTS: Final = (RejectedError, IndeterminateError, UnusableKeyError)
-"""Errors that mean the cache failed. The decorator then calls the function without the cache."""
+FAULTS: Final = (RejectedError, IndeterminateError, UnusableKeyError, LoaderError)
+"""Errors that mean the cache failed. The decorator then calls the function without the cache.
+
+With `LoaderError`, the cache failed to deliver the error that the function raised in another process.
+"""
 
 UNANSWERED_MAX: Final = 3
 """Consecutive reads without a response after which calls skip the cache."""

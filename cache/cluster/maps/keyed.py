@@ -204,7 +204,7 @@ class KeyOperations(OwnedReads[V]):
         Register `function` on every member with `Node.register_processor`. It receives a `MutableEntry` and
         the arguments, and runs atomically. A retry after a failover takes effect once, and returns the result
         of the first run. If the function raises, nothing changes. The caller gets the same exception if its
-        class is known, and `ProcessorError` otherwise.
+        class is known and it holds plain data, and `ProcessorError` otherwise.
 
         Raises:
             UnknownProcessorError: the function is not registered on the owner.
@@ -331,7 +331,8 @@ class KeyOperations(OwnedReads[V]):
         member dies, another caller takes over. If the owner changes during a load, `factory` may run again,
         because the new owner stores only loads under its own lease. If the owner does not respond for 2
         seconds, `factory` runs without a lease, and its value is returned but not stored. If `factory`
-        raises, callers on other members get the same exception if its class is known, else `LoaderError`.
+        raises, callers on other members get the same exception if its class is known and it holds plain
+        data, else `LoaderError`.
 
         Raises:
             RejectedError: the call was rejected, for example by `member_quorum`; `factory` did not run.

@@ -254,10 +254,11 @@ async def test_an_error_reaches_the_callers_of_all_members(cluster: TestCluster)
 
 
 class ForeignError(Exception):
-    """An exception that cannot be made from its arguments."""
+    """An exception that holds an object of its process."""
 
     def __init__(self, *, code: int) -> None:
         super().__init__("code", code)
+        self.connection = object()
 
 
 @cluster_test("simulated", size=3, partition_count=8)
@@ -275,6 +276,28 @@ async def test_an_error_that_cannot_be_rebuilt_is_described(cluster: TestCluster
         await one
     with pytest.raises(LoaderError, match=r"ForeignError: \('code', 5\)"):
         await two
+
+
+@cluster_test("simulated", size=3, partition_count=8)
+async def test_a_cached_function_runs_again_if_its_error_cannot_be_rebuilt(
+    cluster: TestCluster,
+) -> None:
+    """Frameworks choose the response by the error's class, so a `LoaderError` would turn 404 into 500."""
+    _, _, members = await _placed(cluster)
+    failing = Loads(ForeignError(code=5), released=False)
+
+    def call(index: int) -> Any:  # Any: a coroutine
+        function = node_of(cluster, index).map("users").cached(key=KEY)(failing.on(index))
+        return run_on(cluster, index, function)
+
+    calls = asyncio.gather(*map(call, members), return_exceptions=True)
+    await _begun(cluster, failing)
+    await cluster.sleep(0.1)
+    assert 1 == len(failing.started)
+    failing.released.set()
+
+    results = await calls
+    assert [ForeignError] * 2 == list(map(type, results))
 
 
 @cluster_test("simulated", size=3, partition_count=8)
