@@ -99,6 +99,9 @@ class RedisCache(ConnectedCache[V]):
         serializer: converts values to bytes, see `Node.map`.
     """
 
+    copies_values = True
+    """Whether each read returns a new object."""
+
     def __init__(
         self,
         target: Target,

@@ -135,6 +135,9 @@ class OpenedCache(ConnectedCache[V], Generic[V, L]):
 
     config: ClusterConfig
 
+    copies_values = True
+    """Whether each read returns a new object."""
+
     # The process has one registry, because backends open their caches from a URL alone.
     _members: ClassVar[WeakKeyDictionary[asyncio.AbstractEventLoop, WeakSet[ClusterCache[Any]]]] = (
         WeakKeyDictionary()

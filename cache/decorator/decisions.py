@@ -85,9 +85,7 @@ class Plan:
         self.root: Any = inner._root() if hasattr(inner, "_root") else None
         """The cache behind any `SyncCache` and namespaces. None for a cache of another library."""
         is_local = self.root is not None and self.root._allows_local_keys()
-        self.copies_hits = settings.copy and not getattr(
-            self.root, "copies_values", self.root is not None
-        )
+        self.copies_hits = settings.copy and not getattr(self.root, "copies_values", False)
         """Whether a hit needs a copy. A remote cache decodes a new object for each read."""
         self.result: ResultType | None = None
         """Converts results by the return annotation. None if the cache takes them as they are."""

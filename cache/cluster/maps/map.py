@@ -63,6 +63,9 @@ class DistributedMap(KeyOperations[V], AllKeysOperations[V], Cache[V]):
     `CodecError` (the key or value cannot be stored).
     """
 
+    copies_values = True
+    """Whether each read returns a new object."""
+
     def __init__(self, access: MapAccess, state: MapState) -> None:
         KeyOperations.__init__(self, access, state)
         AllKeysOperations.__init__(self, access, state)

@@ -21,7 +21,7 @@ from aiohttp import web
 from pydantic import BaseModel
 from starlette.responses import JSONResponse, StreamingResponse
 
-from cache import SyncCache
+from cache import Cache, SyncCache
 from cache.errors import CodecError
 from cache.local import LocalCache
 from tests.unit.decorator.support import UNAVAILABLE, reading, turns, world
@@ -247,3 +247,15 @@ def test_each_waiting_thread_gets_its_own_error(monkeypatch: pytest.MonkeyPatch)
     caught.value.detail.clear()
 
     assert vars(waiters[0].exception()) == {"detail": {"row": 1}}
+
+
+async def test_hits_of_a_custom_cache_are_copied() -> None:
+    """A subclass of `Cache` may keep objects by reference."""
+    inner = LocalCache[Any]()
+    methods = {name: staticmethod(getattr(inner, name)) for name in Cache.__abstractmethods__}
+    rows = type("Custom", (Cache,), methods)().cached(key="k")(lambda: [1])
+    await rows()
+
+    (await rows()).append(2)
+
+    assert [1] == await rows()
