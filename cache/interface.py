@@ -238,6 +238,10 @@ class Cache(ABC, Generic[V]):
         """Return whether default keys may identify objects that exist only in this process."""
         return False
 
+    def _shortest_lifetime(self, ttl: float) -> float:
+        """Return the fewest seconds that `get_entry` may report for a value just stored with `ttl`."""
+        return ttl
+
     def _locate(self, key: Key) -> tuple[Cache[V], Key]:
         """Return the cache behind any namespaces, and the key that it uses for `key`."""
         return self, check_plain_key(key)

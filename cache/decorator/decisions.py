@@ -84,6 +84,7 @@ class Plan:
         inner: Any = getattr(cache, "cache", cache)  # A `SyncCache` wraps an async cache.
         self.root: Any = inner._root() if hasattr(inner, "_root") else None
         """The cache behind any `SyncCache` and namespaces. None for a cache of another library."""
+        self._check_lifetime()
         is_local = self.root is not None and self.root._allows_local_keys()
         self.copies_hits = settings.copy and not getattr(self.root, "copies_values", False)
         """Whether a hit needs a copy. A remote cache decodes a new object for each read."""
@@ -106,6 +107,17 @@ class Plan:
         """Copies the lists, dicts and sets among the arguments that are part of the key."""
         self._key_parameters = {name.partition(".")[0] for name in keys.names}
         self._function_errors: WeakSet[BaseException] = WeakSet()
+
+    def _check_lifetime(self) -> None:
+        """Raise `ConfigError` if a new value may look stale, because `Policy` judges by the seconds left."""
+        ttl, grace = self.settings.ttl, self.settings.grace
+        if self.root is None or not isinstance(ttl, float):
+            return
+        if grace and self.root._shortest_lifetime(ttl + grace) <= grace:
+            raise ConfigError(
+                f"{self.name}: the cache's max_idle or jitter would make new values stale; shorten "
+                "stale and stale_if_error, or remove that option from the cache"
+            )
 
     def call(self, args: Args, kwargs: Kwargs) -> Call:
         """Return a call with its key.

@@ -505,6 +505,9 @@ class LocalCache(Cache[V]):
     def _allows_local_keys(self) -> bool:
         return not self._is_strict
 
+    def _shortest_lifetime(self, ttl: float) -> float:
+        return self._store.shortest_lifetime(ttl)
+
     def _outdate_loads(self, prefix: str) -> None:
         with self._lock:
             self.flights.outdate_all(prefix)

@@ -193,6 +193,10 @@ class Store(Generic[V]):
             self._deadline = (now, ttl, now + ttl)  # Entries stored together share one float.
         return self._deadline[2]
 
+    def shortest_lifetime(self, ttl: float) -> float:
+        """Return the fewest seconds that the jitter and `max_idle` leave of `ttl`."""
+        return min(ttl * (1 - self._jitter), self._max_idle or math.inf)
+
     def put(
         self,
         key: Key,

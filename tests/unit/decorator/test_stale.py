@@ -15,6 +15,7 @@ from cache import LocalCache, cached
 from cache.decorator import policy
 from cache.decorator.options import check_options
 from cache.decorator.policy import Freshness, Policy
+from cache.errors import ConfigError
 from cache.interface import CacheEntry
 from cache.testing.sim import run_simulation
 from tests.unit.decorator.support import UNAVAILABLE, World, counts, reading, turns, world
@@ -487,3 +488,13 @@ async def test_a_soft_timeout_never_returns_an_invalidated_reload(here: World, w
     slow.set()
 
     assert (await first, await later) == ("it#2", "it#2" if way == "none" else "it#3")
+
+
+@pytest.mark.parametrize("options", [{"max_idle": "10m"}, {"jitter": 0.1}])
+def test_a_cache_that_would_shorten_away_the_fresh_period_is_rejected(options: Any) -> None:
+    """The seconds left would mark a new value as old, so each call would run the function."""
+    view = LocalCache[Any](**options).namespace("n")
+    view.cached(key="k", ttl="1m", stale="1m")(lambda: 1)
+
+    with pytest.raises(ConfigError, match="max_idle or jitter"):
+        view.cached(key="k", ttl="1m", stale_if_error="1d")(lambda: 1)
