@@ -274,9 +274,9 @@ class SyncCache(Generic[V]):
     def consistent_lock(self, name: str, *, wait: float = 60.0) -> SyncLock:
         """Return the consistent lock `name`. `with` holds it and yields its fencing token.
 
-        At most one process holds the lock, even during a network failure. On one host, a single process is
-        enough; with several hosts, a majority must be reachable. All namespaces of a cache share these locks.
-        See `ConsistentLock` and its guarantees.
+        At most one process holds the lock, even during a network failure. Among siblings on one host, a
+        single process is enough; otherwise a majority must be reachable. All namespaces of a cache share
+        these locks. See `ConsistentLock` and its guarantees.
 
         Raises:
             LockTimeoutError: the lock did not become free within `wait` seconds.
