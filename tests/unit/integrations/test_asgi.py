@@ -93,6 +93,18 @@ async def test_a_client_may_demand_a_new_response(control: str) -> None:
     assert [1, 2] == [await site.get(), await site.get(**{"cache-control": control})]
 
 
+@pytest.mark.parametrize(
+    ("header", "expected"),
+    [("content-length: 2", 2), ("transfer-encoding: chunked", 2), ("content-length: 0", 1)],
+)
+async def test_a_request_with_a_body_does_not_choose_the_response_of_others(
+    header: str, expected: int
+) -> None:
+    site = Site()
+
+    assert [1, expected] == [await site.get(**dict([header.split(": ")])), await site.get()]
+
+
 async def test_host_path_and_query_select_the_response() -> None:
     site = Site()
 
