@@ -873,6 +873,20 @@ def test_another_thread_may_release_a_lock(cluster: SyncCache[Any], kind: str) -
     assert not other.locked()
 
 
+def test_a_thread_releases_its_own_hold_of_a_shared_lock(cluster: SyncCache[Any]) -> None:
+    """A lock has two holds after one was lost. Two keys stand for them here."""
+    theirs, ours = cluster.lock("theirs"), cluster.lock("ours")
+    lock = cluster.lock("k")
+    lock._make = Mock(side_effect=[theirs._make(0.0), ours._make(0.0)])
+    together(lock.acquire, 1)
+
+    with lock:
+        pass
+
+    assert (True, False) == (theirs.locked(), ours.locked())
+    assert lock.release()
+
+
 @pytest.mark.parametrize("url", URLS.values(), ids=URLS)
 def test_entering_a_closed_cache_opens_it_again(url: str) -> None:
     """Each `with TestClient(app)` runs the application's lifespan, on a new event loop."""
