@@ -14,7 +14,17 @@ from cache.durable.config import AppConfig
 from cache.durable.errors import RunCancelledError, TaskFailedError, UsageError
 from cache.durable.frames import CURRENT, Stepless, Turn
 from cache.durable.member import Member
-from cache.durable.messages import Answer, CallEntity, Cancel, Request, Send, Submit, Watch
+from cache.durable.messages import (
+    Answer,
+    CallEntity,
+    Cancel,
+    Fence,
+    Repeatable,
+    Request,
+    Send,
+    Submit,
+    Watch,
+)
 from cache.durable.owner.branch import Branch, Elsewhere, Step
 from cache.durable.owner.execution import Wait
 from cache.durable.records import RunRecord, RunState, StepKind, Why
@@ -75,6 +85,9 @@ class Caller:
         execution = branch.execution
         if isinstance(request, Submit | Send | CallEntity):
             request = replace(request, is_step=True)
+        if isinstance(request, Repeatable):
+            fence = Fence(branch.operation(), branch.token, execution.run.record.has_lost_worker)
+            request = replace(request, fence=fence)
 
         async def park(seconds: float) -> None:
             await execution.pause(Why.RETRY, execution.workplace.clock.wall() + seconds)

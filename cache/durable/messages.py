@@ -22,6 +22,17 @@ class _Request(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The id of a run, or the class and id of an entity."""
 
 
+class Fence(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Lets an owner refuse the step of a worker that has lost its run. `replies.py` explains the race."""
+
+    step: str
+    """The id of the step, which is the same in every worker."""
+    token: int
+    """The token of the shard of the step's run."""
+    has_predecessor: bool
+    """Whether an earlier worker may still send this step."""
+
+
 class Submit(_Request, frozen=True, tag=1):
     """Record a run, unless one has this id."""
 
@@ -51,6 +62,7 @@ class Send(_Request, frozen=True, tag=3):
     name: str
     value: bytes
     is_step: bool = False
+    fence: Fence | None = None
 
 
 class Cancel(_Request, frozen=True, tag=4):
@@ -58,6 +70,7 @@ class Cancel(_Request, frozen=True, tag=4):
 
     operation: str
     is_keyed: bool
+    fence: Fence | None = None
 
 
 class Retry(_Request, frozen=True, tag=5):
@@ -65,6 +78,7 @@ class Retry(_Request, frozen=True, tag=5):
 
     operation: str
     is_keyed: bool
+    fence: Fence | None = None
 
 
 class CallEntity(_Request, frozen=True, tag=6):
@@ -77,9 +91,13 @@ class CallEntity(_Request, frozen=True, tag=6):
     is_reply_pinned: bool
     """Whether a repetition must get the first reply even if the turn changed nothing."""
     is_step: bool = False
+    fence: Fence | None = None
 
 
-Request = Submit | Watch | Send | Cancel | Retry | CallEntity
+Repeatable = Send | Cancel | Retry | CallEntity
+"""The requests whose replies the owner stores."""
+
+Request = Submit | Watch | Repeatable
 
 
 class Answer(msgspec.Struct, frozen=True, array_like=True):

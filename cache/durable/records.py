@@ -110,6 +110,8 @@ class RunRecord(msgspec.Struct, array_like=True):
     """The `call_id()` of the step whose work this run does. Other runs use their own id."""
     may_hide_timeout: bool = False
     """Whether its body has waited inside an unknown context manager. A new owner then replays it at once."""
+    has_lost_worker: bool = False
+    """Whether a worker has died or hung in it since its last `restart`. That worker may still make a step."""
 
 
 class StepKind(StrEnum):
@@ -166,12 +168,14 @@ class SignalRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class ReplyRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The result of a call, for its retries."""
+    """The result of a call, for its retries, or the fence of a step."""
 
     digest: int
     value: bytes
     expires: float
     is_keyed: bool
+    token: int = 0
+    """In a fence, the token of the latest worker that has sent the step."""
 
 
 class ScheduleRecord(msgspec.Struct, frozen=True, array_like=True):

@@ -38,7 +38,7 @@ DURABLE_MUTATIONS: Final[tuple[Mutation, ...]] = (
     ),
     Mutation(
         "durable: a turn stores its state without its reply",
-        "Replies.add",
+        "Replies._store",
         skip("put"),
         f"{UNIT}/test_entities.py",
     ),

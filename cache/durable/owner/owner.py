@@ -71,8 +71,10 @@ class Owner:
             case Watch():
                 return Answer(run=await self.runs.watch(request))
             case CallEntity():
+                self._replies.fence(request)
                 return await self._turns.call(request)
             case Send() | Cancel() | Retry():
+                self._replies.fence(request)
                 if (value := self._replies.find(request)) is None:
                     value = encode_value(self._change_run(request))
                     self._replies.add(request, value)

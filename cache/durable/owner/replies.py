@@ -1,4 +1,12 @@
-"""`Replies`: the results of calls that changed something, so that a repeated call takes effect once."""
+"""`Replies`: the results of calls that changed something, so that a repeated call takes effect once.
+
+A call that failed or changed nothing has no stored reply. A *fence* prevents this race for such a step:
+
+1. A worker hangs just before it sends the step.
+2. Its successor sends the step, and records that it had no effect.
+3. The target changes.
+4. The first worker continues, and the step takes effect.
+"""
 
 from __future__ import annotations
 
@@ -6,11 +14,10 @@ from collections.abc import Mapping
 from functools import partial
 
 from cache.durable.errors import KeyConflictError
-from cache.durable.messages import CallEntity, Cancel, Retry, Send
+from cache.durable.messages import Repeatable
 from cache.durable.owner.shard import Shard
 from cache.durable.records import REPLY, ReplyRecord, key_of
-
-Repeatable = Send | Cancel | Retry | CallEntity
+from cache.errors import NotOwnerError
 
 
 class Replies:
@@ -23,6 +30,20 @@ class Replies:
         grace = shard.workplace.clock.wall() + shard.workplace.config.keep_finished
         for key, reply in stored.items():
             self._keep(key, reply, max(reply.expires, grace) if reply.is_keyed else reply.expires)
+
+    def fence(self, request: Repeatable) -> None:
+        """Record the token of a step that an earlier worker may still send.
+
+        Raises:
+            NotOwnerError: a later worker has sent this step.
+        """
+        if (fence := request.fence) is None:
+            return
+        key = key_of(REPLY, request.target, f"\0{fence.step}")  # No operation has a NUL.
+        if (known := self._replies.get(key)) is not None and fence.token < known.token:
+            raise NotOwnerError("the run of this step has a new owner")
+        if fence.has_predecessor:
+            self._store(key, 0, b"", is_keyed=True, token=fence.token)
 
     def find(self, request: Repeatable, digest: int = 0) -> bytes | None:
         """Return the result of an earlier attempt, if there is one.
@@ -40,9 +61,15 @@ class Replies:
 
     def add(self, request: Repeatable, value: bytes, digest: int = 0) -> None:
         """Remember the result of a request."""
-        workplace, key = self._shard.workplace, key_of(REPLY, request.target, request.operation)
-        keep = workplace.config.keep_keyed if request.is_keyed else workplace.config.keep_finished
-        reply = ReplyRecord(digest, value, workplace.clock.wall() + keep, request.is_keyed)
+        key = key_of(REPLY, request.target, request.operation)
+        self._store(key, digest, value, is_keyed=request.is_keyed)
+
+    def _store(
+        self, key: bytes, digest: int, value: bytes, *, is_keyed: bool, token: int = 0
+    ) -> None:
+        workplace = self._shard.workplace
+        keep = workplace.config.keep_keyed if is_keyed else workplace.config.keep_finished
+        reply = ReplyRecord(digest, value, workplace.clock.wall() + keep, is_keyed, token)
         self._shard.put(key, reply)
         self._keep(key, reply, reply.expires)
 

@@ -253,6 +253,7 @@ class Runs:
                 # After a long outage, a step that submitted this run may be about to repeat that.
                 self._forget_later(run, grace if record.is_keyed or record.needs_cleanup else 0.0)
                 if record.needs_cleanup and record.crashes < self._workplace.config.crashes_max:
+                    record.has_lost_worker = True
                     self._enqueue(run)
                 else:
                     self._cancel_placed(run)
@@ -284,7 +285,7 @@ class Runs:
 
     def _count_crash(self, run: _Run) -> None:
         record, limit = run.record, self._workplace.config.crashes_max
-        record.crashes += 1
+        record.crashes, record.has_lost_worker = record.crashes + 1, True
         if record.crashes < limit:
             self._wait(run, Why.QUEUE, 0.0)
             return
@@ -567,7 +568,7 @@ class Runs:
                 self._cancel_placed(run)
                 run.remove_steps(list(run.steps))
                 run.set_arguments(arguments)
-                record.version, record.failures = spec.version, 0
+                record.version, record.failures, record.has_lost_worker = spec.version, 0, False
                 record.generation += 1
                 self._wait(run, Why.QUEUE, 0.0)
             case Failure():

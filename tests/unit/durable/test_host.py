@@ -148,6 +148,67 @@ async def test_a_call_outlasts_a_paused_owner_which_then_answers_nothing_old(
     assert 3 == await paused.run(paused.code.counter.add(0))
 
 
+class Account(Entity):
+    balance: int = 0
+
+    async def add(self, amount: int, may_raise: bool = False) -> int:
+        if self.balance + amount >= 0:
+            self.balance += amount
+        elif may_raise:
+            raise ValueError("overdrawn")
+        return self.balance
+
+
+class Bank:
+    def __init__(self, how: str, hang: asyncio.Event) -> None:
+        app = self.app = App("local://", AppConfig(session_ttl=2))
+        accounts = app.entity(Account)
+        self.account = accounts["ada"]
+        self.pause: Callable[[], None] = lambda: None
+        paying = (accounts.options(key="k") if how == "keyed" else accounts)["ada"]
+
+        @app.task
+        async def pay() -> int | str:
+            if not hang.is_set():
+                hang.set()
+                self.pause()
+                await wait(0.001)
+            try:
+                return await paying.add(-30, may_raise=how != "unchanged")
+            except ValueError:
+                return "declined"
+
+        self.pay = pay
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("how", ["failed", "unchanged", "keyed"])
+def test_a_paused_owner_cannot_repeat_a_step_that_had_no_effect(tmp_path: Path, how: str) -> None:
+    """The entity has no reply for such a step, and would accept it once its state has changed."""
+
+    async def scenario(host: Host[Bank]) -> tuple[object, int]:
+        await host.start()
+        await host.start()
+        caller = await host.start(worker=False)
+        await wait(1)
+        await caller.run(caller.code.account.add(0))
+        other = host.owner(shard_of("Account/ada"))
+        key = next(one for one in map(str, range(99)) if host.owner(shard_of(one)) is not other)
+        paused = host.owner(shard_of(key))
+        paused.code.pause = paused.process.pause
+
+        run = await caller.run(caller.code.pay.options(key=key).submit())
+        result = await caller.run(run.result())
+        await caller.run(caller.code.account.add(100))
+        paused.process.resume()
+        await wait(1)
+        return result, await caller.run(caller.code.account.add(0))
+
+    outcome = simulate_host(tmp_path, partial(Bank, how, asyncio.Event()), scenario)
+
+    assert (0 if how == "unchanged" else "declined", 100) == outcome
+
+
 @on_host
 async def test_a_pause_of_the_whole_host_moves_nothing(host: Host[Code], starts: Starts) -> None:
     workers = [await host.start(), await host.start()]
