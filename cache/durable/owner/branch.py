@@ -31,6 +31,11 @@ T = TypeVar("T")
 DEPTH_MAX: Final = 64
 """Steps inside steps. Each level takes several frames of Python's stack."""
 
+CLEANUP_OFFSET: Final = 1_000_000
+"""A cancelled branch numbers its further steps after this one. Their ids must not depend on the place of
+the cancellation, because a replay is cancelled only when it reaches a step without an outcome.
+"""
+
 ATTEMPTS_KEPT: Final = 10
 """Number of a step's latest attempts that its record shows."""
 
@@ -86,6 +91,7 @@ class Branch(Frame):
     """Numbers the steps that one asyncio task makes in one body. `place` is that of the enclosing step."""
 
     __slots__ = (
+        "_cancellations",
         "_count",
         "_depth",
         "_enclosing",
@@ -122,6 +128,8 @@ class Branch(Frame):
         self._tasks = {self._task, *tasks}
         """The asyncio tasks of the enclosing branches, and of this one."""
         self._count = 0
+        self._cancellations = self._task.cancelling()
+        """Those of the task before this branch began. The body of a clean-up step begins after one."""
         self._is_interrupted = False
         """Whether a cancellation has left a step without an outcome."""
         self._limits = limits
@@ -136,7 +144,15 @@ class Branch(Frame):
     @property
     def next_place(self) -> str:
         """The place of the step that this branch makes next."""
-        return f"{self._prefix}{self._count + 1}"
+        return f"{self._prefix}{self._next_number}"
+
+    @property
+    def _next_number(self) -> int:
+        assert self._task is not None
+        # The cancellation reaches the task of a `gather`'s branch one turn after its run.
+        if self.execution.is_cancelled and self._task.cancelling() > self._cancellations:
+            return max(self._count, CLEANUP_OFFSET) + 1
+        return self._count + 1
 
     def delegates(self, spec: TaskSpec) -> bool:
         """Return whether the next step, a call of `spec`, is a run of its own.
@@ -253,8 +269,7 @@ class Branch(Frame):
         execution.check()
         if not execution.is_cancelled:
             self._check_not_interrupted(name)
-        place = self.next_place
-        self._count += 1
+        place, self._count = self.next_place, self._next_number
         execution.next_places.discard(place)
         execution.next_places.add(self.next_place)
         execution.has_reached_step = True

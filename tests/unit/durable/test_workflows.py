@@ -1777,3 +1777,36 @@ def test_a_run_that_is_cancelled_in_the_retry_of_its_last_step_cleans_up() -> No
     simulate(app, scenario)
 
     assert 1 == events.count("undo")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("where", ["body", "branch", "step"])
+def test_a_clean_up_takes_effect_once_whichever_write_is_lost(where: str) -> None:
+    """A replay is cancelled in its next step, even if the first pass was cancelled between two steps."""
+    app = App("local://")
+    stock = app.entity(Stock)["book"]
+
+    async def hold() -> None:
+        await stock.take(3)
+        try:
+            await wait(5)
+            await stock.take(5)
+        except asyncio.CancelledError:
+            await stock.take(-1)
+            await stock.take(-2)
+            raise
+
+    hold_step = app.task(hold)
+
+    @app.task
+    async def flow() -> None:
+        await (hold() if where == "body" else hold_step() if where == "step" else gather(hold()))
+
+    async def scenario() -> int:
+        run = await flow.submit()
+        await wait(2)
+        await run.cancel()
+        await wait(100)
+        return await stock.take(0)
+
+    assert {10} == set(simulate_crashes(app, scenario))
