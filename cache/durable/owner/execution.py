@@ -295,6 +295,7 @@ class Execution:
         while not self.run.has_signal(name):
             if not await self.wait(wait, self._arrival(name, ends_at)):
                 return None
+        self.check()
         return self.run.take_signal(name)
 
     async def _arrival(self, name: str, ends_at: float) -> bool:

@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import pydantic
@@ -17,6 +18,7 @@ from cache.durable import (
     AppConfig,
     Entity,
     Fatal,
+    Task,
     TaskFailedError,
     TooLargeError,
     UsageError,
@@ -1810,3 +1812,43 @@ def test_a_clean_up_takes_effect_once_whichever_write_is_lost(where: str) -> Non
         return await stock.take(0)
 
     assert {10} == set(simulate_crashes(app, scenario))
+
+
+@pytest.mark.slow
+def test_a_halted_run_leaves_its_signal_unread() -> None:
+    """Another branch notices changed code in some turn of the event loop. A rollback needs the signal."""
+
+    def code(name: str, turns: int) -> tuple[App, Task[[], object]]:
+        app = App("local://")
+
+        @app.task(name=name)
+        async def step() -> None: ...
+
+        async def other() -> None:
+            for _ in range(turns):
+                await asyncio.sleep(0)
+            await step()
+
+        @app.task
+        async def flow() -> object:
+            return (await gather(other(), signal("go", timeout="1h", default="lost")))[1]
+
+        return app, flow
+
+    async def scenario(old: App, flow: Task[[], object], turns: int) -> object:
+        between, (new, _), (back, _) = App("local://"), code("new", turns), code("old", 0)
+        await flow.options(key="k").submit()
+        await wait(1)
+        await deploy(old, between)
+        await between.run("k").send("go", "kept")
+        await deploy(between, new)
+        await wait(1)
+        await deploy(new, back)
+        try:
+            return await back.run("k").result()
+        finally:
+            await back.close()
+
+    old, flow = code("old", 0)
+
+    assert {"kept"} == {simulate(old, partial(scenario, old, flow, turns)) for turns in range(8)}
