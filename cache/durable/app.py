@@ -247,6 +247,10 @@ class App:
             raise ConfigError(
                 f"{function!r}: a task is a function that returns; options take keywords"
             )
+        if isinstance(function, Task):  # It would count as a blocking function.
+            raise ConfigError(
+                f"{function.name} is a task already; declare another function that calls it"
+            )
         if unknown := options.keys() - TaskOptions.__annotations__.keys():
             known = ", ".join(TaskOptions.__annotations__)
             raise ConfigError(f"{min(unknown)}: no such option of a task; there are {known}")

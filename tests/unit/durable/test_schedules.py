@@ -182,3 +182,14 @@ def test_a_singleton_restarts_after_its_own_asyncio_task_was_cancelled() -> None
         app, scenario
     )
     assert [0, 1] == starts
+
+
+def test_a_task_cannot_be_declared_again_as_a_schedule() -> None:
+    """It would count as a blocking function, and fail at each tick."""
+    app = App("local://")
+
+    @app.cron("0 3 * * *")
+    async def report(tick: Tick) -> None: ...
+
+    with pytest.raises(ConfigError, match="report is a task already"):
+        app.cron("0 15 * * *", name="afternoon")(report)
