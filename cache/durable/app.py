@@ -341,7 +341,7 @@ class App:
             raise
 
     async def close(self) -> None:
-        """Let running tasks finish within `leave_timeout`, and leave the rest to others. Idempotent."""
+        """Let running tasks finish within `leave_timeout`. Other workers continue the rest. Idempotent."""
         if (member := self._caller.member) is not None:
             try:
                 await member.close()

@@ -85,7 +85,7 @@ async def sleep(duration: Duration) -> None:
     branch, length = _branch("sleep", "asyncio.sleep"), seconds("duration", duration)
 
     async def work(step: Step) -> bytes:
-        latest = await branch.deadline()
+        latest = await branch.timeout_deadline()
         await branch.execution.pause(Why.SLEEP, step.deadline(length), latest)
         return _NOTHING
 
@@ -122,7 +122,7 @@ async def signal(
         return TimeoutError(f"no signal {name} arrived within {length:g} s")
 
     async def work(step: Step) -> bytes | Failure:
-        latest = await branch.deadline()
+        latest = await branch.timeout_deadline()
         try:
             value = await branch.execution.receive(name, step.deadline(length), latest)
         except TooLargeError as error:

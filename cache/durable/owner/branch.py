@@ -88,7 +88,11 @@ Elsewhere = Callable[[bytes, Step], Awaitable[bytes | Failure]]
 
 
 class Branch(Frame):
-    """Numbers the steps that one asyncio task makes in one body. `place` is that of the enclosing step."""
+    """Numbers the steps that one asyncio task makes in one body.
+
+    Args:
+        place: the place of the enclosing step, or of a `gather`'s branch; empty for the run's own body.
+    """
 
     __slots__ = (
         "_cancellations",
@@ -178,7 +182,7 @@ class Branch(Frame):
         )
         return xxh3_128_hexdigest(name.encode())[:24]
 
-    async def deadline(self) -> float:
+    async def timeout_deadline(self) -> float:
         """Return the wall time at which the first visible timeout around the current step expires."""
         left, may_be_hidden = await time_left(self._tasks)
         self.execution.run.record.may_hide_timeout |= may_be_hidden

@@ -153,8 +153,8 @@ class Execution:
         """Number of steps that matched their records: so far, and when the replay last came to rest."""
 
     @property
-    def has_started(self) -> bool:
-        """Whether the body is under way. This is False again after its end."""
+    def is_under_way(self) -> bool:
+        """Whether the body has begun and has not ended."""
         return self._task is not None
 
     @property

@@ -386,7 +386,7 @@ class Runs:
         )
         self._end(run, RunState.CANCELLED)
         # In the middle of a replay, the body would not yet know the steps that it has to undo.
-        if execution is not None and execution.has_started and not execution.is_replaying:
+        if execution is not None and execution.is_under_way and not execution.is_replaying:
             self._interrupt(run)
         else:
             self._detach(run)
