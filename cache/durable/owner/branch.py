@@ -411,11 +411,14 @@ class Branch(Frame):
         async def run(number: int) -> Any:
             own = f"{place}/{number}"
             depth, limits = self._depth + 1, self._limits
-            CURRENT.set(Branch(execution, own, depth, origin, limits=limits, tasks=self._tasks))
+            branch = Branch(execution, own, depth, origin, limits=limits, tasks=self._tasks)
+            CURRENT.set(branch)
             try:
                 return await coroutines[number]
             except (Exception, SystemExit) as error:  # noqa: BLE001  # The parent raises it.
                 errors[number] = error
+            finally:  # A gather records no outcome, so a replay would repeat the interrupted step.
+                self._is_interrupted |= branch._is_interrupted
 
         def count_end(_: object) -> None:
             nonlocal left

@@ -906,6 +906,16 @@ async def _timed_out(step: Any) -> None:
     await step(0)
 
 
+async def _timed_out_in_a_branch(step: Any) -> None:
+    async def branch() -> None:
+        async with asyncio.timeout(1):
+            await sleep(5)
+
+    with pytest.raises(TimeoutError):
+        await gather(gather(branch()))
+    await step(0)
+
+
 @pytest.mark.parametrize(
     ("body", "text"),
     [
@@ -915,8 +925,9 @@ async def _timed_out(step: Any) -> None:
         (lambda step: asyncio.create_task(step(0)), "make steps outside to_thread"),
         (lambda step: gather(restart()), "restart ends a whole run"),
         (_timed_out, "follows a step that asyncio.timeout interrupted"),
+        (_timed_out_in_a_branch, "follows a step that asyncio.timeout interrupted"),
     ],
-    ids=["steps", "bytes", "asyncio.gather", "another task", "restart", "asyncio.timeout"],
+    ids=["steps", "bytes", "asyncio.gather", "another task", "restart", "timeout", "branch"],
 )
 def test_a_misuse_fails_the_run_at_once_with_the_remedy(
     body: Callable[[Any], Awaitable[object]], text: str
