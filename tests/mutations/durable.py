@@ -27,7 +27,7 @@ DURABLE_MUTATIONS: Final[tuple[Mutation, ...]] = (
     Mutation(
         "durable: a body goes on before its step is stored",
         "Branch.step",
-        skip("commit"),
+        skip("commit", at=(2, 2)),
         f"{UNIT}/test_host.py",
     ),
     Mutation(

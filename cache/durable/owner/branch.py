@@ -216,6 +216,10 @@ class Branch(Frame):
                 await execution.resume()
                 await self._keep_previous_failure()
                 step = Step(execution, place, record)
+                if execution.is_cancelled:
+                    # A replay must find the cancellation, and must notice if it cleans up in another way.
+                    step.save()
+                    await execution.commit()
                 outcome = await work(step)
                 if execution.on_replayed:  # Otherwise the body could end without its clean-up.
                     await self._hold()

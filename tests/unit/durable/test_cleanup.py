@@ -1,0 +1,130 @@
+"""The clean-up of a cancelled workflow, under crashes and while it waits for locks or threads."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+
+import pytest
+
+from cache.durable import App, Entity, call_id, gather
+from cache.durable.locations import InMemory
+from cache.durable.store import ShardWrite
+from tests.unit.durable.worlds import crash, simulate, simulate_crashes, wait
+
+
+class Account(Entity):
+    balance: int = 0
+
+    async def add(self, amount: int) -> int:
+        self.balance += amount
+        return self.balance
+
+
+@pytest.mark.parametrize("where", ["body", "step", "branch"])
+def test_a_clean_up_takes_effect_once_if_the_cancellation_came_between_steps(where: str) -> None:
+    """A replay passes the lock, and gets the cancellation in the next step."""
+    app, locks, ids = App("local://"), list[asyncio.Lock](), set[str]()
+    account = app.entity(Account)["ada"]
+
+    @app.task
+    async def do() -> None:
+        ids.add(call_id())
+
+    async def pay() -> None:
+        await account.add(-5)
+        try:
+            async with locks[-1]:
+                await do()
+        except asyncio.CancelledError:
+            await account.add(5)
+            await do()
+            raise
+
+    pay_step = app.task(pay)
+
+    @app.task
+    async def flow() -> None:
+        await (pay() if where == "body" else pay_step() if where == "step" else gather(pay()))
+
+    async def scenario() -> int:
+        locks.append(asyncio.Lock())
+        async with locks[-1]:
+            run = await flow.options(key="f").submit()
+            await wait(5)
+            await run.cancel()
+        await wait(60)
+        return await account.add(0)
+
+    assert {0} == set(simulate_crashes(app, scenario))
+    assert 1 == len(ids)
+
+
+def test_a_clean_up_that_differs_in_a_replay_does_not_reuse_a_call_id() -> None:
+    app, lock, calls = App("local://"), asyncio.Lock(), list[str]()
+
+    @app.task
+    async def do(name: str) -> None:
+        calls.append(name)
+        await wait(2)
+
+    @app.task
+    async def flow() -> None:
+        names = ["room"]
+        try:
+            await do("book room")
+            async with lock:
+                names.append("flight")
+                await do("book flight")
+        except asyncio.CancelledError:
+            for name in reversed(names):
+                await do(f"release {name}")
+            raise
+
+    async def scenario() -> None:
+        async with lock:
+            run = await flow.submit()
+            await wait(5)
+            await run.cancel()
+            await wait(1)
+        await crash(app)
+        await wait(60)
+
+    simulate(app, scenario)
+
+    assert ["book room", "release room"] == calls
+
+
+def test_a_clean_up_makes_no_step_before_the_cancellation_is_stored() -> None:
+    app, calls = App("local://"), list[str]()
+
+    @app.task
+    async def do(name: str) -> None:
+        calls.append(name)
+        await wait(10)
+
+    @app.task
+    async def flow() -> None:
+        try:
+            await do("ship")
+        except asyncio.CancelledError:
+            await do("refund")
+            raise
+
+    async def fail(writes: Sequence[ShardWrite]) -> None:
+        raise OSError("the disk is full")
+
+    async def scenario() -> None:
+        run = await flow.submit()
+        await wait(1)
+        assert isinstance(app._location, InMemory)
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(app._location.store, "write", fail)
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(run.cancel(), 3)
+        await crash(app)
+        await run.result()
+
+    simulate(app, scenario)
+
+    assert ["ship", "ship"] == calls
