@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from random import Random
 
@@ -44,6 +45,9 @@ class _NoSeat:
 
     async def admit(self, task: str) -> None:
         pass
+
+    def queued(self) -> AbstractContextManager[None]:
+        return nullcontext()
 
 
 async def differences(report: Report, catalog: Catalog, config: AppConfig) -> list[Difference]:

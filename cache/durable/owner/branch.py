@@ -471,7 +471,13 @@ async def attempt_task(
     """
     codec = spec.signature.result  # It may raise, which must come before the body's effects.
     if not spec.is_async:  # Before the timeout begins, or a task could fail without running.
-        await workplace.threads.reserve()
+        must_wait = workplace.threads.is_full
+        with (
+            frame.execution.seat.queued()
+            if must_wait and isinstance(frame, Branch)
+            else nullcontext()
+        ):
+            await workplace.threads.reserve()
     previous = CURRENT.set(frame)
     try:
         if spec.timeout is None:

@@ -18,7 +18,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Collection
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, Final, Protocol, TypeVar
@@ -109,6 +109,10 @@ class Seat(Protocol):
         """Wait until a step may call `task`. The caller releases the spare slot, if it gets one."""
         ...
 
+    def queued(self) -> AbstractContextManager[None]:
+        """Enclose a step's wait for a slot or a thread. The time limit of a clean-up restarts after it."""
+        ...
+
 
 class Execution:
     """Runs the body of a run once.
@@ -161,6 +165,11 @@ class Execution:
     def is_replaying(self) -> bool:
         """Whether a branch has yet to reach a recorded step."""
         return not self.run.steps.keys().isdisjoint(self.next_places)
+
+    @property
+    def has_waiting_branch(self) -> bool:
+        """Whether a branch is inside `wait`."""
+        return bool(self._waits)
 
     @property
     def is_blocked(self) -> bool:

@@ -20,9 +20,10 @@ import asyncio
 import copy
 import logging
 import math
-from collections.abc import Awaitable, Callable, Collection, Iterable
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
+from contextlib import contextmanager, suppress
 from functools import partial
+from typing import Final
 
 from cache.durable.catalog import TaskSpec, backoff
 from cache.durable.errors import Fatal, KeyConflictError, UnknownRunError
@@ -39,6 +40,9 @@ from cache.durable.values import Failure, digest_of
 from cache.errors import CacheError, OverloadedError
 
 logger = logging.getLogger(__name__)
+
+REPLAY_TIMEOUT: Final = 3600.0
+"""Seconds in which a cancelled run has to replay its steps. It may wait for the application's locks."""
 
 Ask = Callable[[Cancel], Awaitable[Answer]]
 """Sends a request to the owner of its shard, see `Member.ask`."""
@@ -81,6 +85,8 @@ class _Seat:
         self._steps: dict[asyncio.Event, None] = {}
         """Wakes the steps that wait in `admit`."""
         self._on_late: Callable[[], None] | None = None
+        self._queued_count = 0
+        """Number of steps that are inside `queued`."""
 
     def limit_cleanup(self, on_late: Callable[[], None] | None) -> None:
         """Call `on_late` after `cleanup_timeout`; None cancels that. A wait for a slot restarts the time."""
@@ -90,6 +96,18 @@ class _Seat:
             shard.at(
                 self, shard.workplace.clock.wall() + shard.workplace.config.cleanup_timeout, on_late
             )
+
+    @contextmanager
+    def queued(self) -> Iterator[None]:
+        """See `Seat.queued`."""
+        self._queued_count += 1
+        self._run.shard.cancel_timer(self)
+        try:
+            yield
+        finally:
+            self._queued_count -= 1
+            if not self._queued_count:
+                self.limit_cleanup(self._on_late)
 
     def request(self, on_granted: Callable[[], None]) -> None:
         """Ask for a slot. `on_granted` is called when the run has one, possibly during this call."""
@@ -186,16 +204,14 @@ class _Seat:
         if granted.is_set():
             return spare
         self._steps[granted] = None
-        shard.cancel_timer(self)
         try:
-            await granted.wait()
+            with self.queued():
+                await granted.wait()
         except asyncio.CancelledError:
             spare.release()
             raise
         finally:
             del self._steps[granted]
-            if not self._steps:
-                self.limit_cleanup(self._on_late)
         spare.withdraw()
         return spare if spare.passed() else None
 
@@ -491,8 +507,8 @@ class Runs:
             run.save()
         # A run that was cancelled in storage first replays its steps, to reach the place where it waited.
         on_replayed = partial(self._interrupt, run) if run.record.needs_cleanup else None
-        if on_replayed is not None:  # A branch that waits for another one never reaches that place.
-            seat.limit_cleanup(on_replayed)
+        if on_replayed is not None:
+            seat.limit_cleanup(partial(self._check_replay, run, REPLAY_TIMEOUT))
             # Count a crash in advance, because the state of a cancelled run would not show it.
             run.record.crashes += 1
             run.save()
@@ -512,12 +528,29 @@ class Runs:
             self._detach(run)
             self._conclude(run, execution.spec, outcome)
 
+    def _check_replay(self, run: _Run, left: float) -> None:
+        """Give the slow replay of a cancelled run more time, or interrupt it where it is."""
+        assert run.execution is not None
+        assert run.seat is not None
+        left -= self._workplace.config.cleanup_timeout
+        if run.execution.is_replaying:
+            # A branch that has finished its replay may hold a lock for which the others wait.
+            if left > 0 and not run.execution.has_waiting_branch:
+                run.seat.limit_cleanup(partial(self._check_replay, run, left))
+                return
+            _warn_of_cleanup(run, "its replay did not reach all recorded steps")
+        self._interrupt(run)
+
     def _interrupt(self, run: _Run) -> None:
         """Let the body of a cancelled run clean up, within `cleanup_timeout`."""
         assert run.execution is not None
         assert run.seat is not None
         run.execution.cancel()
-        run.seat.limit_cleanup(partial(self._end_cleanup, run))
+        run.seat.limit_cleanup(partial(self._abort_cleanup, run))
+
+    def _abort_cleanup(self, run: _Run) -> None:
+        _warn_of_cleanup(run, "it took longer than cleanup_timeout")
+        self._end_cleanup(run)
 
     def _end_cleanup(self, run: _Run) -> None:
         self._detach(run)
@@ -543,6 +576,8 @@ class Runs:
     def _conclude(self, run: _Run, spec: TaskSpec, outcome: Outcome) -> None:
         record = run.record
         if record.state is RunState.CANCELLED:
+            if isinstance(outcome, Changed):
+                _warn_of_cleanup(run, outcome.difference)
             self._end_cleanup(run)
             return
         if not isinstance(outcome, Interrupted):
@@ -670,3 +705,8 @@ class Runs:
             if not run.record.state.has_ended:
                 self._uncount(run)
         self._runs.clear()
+
+
+def _warn_of_cleanup(run: _Run, reason: str) -> None:
+    record = run.record
+    logger.warning("durable.cleanup_incomplete run=%s task=%s: %s", record.id, record.task, reason)

@@ -28,6 +28,11 @@ class Threads:
         self._room = asyncio.Semaphore(limit)
         """Counts the threads, including those of steps and those that outlive a cancelled run."""
 
+    @property
+    def is_full(self) -> bool:
+        """Whether `reserve` would wait."""
+        return self._room.locked()
+
     async def reserve(self) -> None:
         """Wait until a further thread may start. `call` must follow at once."""
         await self._room.acquire()

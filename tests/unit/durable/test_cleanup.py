@@ -7,10 +7,10 @@ from collections.abc import Sequence
 
 import pytest
 
-from cache.durable import App, Entity, call_id, gather
+from cache.durable import App, AppConfig, Entity, call_id, gather, signal
 from cache.durable.locations import InMemory
 from cache.durable.store import ShardWrite
-from tests.unit.durable.worlds import crash, simulate, simulate_crashes, wait
+from tests.unit.durable.worlds import crash, elapsed, simulate, simulate_crashes, wait
 
 
 class Account(Entity):
@@ -128,3 +128,73 @@ def test_a_clean_up_makes_no_step_before_the_cancellation_is_stored() -> None:
     simulate(app, scenario)
 
     assert ["ship", "ship"] == calls
+
+
+@pytest.mark.parametrize(("held", "expected"), [(100, [("release", 101)]), (5000, [])])
+def test_the_replay_of_a_cancelled_run_waits_for_a_lock_for_up_to_an_hour(
+    held: int, expected: list[tuple[str, int]], caplog: pytest.LogCaptureFixture
+) -> None:
+    app, lock, calls = App("local://"), asyncio.Lock(), list[tuple[str, int]]()
+
+    @app.task
+    async def do(name: str) -> None:
+        calls.append((name, round(elapsed())))
+
+    @app.task
+    async def flow() -> None:
+        async with lock:
+            await do("reserve")
+        try:
+            await signal("go")
+        except asyncio.CancelledError:
+            await do("release")
+            raise
+
+    async def scenario() -> None:
+        run = await flow.submit()
+        await wait(1)
+        await crash(app)
+        async with lock:
+            await run.cancel()
+            await wait(held)
+        await wait(60)
+
+    simulate(app, scenario)
+
+    assert expected == calls[1:]
+    assert (not expected) == ("durable.cleanup_incomplete" in caplog.text)
+
+
+@pytest.mark.parametrize(("second_time", "is_complete"), [(1, True), (20, False)])
+def test_the_wait_for_a_thread_does_not_count_toward_the_time_of_a_clean_up(
+    second_time: int, is_complete: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    app, calls = App("local://", AppConfig(threads_max=1)), list[str]()
+
+    @app.task
+    def refund() -> None:
+        calls.append("refund")
+
+    @app.task
+    async def flow() -> None:
+        try:
+            await signal("go")
+        except asyncio.CancelledError:
+            await refund.step()
+            await wait(second_time)
+            calls.append("end")
+            raise
+
+    async def scenario() -> None:
+        run = await flow.submit()
+        await wait(1)
+        # A simulated thread takes no time, so this stands in for a busy one.
+        async with app._caller.running()._workplace.threads._room:
+            await run.cancel()
+            await wait(100)
+        await wait(60)
+
+    simulate(app, scenario)
+
+    assert ["refund", *["end"] * is_complete] == calls
+    assert is_complete == ("durable.cleanup_incomplete" not in caplog.text)
