@@ -145,3 +145,27 @@ def test_a_lock_does_not_lift_a_concurrency_and_the_log_names_the_queue(
     assert ["durable.queue_stalled queue=sync concurrency=1"] == [
         message.partition(":")[0] for message in caplog.messages
     ]
+
+
+def test_steps_that_wait_for_a_thread_do_not_start_the_backlog() -> None:
+    app, starts = App("local://", AppConfig(bodies_max=1, threads_max=1)), list[int]()
+
+    @app.task
+    def blocking() -> None: ...
+
+    @app.task
+    async def flow() -> None:
+        starts.append(round(elapsed()))
+        await blocking.step()
+
+    async def scenario() -> None:
+        # A simulated thread takes no time, so this stands in for a busy one.
+        async with app._caller.running()._workplace.threads._room:
+            runs = [await flow.submit() for _ in range(2)]
+            await wait(100)
+        for run in runs:
+            await run.result()
+
+    simulate(app, scenario)
+
+    assert [0, 100] == starts

@@ -1863,3 +1863,24 @@ def test_a_halted_run_leaves_its_signal_unread() -> None:
     old, flow = code("old", 0)
 
     assert {"kept"} == {simulate(old, partial(scenario, old, flow, turns)) for turns in range(8)}
+
+
+def test_a_timeout_ends_the_pause_of_a_retry_that_another_worker_took_over() -> None:
+    app = App("local://")
+
+    @app.task(backoff=300)
+    async def flaky() -> None:
+        raise OSError("try again")
+
+    @app.task(timeout=20, retries=0)
+    async def flow() -> None:
+        await flaky()
+
+    async def scenario() -> str:
+        run = await flow.submit()
+        await wait(1)
+        await crash(app)
+        await wait(50)
+        return (await run.status()).state
+
+    assert "failed" == simulate(app, scenario)
