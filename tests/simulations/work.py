@@ -147,6 +147,7 @@ class Campaign:
         await judge.run(asyncio.wait_for(check(judge.code, self.ledger), 120))
 
     async def judge(self) -> Worker[Shop]:
+        await asyncio.sleep(5)  # A submit that timed out on a full disk may still be written.
         return await self.host.start()
 
     async def start(self) -> None:
