@@ -128,8 +128,8 @@ class AsyncCalls(Decisions[asyncio.Task[Any]]):
             if self._is_async:
                 made = self.plan.function(*load.args, **load.kwargs)
             else:  # It would block the loop, and other members consider a stalled member dead.
-                made = self._run_in_thread(load)
-            while inspect.isawaitable(made):  # Twice for a sync function that returns an awaitable.
+                made = await self._run_in_thread(load)
+            if inspect.isawaitable(made):  # Only once, because an ORM row may await to itself.
                 made = await made
             made = self.plan.for_cache(load.call, made)
             load.loaded = self._policy.loaded(made, monotonic() - started_at)

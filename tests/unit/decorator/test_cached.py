@@ -6,13 +6,13 @@ import asyncio
 import contextvars
 import math
 import threading
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Generator, Iterator
 from typing import Any
 
 import pytest
 
 from cache.decorator import cached, pools
-from cache.errors import CacheError, ConfigError
+from cache.errors import CacheError, CodecError, ConfigError
 from cache.flights import Loaded
 from cache.local import LocalCache
 from cache.threads import THREADS_MAX
@@ -522,6 +522,38 @@ async def test_a_sync_function_may_return_an_awaitable(here: World) -> None:
         return here.source.read(name)
 
     assert await hidden("a") == "a#1"
+
+
+class Row:
+    """Awaiting a row of Tortoise ORM, or a client of redis-py, returns the same object."""
+
+    await_count = 0
+
+    def __await__(self) -> Generator[None, None, Row]:
+        self.await_count += 1
+        assert self.await_count < 100, "the event loop would hang"
+        yield from ()
+        return self
+
+
+async def test_an_awaitable_result_is_a_value(here: World) -> None:
+    @cached(here.cache, key="async")
+    async def row() -> Row:
+        return Row()
+
+    made_in_thread: Any = cached(here.cache, key="sync")(lambda: Row())  # noqa: PLW0108
+
+    assert await row() is await row()
+    assert [(await row()).await_count, (await made_in_thread()).await_count] == [0, 1]
+
+
+async def test_an_async_function_must_not_return_a_coroutine(here: World) -> None:
+    @cached(here.cache, key="forgot:{name}")
+    async def forgot_await(name: str) -> Any:
+        return here.source.read(name)
+
+    with pytest.raises(CodecError, match="coroutine can be used only once"):
+        await forgot_await("a")
 
 
 async def test_one_decorated_function_may_be_decorated_again(here: World) -> None:
