@@ -27,7 +27,7 @@ REUSABLE: Final = IMMUTABLE | {dict, list, tuple, set}
 
 RECORD_MARKS: Final = ("__dataclass_fields__", "__attrs_attrs__", "__pydantic_fields_set__")
 HEADERS: Final = ("headers", "_headers", "cookies", "_cookies")
-"""The attributes in which Starlette, Django, Werkzeug and aiohttp keep a response's headers."""
+"""The attributes in which web frameworks keep a response's headers."""
 
 Copies = dict[int, Any]  # Any: values of every type, in this whole module
 """The copies so far by the `id` of their original, like the memo of `deepcopy`."""
@@ -37,14 +37,7 @@ def check_reusable(value: object) -> None:
     """Raise `CodecError` for an iterator, a generator, a coroutine, a file or a streaming response."""
     kind = type(value)
     if _is_response(kind):
-        payload = getattr(getattr(value, "_body", None), "_value", b"")  # aiohttp wraps a stream.
-        is_consumed = (
-            hasattr(value, "body_iterator")  # Starlette
-            or getattr(value, "streaming", False)  # Django
-            or getattr(value, "is_streamed", False)  # Werkzeug
-            or kind.__name__ == "StreamResponse"  # aiohttp, whose other responses inherit from it
-            or not isinstance(payload, (bytes, bytearray, memoryview))
-        )
+        is_consumed = _is_streaming(value)
     elif kind.__module__ == "tempfile":
         is_consumed = isinstance(getattr(value, "file", value), IOBase)
     else:
@@ -163,18 +156,42 @@ def _copy_attributes(value: Any, copies: Copies) -> Any:
     except TypeError:  # The class extends a built-in type.
         if isinstance(value, Exception):
             return value
+        if _is_response(kind):  # A compiled class, such as BlackSheep's, hides its headers.
+            return deepcopy(value, copies)
         made = copies[id(value)] = copy(value)
         state = getattr(value, "__dict__", None)
     attributes, slots = state if isinstance(state, tuple) else (state, {})
-    for name, item in (attributes or {}).items():
+
+    def copied(name: str, item: object) -> object:
         is_header = name in HEADERS and _is_response(kind)
-        vars(made)[name] = deepcopy(item, copies) if is_header else private_copy(item, copies)
+        return deepcopy(item, copies) if is_header else private_copy(item, copies)
+
+    for name, item in (attributes or {}).items():
+        vars(made)[name] = copied(name, item)
     for name, item in slots.items():
-        object.__setattr__(made, name, private_copy(item, copies))
+        object.__setattr__(made, name, copied(name, item))
     return made
 
 
 def _is_response(kind: type) -> bool:
-    return hasattr(kind, "set_cookie") and (
-        hasattr(kind, "delete_cookie") or hasattr(kind, "del_cookie")
+    """Return whether instances go to a browser. Test clients and cookie jars can set cookies, too."""
+    if not (hasattr(kind, "set_cookie") or hasattr(kind, "add_cookie")):
+        return hasattr(kind, "streaming_fn")  # Sanic's streams have neither method.
+    return any("Response" in base.__name__ or base is Exception for base in kind.__mro__)
+
+
+def _is_streaming(response: Any) -> bool:
+    payload = getattr(getattr(response, "_body", None), "_value", b"")  # aiohttp wraps a stream.
+    body = getattr(response, "response", None)
+    # Only BlackSheep's `content` is read, because Django's raises until its template is rendered.
+    content = getattr(response, "content", None) if hasattr(response, "unset_cookie") else None
+    return (
+        hasattr(response, "body_iterator")  # Starlette
+        or getattr(response, "streaming", False)  # Django
+        or getattr(response, "is_streamed", False)  # Werkzeug
+        or hasattr(response, "streaming_fn")  # Sanic
+        or hasattr(content, "generator")  # BlackSheep
+        or (hasattr(body, "__aenter__") and not hasattr(body, "data"))  # Quart
+        or type(response).__name__ == "StreamResponse"  # aiohttp; its other responses extend it.
+        or not isinstance(payload, (bytes, bytearray, memoryview))
     )

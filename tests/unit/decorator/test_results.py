@@ -10,8 +10,10 @@ from array import array
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import AsyncExitStack
 from dataclasses import dataclass, make_dataclass
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 import flask
@@ -137,9 +139,53 @@ def test_a_response_never_collects_cookies(response: Any) -> None:
         assert result.headers["x-made"] == "once"
 
 
+class SlottedResponse:
+    """Like Sanic's response, it has `add_cookie`, and its jar writes to its headers."""
+
+    __slots__ = ("_cookies", "headers")
+
+    def __init__(self) -> None:
+        self.headers = SimpleNamespace(lines=[])
+        self._cookies = SimpleNamespace(headers=self.headers)
+
+    def add_cookie(self, name: str) -> list[str]:
+        self._cookies.headers.lines.append(name)
+        return list(self.headers.lines)
+
+
+class CompiledResponse(list[list[str]]):
+    """Like BlackSheep's response, it has no `delete_cookie`, and a built-in base holds its headers."""
+
+    def set_cookie(self, name: str) -> list[str]:
+        self[0].append(name)
+        return self[0]
+
+    unset_cookie = set_cookie
+
+
+def test_the_responses_of_other_frameworks_collect_no_cookies() -> None:
+    slotted, compiled = returning(SlottedResponse()), returning(CompiledResponse([[]]))
+
+    for user in ("first", "second", "third"):
+        assert [user] == slotted().add_cookie(user) == compiled().set_cookie(user)
+
+
+def test_a_client_with_cookies_is_no_response() -> None:
+    client = flask.Flask(__name__).test_client()
+
+    assert returning(client)() is client
+
+
+def response_with(**attributes: object) -> object:
+    return type("Response", (CompiledResponse,), attributes)()
+
+
 @pytest.mark.parametrize(
     "value",
     [
+        response_with(response=AsyncExitStack()),  # Quart
+        response_with(content=SimpleNamespace(generator=None)),  # BlackSheep
+        type("ResponseStream", (), {"streaming_fn": print})(),  # Sanic
         (n for n in "a"),
         map(str, "a"),
         io.BytesIO(),
