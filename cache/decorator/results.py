@@ -73,7 +73,7 @@ class ResultType:
             if isinstance(error.__cause__, NameError):  # A field names a class that comes later.
                 raise error.__cause__ from None
             raise ConfigError(
-                f"{self._name}: its return annotation is no usable {error}. Change it, or open the "
+                f"{self._name}: its return annotation cannot be used as {error}. Change it, or open the "
                 "cache with serializer=SignedPickle(key)"
             ) from error
 
