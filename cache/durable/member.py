@@ -39,8 +39,9 @@ from cache.durable.owner.owner import Owner
 from cache.durable.owner.shard import Workplace
 from cache.durable.owner.stalls import SoftGate
 from cache.durable.owner.threads import Threads
+from cache.durable.pacing import ITEMS_PER_TURN, for_each
 from cache.durable.placement import Offer, Profile, Rank
-from cache.durable.records import decode_shard
+from cache.durable.records import ShardRecords, runs_first
 from cache.durable.store import shard_of
 from cache.errors import (
     ClosedError,
@@ -263,15 +264,18 @@ class Member:
     async def _take_over(self, tokens: dict[int, int]) -> None:
         """Read shards and serve them. One that cannot be decoded does not hold up the others."""
         unreadable: dict[int, Exception] = {}
-        for number, stored in (await self.store.read(tokens)).items():
+        contents = await self.store.read(tokens)
+        # The calls for small shards must not wait for a large one.
+        for number in sorted(contents, key=lambda number: len(contents[number]) // ITEMS_PER_TURN):
+            stored, records = contents.pop(number), ShardRecords()
             try:
-                records = decode_shard(stored)
+                await for_each(runs_first(stored), records.add)
             except (msgspec.DecodeError, ValueError) as error:
                 unreadable[number] = error
                 continue
-            self._owners[number] = Owner(
-                number, tokens[number], records, self._workplace, self._dispatcher, self.ask
-            )
+            owner = Owner(number, tokens[number], self._workplace, self._dispatcher, self.ask)
+            self._owners[number] = owner  # Its first runs may start while it restores the others.
+            await owner.restore(records)
             if stored:
                 await asyncio.sleep(0)
         if unreadable:

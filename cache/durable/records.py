@@ -6,7 +6,7 @@ MessagePack arrays, to which a later version may append fields with defaults. In
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum, auto
 from typing import Final
@@ -221,21 +221,14 @@ class ShardRecords:
     schedules: dict[str, ScheduleRecord] = field(default_factory=dict)
     singletons: dict[str, SingletonRecord] = field(default_factory=dict)
 
-
-_RUNS: Final = msgspec.msgpack.Decoder(RunRecord)
-_STEPS: Final = msgspec.msgpack.Decoder(StepRecord)
-_REPLIES: Final = msgspec.msgpack.Decoder(ReplyRecord)
-
-
-def decode_shard(stored: Mapping[bytes, bytes]) -> ShardRecords:
-    """Decode the records of a shard. Unknown kinds are skipped, and so are parts of a missing run."""
-    found, decode = ShardRecords(), msgspec.msgpack.decode
-    for key, value in stored.items():
-        if key.startswith(RUN):
-            found.runs[key[1:].decode()] = RunParts(_RUNS.decode(value))
-    for key, value in stored.items():
-        kind, (name, _, part) = key[:1], key[1:].decode().partition("\0")
-        run = found.runs.get(name)
+    def add(self, item: tuple[bytes, bytes]) -> None:
+        """Decode a key and its value. Unknown kinds are skipped, and so are parts of a missing run."""
+        (key, value), decode = item, msgspec.msgpack.decode
+        if (kind := key[:1]) == RUN:
+            self.runs[key[1:].decode()] = RunParts(_RUNS.decode(value))
+            return
+        name, _, part = key[1:].decode().partition("\0")
+        run = self.runs.get(name)
         if kind == ARGUMENTS and run is not None:
             run.arguments = value
         elif kind == STEP and run is not None:
@@ -243,13 +236,31 @@ def decode_shard(stored: Mapping[bytes, bytes]) -> ShardRecords:
         elif kind == SIGNAL and run is not None:
             run.signals[int(part)] = decode(value, type=SignalRecord)
         elif kind == ENTITY:
-            found.entities[name] = value
+            self.entities[name] = value
         elif kind == REPLY:
-            found.replies[key] = _REPLIES.decode(value)
+            self.replies[key] = _REPLIES.decode(value)
         elif kind == SCHEDULE:
-            found.schedules[name] = decode(value, type=ScheduleRecord)
+            self.schedules[name] = decode(value, type=ScheduleRecord)
         elif kind == SINGLETON:
-            found.singletons[name] = decode(value, type=SingletonRecord)
+            self.singletons[name] = decode(value, type=SingletonRecord)
+
+
+_RUNS: Final = msgspec.msgpack.Decoder(RunRecord)
+_STEPS: Final = msgspec.msgpack.Decoder(StepRecord)
+_REPLIES: Final = msgspec.msgpack.Decoder(ReplyRecord)
+
+
+def runs_first(stored: Mapping[bytes, bytes]) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the records of a shard in the order that `ShardRecords.add` needs."""
+    yield from (item for item in stored.items() if item[0].startswith(RUN))
+    yield from (item for item in stored.items() if not item[0].startswith(RUN))
+
+
+def decode_shard(stored: Mapping[bytes, bytes]) -> ShardRecords:
+    """Decode all records of a shard at once."""
+    found = ShardRecords()
+    for item in runs_first(stored):
+        found.add(item)
     return found
 
 

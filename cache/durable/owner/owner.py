@@ -16,27 +16,31 @@ from cache.durable.owner.turns import Turns
 from cache.durable.records import ShardRecords
 from cache.durable.store import shard_of
 from cache.durable.values import Failure
+from cache.errors import NotOwnerError
 
 
 class Owner:
-    """Continues from the records of a shard: due runs start at once."""
+    """Serves a shard with one token, once `restore` has returned."""
 
     def __init__(
-        self,
-        number: int,
-        token: int,
-        records: ShardRecords,
-        workplace: Workplace,
-        dispatcher: Dispatcher,
-        ask: Ask,
+        self, number: int, token: int, workplace: Workplace, dispatcher: Dispatcher, ask: Ask
     ) -> None:
         self.shard = Shard(number, token, workplace)
         self.runs = Runs(self.shard, dispatcher, ask)
         self.schedules = Schedules(self.shard, self.runs)
-        self._replies = Replies(self.shard, records.replies)
-        self._turns = Turns(self.shard, records.entities, self.runs, self._replies)
-        self.runs.restore(records.runs.values())
-        if not workplace.is_worker:
+        self._number = number
+        self._is_restored = False
+        self._replies = Replies(self.shard)
+        self._turns = Turns(self.shard, self.runs, self._replies)
+
+    async def restore(self, records: ShardRecords) -> None:
+        """Continue from the records of the shard. Due runs start at once. The shard may be lost meanwhile."""
+        workplace, number = self.shard.workplace, self._number
+        self._turns.restore(records.entities)
+        await self._replies.restore(records.replies)
+        await self.runs.restore(records.runs.values())
+        self._is_restored = True
+        if self.shard.is_lost or not workplace.is_worker:
             return
         for name, schedule in workplace.catalog.schedules.items():
             if shard_of(name) == number:
@@ -54,6 +58,8 @@ class Owner:
             IndeterminateError: it may have been applied.
         """
         self.shard.check()
+        if not self._is_restored:  # The request could repeat one whose record is still missing.
+            raise NotOwnerError(f"shard {self._number} is still being read")
         self.shard.workplace.committer.check_writable()
         try:
             answer = await self._apply(request)

@@ -16,6 +16,7 @@ from functools import partial
 from cache.durable.errors import KeyConflictError
 from cache.durable.messages import Repeatable
 from cache.durable.owner.shard import Shard
+from cache.durable.pacing import for_each
 from cache.durable.records import REPLY, ReplyRecord, key_of
 from cache.errors import NotOwnerError
 
@@ -23,13 +24,20 @@ from cache.errors import NotOwnerError
 class Replies:
     """Stores each result in the same write as its effect, and deletes it when no retry can come."""
 
-    def __init__(self, shard: Shard, stored: Mapping[bytes, ReplyRecord]) -> None:
+    def __init__(self, shard: Shard) -> None:
         self._shard = shard
         self._replies: dict[bytes, ReplyRecord] = {}
+
+    async def restore(self, stored: Mapping[bytes, ReplyRecord]) -> None:
+        """Remember the results of an earlier owner."""
         # After a long outage, the step that made a keyed call may be about to repeat it.
-        grace = shard.workplace.clock.wall() + shard.workplace.config.keep_finished
-        for key, reply in stored.items():
+        grace = self._shard.workplace.clock.wall() + self._shard.workplace.config.keep_finished
+
+        def keep(key: bytes) -> None:
+            reply = stored[key]
             self._keep(key, reply, max(reply.expires, grace) if reply.is_keyed else reply.expires)
+
+        await for_each(stored, keep)
 
     def fence(self, request: Repeatable) -> None:
         """Record the token of a step that an earlier worker may still send.

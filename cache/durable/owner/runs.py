@@ -35,6 +35,7 @@ from cache.durable.owner.gates import Gate, Slot
 from cache.durable.owner.shard import Shard
 from cache.durable.owner.stalls import HardGate
 from cache.durable.owner.stored_run import StoredRun
+from cache.durable.pacing import for_each
 from cache.durable.records import RunParts, RunRecord, RunState, SignalRecord, Why
 from cache.durable.values import Failure, digest_of
 from cache.errors import CacheError, OverloadedError
@@ -252,36 +253,40 @@ class Runs:
         self._queues: dict[str, Gate] = {}
         self._sequence = 0
 
-    def restore(self, stored: Iterable[RunParts]) -> None:
+    async def restore(self, stored: Iterable[RunParts]) -> None:
         """Continue the runs of an earlier owner.
 
         Only a worker forgets those runs or counts their crashes, because another process, such as
         `cache runs`, may lack the application's `AppConfig`.
         """
         grace = self._workplace.clock.wall() + self._workplace.config.keep_finished
-        for parts in sorted(stored, key=self._order):
-            record = parts.record
-            run = self._runs[record.id] = _Run(parts, self._shard)
-            self._sequence = max(self._sequence, record.sequence)
-            if record.state.has_ended:
-                if not self._workplace.is_worker:
-                    continue
-                # After a long outage, a step that submitted this run may be about to repeat that.
-                self._forget_later(run, grace if record.is_keyed or record.needs_cleanup else 0.0)
-                if record.needs_cleanup and record.crashes < self._workplace.config.crashes_max:
-                    record.has_lost_worker = True
-                    self._enqueue(run)
-                else:
-                    self._cancel_placed(run)
-                continue
-            self._workplace.unfinished[run.backlog] += 1
-            if record.state is not RunState.RUNNING:
-                self._schedule(run)
-            elif self._workplace.is_worker:
-                if record.why is Why.WORKER and self._dispatcher.is_alive(record.member):
-                    self._wait(run, Why.QUEUE, 0.0)  # Only its owner is gone.
-                else:
-                    self._count_crash(run)
+        await for_each(sorted(stored, key=self._order), partial(self._restore, grace))
+
+    def _restore(self, grace: float, parts: RunParts) -> None:
+        if self._shard.is_lost:
+            return
+        record = parts.record
+        run = self._runs[record.id] = _Run(parts, self._shard)
+        self._sequence = max(self._sequence, record.sequence)
+        if record.state.has_ended:
+            if not self._workplace.is_worker:
+                return
+            # After a long outage, a step that submitted this run may be about to repeat that.
+            self._forget_later(run, grace if record.is_keyed or record.needs_cleanup else 0.0)
+            if record.needs_cleanup and record.crashes < self._workplace.config.crashes_max:
+                record.has_lost_worker = True
+                self._enqueue(run)
+            else:
+                self._cancel_placed(run)
+            return
+        self._workplace.unfinished[run.backlog] += 1
+        if record.state is not RunState.RUNNING:
+            self._schedule(run)
+        elif self._workplace.is_worker:
+            if record.why is Why.WORKER and self._dispatcher.is_alive(record.member):
+                self._wait(run, Why.QUEUE, 0.0)  # Only its owner is gone.
+            else:
+                self._count_crash(run)
 
     def continue_changed(self, gone: Collection[str]) -> None:
         """Start the runs again that did not match the code of a worker which is now gone."""
@@ -468,8 +473,9 @@ class Runs:
                 return
             on, is_suspect = record.on or spec.on, self._is_suspect(record)
             lane = self._dispatcher.lane(spec.name, on, is_suspect=is_suspect)
-            record.why = Why.WORKER
-            run.save()
+            if record.why is not Why.WORKER:  # A takeover must not write the whole backlog again.
+                record.why = Why.WORKER
+                run.save()
         run.seat = _Seat(run, partial(self._gates, record, spec, lane), self._priority(record))
         run.seat.request(partial(self._start, run, spec, run.seat, lane))
 

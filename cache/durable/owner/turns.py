@@ -23,14 +23,16 @@ from cache.errors import UnavailableError
 class Turns:
     """Holds the encoded states of entities. An instance exists only during its turn."""
 
-    def __init__(
-        self, shard: Shard, states: dict[str, bytes], runs: Runs, replies: Replies
-    ) -> None:
+    def __init__(self, shard: Shard, runs: Runs, replies: Replies) -> None:
         self._shard = shard
-        self._states = states
+        self._states: dict[str, bytes] = {}
         self._runs = runs
         self._replies = replies
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+
+    def restore(self, states: dict[str, bytes]) -> None:
+        """Continue with the states of an earlier owner."""
+        self._states = states
 
     async def call(self, request: CallEntity) -> Answer:
         """Run a turn. Its new state, its reply and its runs go into one write, which the caller awaits.

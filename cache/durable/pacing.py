@@ -1,0 +1,23 @@
+"""Spreads the takeover of a large shard over many turns of the event loop.
+
+A member that blocks its loop for `session_ttl` loses its shards. Its successor would then do the same.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable
+from typing import Final, TypeVar
+
+T = TypeVar("T")
+
+ITEMS_PER_TURN: Final = 500
+"""Records or runs in one turn of the event loop. That many runs take approximately 20 ms."""
+
+
+async def for_each(items: Iterable[T], action: Callable[[T], object]) -> None:
+    """Call `action` with each item, and let other tasks run after every `ITEMS_PER_TURN`."""
+    for count, item in enumerate(items, 1):
+        action(item)
+        if count % ITEMS_PER_TURN == 0:
+            await asyncio.sleep(0)

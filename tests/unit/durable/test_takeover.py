@@ -1,0 +1,156 @@
+"""The takeover of a shard with more records than one turn of the event loop should restore."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable, Iterator
+from typing import Any
+from unittest import mock
+
+import pytest
+
+from cache.durable import App, Entity, KeyConflictError, Workers
+from cache.durable.locations import InMemory
+from cache.durable.member import Member
+from cache.durable.owner.shard import Shard
+from cache.durable.owner.stored_run import StoredRun
+from cache.durable.records import ShardRecords
+from cache.durable.store import MemoryStore
+from tests.unit.durable.worlds import crash, simulate
+
+PER_TURN = 4
+COUNT = 10 * PER_TURN
+
+
+@pytest.fixture(autouse=True)
+def _short_turns() -> Iterator[None]:
+    with (
+        mock.patch("cache.durable.pacing.ITEMS_PER_TURN", PER_TURN),
+        mock.patch("cache.durable.member.ITEMS_PER_TURN", PER_TURN),
+    ):
+        yield
+
+
+class Tally(Entity):
+    value: int = 0
+
+    async def add(self) -> int:
+        self.value += 1
+        return self.value
+
+
+class Code:
+    """A queue whose runs wait for a worker that does not exist, and one entity."""
+
+    def __init__(self) -> None:
+        app = self.app = App("local://")
+
+        @app.task(queue="q", on=Workers(tags=["gpu"]))
+        async def render(number: int) -> None: ...
+
+        self.render, self.tallies = render, app.entity(Tally)
+
+    @property
+    def member(self) -> Member:
+        return self.app._caller.running()
+
+    @property
+    def store(self) -> MemoryStore:
+        assert isinstance(self.app._location, InMemory)
+        return self.app._location.store
+
+    async def fill(self) -> None:
+        for number in range(COUNT):
+            await self.render.options(key=str(number)).submit(number)
+
+    async def begin_takeover(self) -> None:
+        """Return when some of the runs are restored."""
+        self.store.renew()
+        await turns_until(lambda: 0 < self.member._workplace.unfinished["q"] < COUNT)
+
+
+async def turns_until(condition: Callable[[], bool]) -> None:
+    for _ in range(1000):
+        if condition():
+            return
+        await next_turn()
+    raise AssertionError("the condition did not come true")
+
+
+async def next_turn() -> None:
+    passed = asyncio.Event()
+    asyncio.get_running_loop().call_soon(passed.set)
+    await passed.wait()
+
+
+def spy(kind: type, method: str) -> Any:
+    return mock.patch.object(kind, method, autospec=True, side_effect=getattr(kind, method))
+
+
+@pytest.mark.parametrize(
+    ("kind", "method"), [(ShardRecords, "add"), (StoredRun, "__init__"), (Shard, "at")]
+)
+def test_a_takeover_lets_heartbeats_pass_between_its_records_runs_and_replies(
+    kind: type, method: str
+) -> None:
+    """A member that blocked its loop for `session_ttl` would lose the shard, and so would the next one."""
+    code = Code()
+
+    async def scenario() -> Counter[int]:
+        await code.fill()
+        for number in range(COUNT):
+            await code.tallies.options(key=str(number))["a"].add()
+        loop, per_turn = asyncio.get_running_loop(), Counter[int]()
+        with spy(kind, method) as calls:
+
+            def sample(turn: int) -> None:
+                per_turn[turn] = calls.call_count - per_turn.total()
+                if turn < 100:
+                    loop.call_soon(sample, turn + 1)
+
+            sample(0)
+            await crash(code.app)
+        return per_turn
+
+    per_turn = simulate(code.app, scenario)
+
+    assert COUNT <= per_turn.total()
+    assert PER_TURN == max(per_turn.values())
+
+
+def test_a_request_waits_until_the_last_run_is_restored() -> None:
+    code = Code()
+
+    async def scenario() -> None:
+        await code.fill()
+        await code.begin_takeover()
+
+        with pytest.raises(KeyConflictError):
+            await code.render.options(key=str(COUNT - 1)).submit(-1)
+
+    simulate(code.app, scenario)
+
+
+def test_a_shard_that_is_lost_during_its_takeover_leaves_no_run_behind() -> None:
+    code = Code()
+
+    async def scenario() -> int:
+        await code.fill()
+        await code.begin_takeover()
+        await crash(code.app)
+        return code.member._workplace.unfinished["q"]
+
+    assert COUNT == simulate(code.app, scenario)
+
+
+def test_a_takeover_does_not_write_the_runs_that_wait_for_a_worker_again() -> None:
+    code = Code()
+
+    async def scenario() -> int:
+        await code.fill()
+        with spy(StoredRun, "save") as saves:
+            await crash(code.app)
+        return int(saves.call_count)
+
+    assert 0 == simulate(code.app, scenario)
