@@ -150,9 +150,10 @@ class _Seat:
                 slot.release()
 
     def close(self) -> None:
-        """Free the slot after the body has ended, and let go of its execution."""
+        """Free the slot for good. Drop the execution and the slots, because they refer to this seat."""
         self.execution = None
         self.free()
+        self.slot = self._pending = None
 
     def park(self, waits: Collection[Wait], latest: float) -> None:
         """See `Seat.park`. A cancelled run keeps its shard, its place in its queue and its time limit."""
@@ -571,7 +572,7 @@ class Runs:
             seat.is_detached = True
             seat.limit_cleanup(None)
             if execution is None:
-                seat.free()
+                seat.close()
             elif seat.slot is not None:
                 seat.slot.withdraw()
         if execution is not None:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import gc
+import weakref
 from collections import Counter
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -16,7 +18,7 @@ from cache.durable.member import Member
 from cache.durable.owner.shard import Shard
 from cache.durable.owner.stored_run import StoredRun
 from cache.durable.records import ShardRecords
-from cache.durable.store import MemoryStore
+from cache.durable.store import MemoryStore, shard_of
 from tests.unit.durable.worlds import crash, simulate
 
 PER_TURN = 4
@@ -154,3 +156,22 @@ def test_a_takeover_does_not_write_the_runs_that_wait_for_a_worker_again() -> No
         return int(saves.call_count)
 
     assert 0 == simulate(code.app, scenario)
+
+
+def test_the_waiting_runs_of_a_lost_shard_are_freed_without_the_garbage_collector() -> None:
+    """One collection of a whole backlog would block the loop for seconds."""
+    code = Code()
+
+    async def scenario() -> int:
+        await code.fill()
+        runs = code.member._owners[shard_of("q")].runs._runs
+        seats = [weakref.ref(run.seat) for run in runs.values() if run.seat is not None]
+        assert COUNT == len(seats)
+        await crash(code.app)
+        return sum(seat() is not None for seat in seats)
+
+    gc.disable()
+    try:
+        assert 0 == simulate(code.app, scenario)
+    finally:
+        gc.enable()
