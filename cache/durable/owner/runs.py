@@ -39,6 +39,7 @@ from cache.durable.pacing import for_each
 from cache.durable.records import RunParts, RunRecord, RunState, SignalRecord, Why
 from cache.durable.values import Failure, digest_of
 from cache.errors import CacheError, OverloadedError
+from cache.retries import BACKGROUND
 
 logger = logging.getLogger(__name__)
 
@@ -659,14 +660,12 @@ class Runs:
         for step in run.steps.values():
             if step.run and not step.has_ended:
                 request = Cancel(step.run, "abandoned", is_keyed=False)
-                self._shard.spawn(self._insist(request), "cancel")
+                self._shard.spawn(BACKGROUND.run(partial(self._send_cancel, request)), "cancel")
 
-    async def _insist(self, request: Cancel) -> None:
-        while not self._shard.is_lost:
-            with suppress(CacheError):
-                await self._shard.commit()  # Until then, a next owner would still need the run.
-                await self._ask(request)
-                return
+    async def _send_cancel(self, request: Cancel) -> None:
+        if not self._shard.is_lost:
+            await self._shard.commit()  # Until then, a next owner would still need the run.
+            await self._ask(request)
 
     def _uncount(self, run: _Run) -> None:
         unfinished = self._workplace.unfinished

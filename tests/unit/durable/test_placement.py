@@ -31,9 +31,11 @@ from cache.durable import (
     version,
 )
 from cache.durable.host.files import LogFile
+from cache.durable.messages import Answer, Cancel, Request
 from cache.durable.owner.dispatch import Dispatcher
+from cache.durable.owner.owner import Owner
 from cache.durable.store import shard_of
-from cache.errors import ConfigError, NoQuorumError
+from cache.errors import ConfigError, NoQuorumError, RemoteProtocolError
 from tests.simulations.placement import run_seed
 from tests.unit.durable.worlds import (
     Cluster,
@@ -898,6 +900,33 @@ def test_the_next_owner_cancels_the_placed_run_of_a_failed_workflow() -> None:
         return all(one.state.has_ended for one in (await app.report()).runs())
 
     assert {True} == set(simulate_crashes(app, scenario))
+
+
+def test_a_failed_cancellation_of_a_placed_step_is_repeated_after_a_pause() -> None:
+    app, attempts, serve = App("local://"), list[float](), Owner.serve
+
+    @app.task(on=GPU)
+    async def render() -> None: ...
+
+    @app.task(retries=0, timeout=1)
+    async def flow() -> None:
+        await render()
+
+    async def refuse(owner: Owner, request: Request) -> Answer:
+        if isinstance(request, Cancel) and request.operation == "abandoned":
+            attempts.append(elapsed())
+            if len(attempts) < 3:
+                raise RemoteProtocolError("not understood")
+        return await serve(owner, request)
+
+    async def scenario() -> None:
+        await flow.submit()
+        await wait(30)
+
+    with mock.patch.object(Owner, "serve", refuse):
+        simulate(app, scenario)
+
+    assert [0, 0.05, 0.15] == [round(one - attempts[0], 2) for one in attempts]
 
 
 @pytest.mark.parametrize(("cleanup", "expected"), [(3, 4), (9, 10), (60, 11)])
