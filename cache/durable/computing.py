@@ -70,7 +70,7 @@ class _Reservation:
 
 
 class Computations:
-    """Serves the requests of owners. Each may be repeated."""
+    """Serves the requests of owners. An owner may repeat any request."""
 
     def __init__(self, workplace: Workplace, keeper: Keeper) -> None:
         self._workplace = workplace

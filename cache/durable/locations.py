@@ -30,9 +30,8 @@ from cache.errors import ConfigError
 from cache.opening import open_cache
 from cache.sync import SyncCache
 
-# Any: the values of a cache, which only lends its node.
-
 DEFAULT_NAME: Final = "app"
+"""The name of an application on a `Node` or in PostgreSQL, unless `App` gets one."""
 
 VISITOR_NAME: Final = "visitor"
 """With `admit="ask"`, the name of all nodes that only submit or inspect work. One approval admits them."""
@@ -104,7 +103,7 @@ class OnHost:
 class OnCluster:
     """A Raft group of a cluster."""
 
-    source: Node | ClusterCache[Any] | ClusterConfig
+    source: Node | ClusterCache[Any] | ClusterConfig  # Any: the cache only lends its node.
     """The application's node, the cache that has it, or the settings of a node that only the app uses."""
     name: str
     link: WorkLink | None = None

@@ -45,7 +45,7 @@ POLL_INTERVAL: Final = 1.0
 LEASE_ELECTIONS: Final = 4
 """The shortest lease, in election timeouts. The loss of a leader must not stop the work of other members."""
 
-FAREWELL_TIMEOUT: Final = 1.0
+EVICTION_TIMEOUT: Final = 1.0
 """Seconds for which `close` waits for the group. The node then repeats the request in the background."""
 
 PART_BYTES: Final = 128 * 1024
@@ -145,7 +145,7 @@ class RaftStore(ClaimingStore):
                 self._has_joined = False
                 context.settle(farewell)
                 with suppress(CacheError):
-                    deadline = self._clock.monotonic() + FAREWELL_TIMEOUT
+                    deadline = self._clock.monotonic() + EVICTION_TIMEOUT
                     await self._access.apply(farewell, CommandResult, deadline=deadline)
         finally:
             context.group.release_session(self)

@@ -53,8 +53,8 @@ class RemoteSlot:
     worker: str
     offer: Offer
     """The last state that the worker has published."""
-    limit: asyncio.Timeout | None = None
-    """Ends the current request."""
+    timeout: asyncio.Timeout | None = None
+    """The timeout of the current request. It expires at once when the worker is gone."""
     renewal: asyncio.TimerHandle | None = None
     """Renews the lease between the grant and the call, while the owner waits for its store."""
 
@@ -69,15 +69,15 @@ class Lane(Gate):
 
     def __init__(
         self,
-        wish: Reserve,
+        template: Reserve,
         on_waiting: Callable[[Lane], None],
         on_left: Callable[[RemoteSlot], None],
     ) -> None:
         super().__init__(0)
-        self.wish = wish
+        self.template = template
         """The request for a slot, without its id, worker and priority."""
         self.asked: set[str] = set()
-        """The workers at which it queues."""
+        """The workers at which this lane queues."""
         self.requests: dict[asyncio.Timeout, int] = {}
         """The priority of each open request for a slot, by the timeout that interrupts it."""
         self._admitted: dict[Slot, RemoteSlot] = {}
@@ -113,10 +113,10 @@ class Lane(Gate):
     def _interrupt_outdated(self) -> None:
         first = self.first()
         # An unneeded request with resources delays smaller runs. One without stays for the next run.
-        if first is not None or self.wish.on.resources:
-            for limit, priority in self.requests.items():
-                if (first is None or priority != first.priority) and not limit.expired():
-                    limit.reschedule(0)
+        if first is not None or self.template.on.resources:
+            for timeout, priority in self.requests.items():
+                if (first is None or priority != first.priority) and not timeout.expired():
+                    timeout.reschedule(0)
 
 
 class Dispatcher:
@@ -132,16 +132,18 @@ class Dispatcher:
 
     def lane(self, task: str, on: Workers, *, is_suspect: bool) -> Lane:
         """Return the gate for the runs of a task with this selection."""
-        wish = Reserve("", self._workplace.member, "", task, on, 0, is_suspect)
-        return self._lanes.setdefault(repr(wish), Lane(wish, self._ask_workers, self._release))
+        template = Reserve("", self._workplace.member, "", task, on, 0, is_suspect)
+        if (lane := self._lanes.get(key := repr(template))) is None:
+            lane = self._lanes[key] = Lane(template, self._ask_workers, self._release)
+        return lane
 
     def follow(self, members: Mapping[str, Offer]) -> Collection[str]:
         """Replace the list of living members, which begins with this one; return those that are gone."""
         gone, self._members = self._members.keys() - members.keys(), members
         for one in self._remotes:
             one.offer = members.get(one.worker, one.offer)
-            if one.worker in gone and one.limit is not None and not one.limit.expired():
-                one.limit.reschedule(0)
+            if one.worker in gone and one.timeout is not None and not one.timeout.expired():
+                one.timeout.reschedule(0)
         for lane in list(self._lanes.values()):
             self._ask_workers(lane)
         return gone
@@ -181,13 +183,13 @@ class Dispatcher:
         send = self._ask if self.is_alive(remote.worker) else self._send_once
         self._spawn(send(remote, Release(remote.id)), "release")
 
-    def _renew_later(self, remote: RemoteSlot, wish: Reserve) -> None:
+    def _renew_later(self, remote: RemoteSlot, template: Reserve) -> None:
         """Keep a granted slot. If its lease expired, a stalled store would look like a crashed worker."""
 
         def renew() -> None:
-            request = replace(wish, id=remote.id, worker=remote.worker)
+            request = replace(template, id=remote.id, worker=remote.worker)
             self._spawn(self._send_once(remote, request), "renew")
-            self._renew_later(remote, wish)
+            self._renew_later(remote, template)
 
         hold = self._workplace.config.reservation_hold
         remote.renewal = asyncio.get_running_loop().call_later(hold, renew)
@@ -204,7 +206,7 @@ class Dispatcher:
         for worker, offer in self._members.items():
             if (
                 worker not in lane.asked
-                and offer.profile.fits(lane.wish.on)
+                and offer.profile.fits(lane.template.on)
                 and self._next(lane, worker)
             ):
                 lane.asked.add(worker)
@@ -226,7 +228,7 @@ class Dispatcher:
             while stage is Stage.QUEUED and (slot := self._next(lane, worker)) is not None:
                 stage = await self._reserve(lane, remote, slot.priority)
             if stage is Stage.RESERVED and (slot := self._next(lane, worker)) is not None:
-                self._renew_later(remote, lane.wish)
+                self._renew_later(remote, lane.template)
                 lane.assign(slot, remote)
             else:
                 self._release(remote)
@@ -236,17 +238,17 @@ class Dispatcher:
 
     async def _reserve(self, lane: Lane, remote: RemoteSlot, priority: int) -> Stage:
         """Wait a little for a slot, but only while the lane's first run has this priority."""
-        request = replace(lane.wish, id=remote.id, worker=remote.worker, priority=priority)
+        request = replace(lane.template, id=remote.id, worker=remote.worker, priority=priority)
         wait = self._workplace.config.reservation_hold
         try:
-            async with asyncio.timeout(None) as limit:
-                lane.requests[limit] = priority
+            async with asyncio.timeout(None) as timeout:
+                lane.requests[timeout] = priority
                 async with self._holds.enter(remote.offer.address, wait) as may_wait:
                     return (await self._ask(remote, replace(request, may_wait=may_wait))).stage
         except TimeoutError:
             return Stage.QUEUED
         finally:
-            del lane.requests[limit]
+            del lane.requests[timeout]
 
     async def _ask(self, remote: RemoteSlot, request: WorkerRequest) -> Progress:
         """Repeat a request until the worker responds, is gone, or has let the lease expire."""
@@ -258,9 +260,9 @@ class Dispatcher:
             return await self._send(remote.offer.address, request, lease)
 
         try:
-            async with asyncio.timeout(lease) as remote.limit:
+            async with asyncio.timeout(lease) as remote.timeout:
                 return await BACKGROUND.run(attempt)
         except TimeoutError:
             return Progress(Stage.GONE)
         finally:
-            remote.limit = None
+            remote.timeout = None

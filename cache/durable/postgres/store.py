@@ -88,9 +88,8 @@ class PostgresStore(ClaimingStore):
             raise StorageMismatchError(
                 f"the tables of {name!r} need a newer version of this library"
             )
-        if (
-            stored_keeper != keeper
-        ):  # Members with different rosters would take each other's shards.
+        # Members with different rosters would take each other's shards.
+        if stored_keeper != keeper:
             raise ConfigError(
                 f"the keeper of {name!r} is {stored_keeper}, not {keeper}. To change it, stop all workers and"
                 f" set the column keeper of cachegrid_apps to '{keeper}'"
