@@ -18,7 +18,7 @@ from cache.durable.member import Member
 from cache.durable.owner.shard import Shard
 from cache.durable.owner.stored_run import StoredRun
 from cache.durable.records import ShardRecords
-from cache.durable.store import MemoryStore, shard_of
+from cache.durable.store import SHARD_COUNT, MemoryStore, shard_of
 from tests.unit.durable.worlds import crash, simulate
 
 PER_TURN = 4
@@ -175,3 +175,14 @@ def test_the_waiting_runs_of_a_lost_shard_are_freed_without_the_garbage_collecto
         assert 0 == simulate(code.app, scenario)
     finally:
         gc.enable()
+
+
+def test_small_shards_do_not_wait_for_a_large_one() -> None:
+    code = Code()
+
+    async def scenario() -> int:
+        await code.fill()
+        await code.begin_takeover()
+        return len(code.member._owners)
+
+    assert SHARD_COUNT == simulate(code.app, scenario)
