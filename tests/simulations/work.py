@@ -41,6 +41,7 @@ from cache.errors import (
     StorageError,
     UnavailableError,
 )
+from cache.retries import BACKGROUND
 from cache.testing.sim.world import ProcessKilledError
 from tests.unit.durable.worlds import Cluster, Host, Worker, simulate_cluster, simulate_host
 
@@ -147,7 +148,8 @@ class Campaign:
         await judge.run(asyncio.wait_for(check(judge.code, self.ledger), 120))
 
     async def judge(self) -> Worker[Shop]:
-        await asyncio.sleep(5)  # A submit that timed out on a full disk may still be written.
+        # A submission whose caller got no answer may still be on its way to the disk.
+        await asyncio.sleep(2 * BACKGROUND.longest)
         return await self.host.start()
 
     async def start(self) -> None:
