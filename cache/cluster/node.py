@@ -17,6 +17,7 @@ from dataclasses import asdict
 from enum import StrEnum, auto
 from typing import TYPE_CHECKING, Any, Final, Literal, Self, overload
 
+from cache.asyncio_cleanup import cancel_and_wait
 from cache.cluster.admission.requests import JoinRequest
 from cache.cluster.client.member import RemoteMember
 from cache.cluster.cluster_events import ClusterEvents
@@ -149,12 +150,11 @@ class Node:
         self._metrics.gauge("node.tasks", lambda: self._scope.task_count)
         self._farewell = Scope(f"{self._name}.farewell")
         self._state = _State.NEW
-        self._start_limit: asyncio.Timeout | None = None
-        """Set while `start` runs. `abort` lets it expire."""
+        self._starting: dict[asyncio.Task[None], None] = {}
+        """The task that starts the services, while it runs. It outlives a cancelled `start`."""
         self._transport: Transport | None = None
         self._built: Services | None = None
         """The services. They are built during `start`, once the address is known."""
-        self._start_ended = asyncio.Event()
         self._closed = asyncio.Event()
         self._draining = asyncio.Lock()
         """Guards the hand-over, so that concurrent drains share one receipt."""
@@ -214,6 +214,9 @@ class Node:
         If the cluster has lost members, this waits without a timeout until it has `member_quorum` again.
         With `admit="ask"`, a new member waits here for its approval.
 
+        Cancelling this call acts like `close`: a node that already holds entries finishes its start and
+        drains. A second cancellation stops it like `abort`.
+
         Raises:
             JoinRefusedError: a peer rejected this node; both sides log the reason.
             UnavailableError: members are running, but none accepted this node within `join_timeout`.
@@ -229,30 +232,35 @@ class Node:
         self._state = _State.STARTING
         self._guard = LoopGuard(self._name)
         watch(self, Node._forked)
+        errors: list[Exception] = []
+        task = self._scope.spawn(self._try_start(errors), name="start")
+        self._starting[task] = None
+        task.add_done_callback(self._starting.pop)
         try:
-            await self._start_unless_aborted()
-        except BaseException as error:
-            # The port for Redis clients opens last, when others may have migrated entries here.
-            has_failed = isinstance(error, Exception) and not isinstance(error, ClosedError)
-            await (self.close() if has_failed else self.abort())
+            await asyncio.wait([task])
+        except asyncio.CancelledError:
+            # An event loop that ends cancels all tasks, and a drain needs them.
+            await (
+                self.close() if self._holds_entries() and not task.cancelling() else self.abort()
+            )
             raise
-        finally:
-            self._start_ended.set()
-        self._state = _State.SERVING
+        if task.cancelled():
+            await self.abort()
+        if errors or self._state is not _State.SERVING:
+            # The port for Redis clients opens last, when others may have migrated entries here.
+            await self.close()
+            raise (
+                errors[0]
+                if errors
+                else ClosedError(f"node {self._name} was closed during its start")
+            )
         logger.info("node.serving name=%s address=%s", self._name, self._address)
 
-    async def _start_unless_aborted(self) -> None:
-        limit = asyncio.timeout(None)
+    async def _try_start(self, errors: list[Exception]) -> None:
         try:
-            async with limit as self._start_limit:
-                await self._start_services()
-        except TimeoutError:
-            if not limit.expired():
-                raise
-        finally:
-            self._start_limit = None
-        if limit.when() is not None:
-            raise ClosedError(f"node {self._name} was closed during its start")
+            await self._start_services()
+        except Exception as error:  # noqa: BLE001  # `start` raises it.
+            errors.append(error)
 
     async def _start_services(self) -> None:
         if self.config.setup is not None:
@@ -289,8 +297,10 @@ class Node:
         services.map_owner.start()
         await services.partitions.wait_ready()
         await services.dumps.open()
-        await self._open_resp_port()
-        services.dumps.discard_copied()
+        if self._state is _State.STARTING:
+            self._state = _State.SERVING  # Redis clients may connect immediately.
+            await self._open_resp_port()
+            services.dumps.discard_copied()
 
     async def _stand_by(self) -> None:
         """List this worker as a successor at the configured port, and meet the others that have joined.
@@ -418,7 +428,6 @@ class Node:
         """Serve Redis clients if `resp_bind` is configured."""
         if self.config.resp_bind is None:
             return
-        self._state = _State.SERVING  # Clients may connect immediately.
         shared = Shared(
             config=self.config,
             clock=self._environment.clock,
@@ -534,11 +543,11 @@ class Node:
         A running `start` is interrupted, unless the node already holds entries. That start finishes first,
         because the members that migrated them here may be gone.
         """
-        if self._state is _State.STARTING and self._start_limit and self._holds_entries():
+        if self._state is _State.STARTING and self._starting and self._holds_entries():
             self._guard.check()
             self._services.dumps.is_closing = True
             try:
-                await self._start_ended.wait()
+                await asyncio.wait(self._starting)
             except asyncio.CancelledError:
                 await self.abort()
                 raise
@@ -561,12 +570,13 @@ class Node:
             return
         if self._state is not _State.NEW:
             self._guard.check()
-        if self._start_limit is not None:  # The interrupted start closes what it has opened.
-            if self._start_limit.when() is None:
-                self._start_limit.reschedule(0)
-            await self._closed.wait()
-            return
         self._state = _State.CLOSED
+        try:
+            await cancel_and_wait(self._starting)
+        finally:
+            await self._release()
+
+    async def _release(self) -> None:
         # The steps run from the last to the first. Each runs even if another fails or is cancelled.
         async with AsyncExitStack() as steps:
             steps.callback(logger.info, "node.closed name=%s", self._name)

@@ -18,7 +18,7 @@ from abc import abstractmethod
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 from functools import wraps
-from typing import Any, ClassVar, Final, Generic, Protocol, TypeVar, cast
+from typing import Any, ClassVar, Final, Generic, Protocol, Self, TypeVar, cast
 from weakref import WeakKeyDictionary, WeakSet
 
 import msgpack
@@ -238,6 +238,13 @@ class OpenedCache(ConnectedCache[V], Generic[V, L]):
         else:
             instance.guard.check()
         return await asyncio.shield(instance.ready)
+
+    async def __aenter__(self) -> Self:
+        try:
+            return await super().__aenter__()
+        except asyncio.CancelledError:
+            await self.close()  # The start outlives its callers, and `__aexit__` will not run.
+            raise
 
     def _reopen(self) -> None:
         if self.loop is None:

@@ -120,6 +120,7 @@ class OnCluster:
         if isinstance(source, ClusterConfig):
             source = ClusterCache(_own_settings(source, is_worker=is_worker), self.name)
             close = source.close
+            await source.__aenter__()  # Unlike `open`, it closes the node if it is cancelled.
         if isinstance(source, ClusterCache):
             await source.open()
             source = source.node

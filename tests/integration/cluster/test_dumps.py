@@ -45,6 +45,8 @@ from cache.cluster.resp.port import SharedPort
 from cache.cluster.system import system_environment
 from cache.cluster.wire.registry import Reply
 from cache.codec import encode_key
+from cache.durable import App
+from cache.durable.locations import OnCluster
 from cache.errors import CacheError, ConfigError
 from cache.keys import Key
 from tests.integration.waiting import eventually
@@ -1209,6 +1211,52 @@ async def test_a_member_that_stops_during_its_start_keeps_what_it_took_over(
 
     async with worker(folder, partition_count=8) as after:
         assert KEYS == await after.map("shop").get_many(KEYS)
+
+
+@pytest.mark.parametrize("cancel_count", [1, 2])
+@pytest.mark.parametrize("kind", ["node", "cache", "app"])
+async def test_a_cancelled_start_keeps_what_it_took_over_unless_it_is_cancelled_again(
+    folder: Path, kind: str, cancel_count: int
+) -> None:
+    """The old member has migrated everything to the new one, which still loads."""
+    config = ClusterConfig.local(partition_count=8)
+    [old] = await filled([Node(config)])
+    loading, loaded = asyncio.Event(), asyncio.Event()
+    loaders: list[service.Dumps] = []
+
+    async def bring(self: service.Dumps) -> None:
+        loaders.append(self)
+        loading.set()
+        await loaded.wait()
+
+    async def has_reacted() -> bool:
+        return loaders[0].is_closing or starting.done()
+
+    config = config.with_changes(data_dir=str(folder))
+    joining = config.with_changes(peers=(old.address,))
+    app = App("local://")
+    app._location = OnCluster(joining, "shop")  # As for a URL.
+    kinds: dict[str, Node | ClusterCache[int] | App] = {
+        "node": Node(joining),
+        "cache": ClusterCache(joining, "shop"),
+        "app": app,
+    }
+    with patch.object(service.Dumps, "_bring", bring):
+        starting = asyncio.ensure_future(kinds[kind].__aenter__())
+        await loading.wait()
+    assert 0 == (await old.drain()).dumped
+
+    starting.cancel()
+    await eventually(has_reacted, within=5, what="a reaction to the cancellation")
+    if cancel_count == 1:
+        loaded.set()
+    else:
+        assert starting.cancel()
+    await asyncio.wait([starting])
+
+    assert starting.cancelled()
+    async with Node(config) as after:
+        assert (KEYS if cancel_count == 1 else {}) == await after.map("shop").get_many(KEYS)
 
 
 @pytest.mark.parametrize("field", ["dump_dir", "data_dir"])
