@@ -10,10 +10,10 @@ from __future__ import annotations
 import asyncio
 import math
 from bisect import bisect_left
-from collections import Counter, deque
-from collections.abc import Sequence
+from collections import Counter, defaultdict, deque
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
-from itertools import islice, pairwise
+from itertools import islice
 from typing import Any, Final, NamedTuple
 
 from cache.cluster.config.maps import HIDDEN
@@ -32,6 +32,7 @@ from cache.cluster.monitoring.report_types import (
 from cache.cluster.near.messages import GetNear
 from cache.cluster.owner.answers import Answer, Handler, watch_answer
 from cache.cluster.replication.entries import ENTRY_BYTES
+from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.transport.rpc import Peer
 
@@ -58,8 +59,11 @@ SAMPLE_EVERY: Final = 31
 SLOW: Final = 0.01
 """A key is slow if a call on it takes at least this many seconds."""
 
-SIZE_SAMPLES: Final = 256
-"""Entries of a map from which its memory is estimated, because a sum would visit every key."""
+SIZE_SAMPLES: Final = 1024
+"""Entries from which the memory of all maps is estimated, because a sum would visit every key."""
+
+VISITS_PER_SECOND: Final = 10_000
+"""Counting visits each map of each replica. Its result is reused for a second per so many visits."""
 
 
 class _Totals(NamedTuple):
@@ -113,16 +117,20 @@ class Meter:
         self._now = replication.clock.monotonic
         self._durations: dict[tuple[str, bool], _Durations] = {}
         """By map, and by whether the calls are reads."""
-        self._snapshots: deque[_Snapshot] = deque(maxlen=STEPS + 1)
+        self._snapshots: deque[_Snapshot] = deque(maxlen=2)
+        self._trends: deque[TrendStep] = deque(maxlen=STEPS)
         self._is_on = False
         self._until = -math.inf
         self._skipped = 0
+        self._known_sizes: dict[str, tuple[int, int]] = {}
+        self._recount_at = -math.inf
 
     def start(self, seconds: float = STEP * STEPS) -> None:
         """Measure for at least `seconds` from now."""
         self._until = max(self._until, self._now() + seconds)
         if not self._is_on:
             self._is_on = True
+            self._trends.clear()
             self._snapshots.clear()
             self._snapshots.append(self._snapshot())
             self._owner.intercept((*READS, *WRITES), self._timed)
@@ -145,7 +153,7 @@ class Meter:
     def recent(self) -> Measurements:
         """Return the counts of the last 5 to 10 seconds."""
         self.start()
-        steps = list(self._snapshots)[-2:]
+        steps = self._snapshots
         first, last, sizes = steps[0], self._snapshot(), self._sizes()
         maps: dict[str, MapSample] = {
             name: {
@@ -172,14 +180,7 @@ class Meter:
     def trends(self) -> list[TrendStep]:
         """Return the finished steps, oldest first."""
         self.start()
-        return [
-            (
-                first.step,
-                _since(add_up(first.durations.values()), add_up(last.durations.values())),
-                {name: last.since(first, name).reads for name in last.totals},
-            )
-            for first, last in pairwise(self._snapshots)
-        ]
+        return list(self._trends)
 
     # -- snapshots ---------------------------------------------------------------------------
 
@@ -187,9 +188,10 @@ class Meter:
         while self._now() < self._until:
             await asyncio.sleep(STEP - self._replication.clock.wall() % STEP + 0.01)
             self._snapshots.append(self._snapshot())
-            for old in list(self._snapshots)[-3:-2]:
-                old.hot.clear()
-                old.slow.clear()
+            first, last = self._snapshots
+            durations = _since(add_up(first.durations.values()), add_up(last.durations.values()))
+            reads = {name: last.since(first, name).reads for name in last.totals}
+            self._trends.append((first.step, durations, reads))
         self._owner.intercept((*READS, *WRITES), None)
         self._is_on = False
 
@@ -220,19 +222,24 @@ class Meter:
 
     def _sizes(self) -> dict[str, tuple[int, int]]:
         """Return the owned entries and the estimated memory of each map."""
-        owned, held = Counter[str](), Counter[str]()
-        samples: dict[str, list[int]] = {}
+        if self._now() < self._recount_at:
+            return self._known_sizes
+        owned, backed = defaultdict[str, int](int), defaultdict[str, int](int)
+        holders = defaultdict[str, list[PartitionReplica]](list)
         for partition, copy in self._replication.copies.items():
+            counts = owned if partition in self._replication.owned else backed
             for name, count in copy.value_counts():
-                has_room = name in held or len(held) < MAPS_MAX
-                if not count or not has_room or name.startswith(HIDDEN):
-                    continue
-                held[name] += count
-                owned[name] += count * (partition in self._replication.owned)
-                if len(sample := samples.setdefault(name, [])) < SIZE_SAMPLES:
-                    entries = islice(copy.entries(name).items(), 4)
-                    sample += (len(key) + len(one.value) for key, one in entries if one.value)
-        return {name: (owned[name], _memory(count, samples[name])) for name, count in held.items()}
+                if count:
+                    counts[name] += count
+                    holders[name].append(copy)
+        names = [name for name in holders if not name.startswith(HIDDEN)][:MAPS_MAX]
+        share, self._known_sizes = SIZE_SAMPLES // max(len(names), 4), {}
+        for name in names:
+            sample = list(islice(_sizes_in(holders[name], name), share))
+            self._known_sizes[name] = owned[name], _memory(owned[name] + backed[name], sample)
+        pause = sum(map(len, holders.values())) // VISITS_PER_SECOND
+        self._recount_at = self._now() + min(pause, 2 * STEP)
+        return self._known_sizes
 
     # -- calls -------------------------------------------------------------------------------
 
@@ -289,6 +296,13 @@ def _counts(totals: _Totals, entries: int, memory: int) -> MapCounts:
         entries=entries,
         memory=memory,
     )
+
+
+def _sizes_in(copies: list[PartitionReplica], name: str) -> Iterator[int]:
+    """Yield the bytes of a few entries of the map from each replica."""
+    for copy in copies:
+        entries = islice(copy.entries(name).items(), 4)
+        yield from (len(key) + len(one.value) for key, one in entries if one.value)
 
 
 def _memory(entry_count: int, sampled_bytes: list[int]) -> int:

@@ -684,3 +684,27 @@ async def test_no_repair_is_promised_below_the_member_quorum(cluster: TestCluste
 
     problems = (await look(cluster, "overview"))["problems"]
     assert "wait" not in [one["level"] for one in problems]
+
+
+@cluster_test("simulated")
+async def test_many_maps_share_one_budget_of_size_samples_and_are_counted_rarely(
+    cluster: TestCluster,
+) -> None:
+    """A sample runs on the member's event loop, once a second while a page is open."""
+    node = node_of(cluster, 0)
+    for number in range(40):
+        fill = partial(node.map(f"m{number}").set_many, dict.fromkeys(range(100), 1))
+        await run_on(cluster, 0, fill)
+
+    with (
+        patch.object(meter, "SIZE_SAMPLES", 160),
+        patch.object(meter, "VISITS_PER_SECOND", 40),
+        patch.object(meter, "_memory", wraps=meter._memory) as estimate,
+    ):
+        totals = node._services.monitoring.meter.totals
+        assert totals() == totals()
+        assert [4] * 40 == [len(call.args[1]) for call in estimate.call_args_list]
+
+        await cluster.sleep(2 * meter.STEP + 1)
+        totals()
+        assert 80 == estimate.call_count
