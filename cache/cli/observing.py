@@ -45,9 +45,14 @@ def members(*, as_json: bool, target: Target) -> None:
 
     picture = _observe(target, lambda observer: observer.picture())
     overview = views.overview(picture)
-    rows = {(one["name"], one["address"]): one for one in overview["members"]}
-    live = [{**one, **rows[one["name"], one["address"]]} for one in picture.view["members"]]
-    _print(live if as_json else _members(overview), as_json=as_json)
+    if as_json:
+        live = {(one["name"], one["address"]): one for one in picture.view["members"]}
+        rows = [
+            {**live.get((one["name"], one["address"]), {}), **one} for one in overview["members"]
+        ]
+        say_json({**overview, "members": rows})
+    else:
+        _print(_members(overview))
 
 
 @click.command()

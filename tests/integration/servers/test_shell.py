@@ -62,7 +62,9 @@ async def test_an_application_is_found_by_its_name(
 
     listed, explained = await cache(*app, "members", "--json"), await cache("explain", "ada", *app)
 
-    assert [one.id, other.id] == [row["id"] for row in json.loads(listed.stdout)]
+    overview = json.loads(listed.stdout)
+    assert [one.id, other.id] == [row["id"] for row in overview["members"]]
+    assert ([], True) == (overview["problems"], overview["restart"]["safe"])
     assert "private\n" == (await cache(*app, "get", "ada", "--map", "users")).stdout
     facts = {line[:11].strip(): line[13:] for line in explained.stdout.splitlines()}
     owner, backup = (one, other) if one.map("users").owner_of("ada") == one.id else (other, one)
@@ -92,7 +94,8 @@ async def test_a_silent_member_is_suspect_in_json_too(
 
     listed = json.loads((await cache(*app, "members", "--json")).stdout)
 
-    assert ["alive", "suspect"] == [row["state"] for row in listed]
+    assert ["alive", "suspect"] == [row["state"] for row in listed["members"]]
+    assert (1, False) == (len(listed["problems"]), listed["restart"]["safe"])
 
 
 @pytest.mark.parametrize("command", ["maps", "keys"])
