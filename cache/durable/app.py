@@ -28,7 +28,7 @@ from cache.durable.check import Difference, differences
 from cache.durable.config import AppConfig, Duration, seconds
 from cache.durable.entities import TASK_MARK, E, Entities, Entity
 from cache.durable.host.store import HostStore
-from cache.durable.locations import OnCluster, location_of
+from cache.durable.locations import OnCluster, OnHost, location_of
 from cache.durable.member import Member
 from cache.durable.placement import Workers, check_priority
 from cache.durable.records import decode_shard
@@ -429,10 +429,16 @@ class App:
         Runs may be lost or repeated, and entities may go back to an earlier state. The old files are kept.
 
         Raises:
-            ConfigError: a process is using the journal.
+            ConfigError: a process is using the journal, or the work is not in the journal of one host.
         """
+        if not isinstance(self._location, OnHost):
+            raise ConfigError(
+                "salvage repairs only the journal of one host, and this app stores its work elsewhere;"
+                " nothing was checked"
+            )
         async with self._inspecting() as (store, _):
-            return await store.salvage() if isinstance(store, HostStore) else []
+            assert isinstance(store, HostStore)
+            return await store.salvage()
 
 
 async def _read_report(store: Store, clock: Clock) -> Report:

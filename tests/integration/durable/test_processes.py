@@ -301,6 +301,11 @@ def test_a_command_executes_nothing_although_its_module_starts_the_app(
     assert ([printed], "") == (done.stdout.splitlines(), done.stderr)
 
 
+async def test_salvage_does_not_vouch_for_a_store_that_it_cannot_check(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match="only the journal of one host"):
+        await App(f"cluster://127.0.0.1:0/a?data_dir={tmp_path}").salvage()
+
+
 async def test_damage_stops_the_start_until_it_is_salvaged(tmp_path: Path) -> None:
     app, log = App(f"cluster://siblings/a?data_dir={tmp_path}"), tmp_path / "a" / "work" / "1.log"
     job = app.task(lambda text: None, name="job")
