@@ -12,4 +12,5 @@ celery = Celery("shop", broker=os.environ.get("BROKER_URL"))
 
 @celery.task
 def halve_price(item: str) -> None:
-    shop.set(item, shop.get(item, 0) // 2)
+    with shop.lock(item):  # Otherwise two workers could halve the same old price.
+        shop.set(item, shop.get(item, 0) // 2)

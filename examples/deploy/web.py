@@ -21,7 +21,8 @@ def get_price(item):
 
 @app.put("/prices/<item>/<int:price>")
 def set_price(item, price):
-    shop.set(item, price)
+    with shop.lock(item):  # Otherwise a sale could overwrite the new price.
+        shop.set(item, price)
     return {"price": price}
 
 
