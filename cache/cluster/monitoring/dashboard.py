@@ -76,16 +76,14 @@ class Dashboard:
             "seen_by": None,
             "version": None,
             "joins": [],
+            "joins_error": None,
         }
         with suppress(CacheError, TimeoutError):  # Durable work needs no cluster.
             async with asyncio.timeout(JOINS_TIMEOUT):
                 view = await self._observer.view()
-                head.update(
-                    cluster=view["cluster"], seen_by=view["seen_by"], version=view["version"]
-                )
-                if view["admit"] == "ask":
-                    joins = validated(await self._review("pending", ""), list[JoinRequest])
-                    head["joins"] = list(map(asdict, joins))
+            head.update(cluster=view["cluster"], seen_by=view["seen_by"], version=view["version"])
+            if view["admit"] == "ask":
+                head.update(await self._joins())
         try:
             return {**head, "is_known": True, **await self._source().read("work", {})}
         except ConfigError as error:
@@ -101,6 +99,14 @@ class Dashboard:
                 "declared": 0,
                 "problems": [problem],
             }
+
+    async def _joins(self) -> dict[str, object]:
+        try:
+            async with asyncio.timeout(JOINS_TIMEOUT):
+                joins = validated(await self._review("pending", ""), list[JoinRequest])
+        except (CacheError, TimeoutError) as error:
+            return {"joins_error": str(error) or "no answer in time"}
+        return {"joins": list(map(asdict, joins))}
 
     async def _read_work(self, name: str, query: Mapping[str, Any]) -> object:
         try:

@@ -19,9 +19,16 @@ import cache
 from cache.cli.dashboard_server import VisitedWork, metrics
 from cache.cluster import ClusterConfig, ConsistentConfig, Node
 from cache.cluster.monitoring.dashboard import Dashboard
+from cache.cluster.monitoring.reports import Monitoring
 from cache.durable import App, TaskFailedError, Tick, signal
 from cache.durable.board import Board
-from cache.errors import OperationTimeoutError, StorageError, UnavailableError
+from cache.errors import (
+    ConfigError,
+    NoQuorumError,
+    OperationTimeoutError,
+    StorageError,
+    UnavailableError,
+)
 from cache.testing import TestCluster, cluster_test
 from tests.integration.browser import browser, needs_chromium
 from tests.integration.http_client import fetch
@@ -311,6 +318,19 @@ async def test_an_odd_request_to_join_does_not_break_the_page_on_work() -> None:
     pages = Dashboard("shop", observer, AsyncMock(return_value=[{"name": b"odd"}]), lambda: None)
 
     assert [] == json.loads(json.dumps(await pages.reads["work"]({})))["joins"]
+
+
+@needs_chromium
+async def test_the_page_says_that_it_cannot_list_the_requests_to_join(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(Node, "pending", AsyncMock(side_effect=NoQuorumError("no majority")))
+    view = Monitoring._view
+    monkeypatch.setattr(Monitoring, "_view", lambda self: {**view(self), "admit": "ask"})
+    async with Node(config_with(http_bind="127.0.0.1:0")) as node, browser() as page:
+        await page.open(f"http://{node.http_address}/runs.html")
+
+        await page.shows("#joins", "cannot be listed", "no majority")
 
 
 async def test_without_a_token_nothing_can_be_changed() -> None:
