@@ -64,7 +64,7 @@ class WorkSource(Protocol):
         """Return the answer of the endpoint `name`."""
 
     async def change(self, action: str, body: Mapping[str, Any]) -> str:
-        """Retry, cancel or signal runs; return a sentence on the result, or raise `ValueError`."""
+        """Retry, cancel or signal runs; return a sentence on the result, or raise `ConfigError`."""
 
 
 class WorkLink:

@@ -22,6 +22,7 @@ from cache.durable.errors import UnknownRunError
 from cache.durable.records import RunState, StepKind, Why
 from cache.durable.reports import WAITS, Report, RunStatus, StepStatus
 from cache.durable.tasks import Run
+from cache.errors import ConfigError
 from cache.threads import in_thread
 
 Json = dict[str, Any]  # Any: JSON values, and the unread results of runs, in this whole module
@@ -91,18 +92,18 @@ class Board:
                     "has the signal",
                 )
         except UnknownRunError as error:
-            raise ValueError(str(error)) from error
+            raise ConfigError(str(error)) from error
         finally:
             self._pages.outdate()
         if not is_done:
             refusal = "not failed, or is a step, which only its workflow can retry"
-            raise ValueError(f"{run.id} has {refusal if action == 'retry' else 'already ended'}")
+            raise ConfigError(f"{run.id} has {refusal if action == 'retry' else 'already ended'}")
         return f"{run.id} {said}."
 
     async def _retry_causes(self, causes: object, until: object) -> str:
         """Retry the runs that had failed by `until`, so that only those on the screen are affected."""
         if not isinstance(causes, list) or not isinstance(until, int | float):
-            raise ValueError("retry needs a run, or a list of causes and the time `until`")
+            raise ConfigError("retry needs a run, or a list of causes and the time `until`")
         self._pages.outdate()
         failed = (await self._pages.get()).failed.items()
         ids = [
@@ -348,5 +349,5 @@ def _largest(groups: Mapping[str, list[RunStatus]]) -> list[tuple[str, list[RunS
 
 def _text(body: Mapping[str, Any], name: str) -> str:
     if not isinstance(value := body.get(name), str):
-        raise ValueError(f"the request needs `{name}`, as text")
+        raise ConfigError(f"the request needs `{name}`, as text")
     return value

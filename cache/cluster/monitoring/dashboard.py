@@ -125,9 +125,9 @@ class Dashboard:
     async def _change(self, action: str, body: Mapping[str, Any]) -> str:
         if action in ("approve", "reject"):
             if not isinstance(name := body.get("name"), str):
-                raise ValueError(f"{action} needs a name, as text")
+                raise ConfigError(f"{action} needs a name, as text")
             if not await self._review("approve" if action == "approve" else "reject", name):
-                raise ValueError(f"{name} has no pending request")
+                raise ConfigError(f"{name} has no pending request")
             said = f"{name} may join." if action == "approve" else f"{name} was turned away."
         else:
             said = await self._source().change(action, body)

@@ -42,7 +42,7 @@ from cache.cluster.monitoring.view_types import (
 )
 from cache.cluster.monitoring.views import Picture
 from cache.codec import encode_key
-from cache.errors import CacheError, RemoteProtocolError, UnavailableError
+from cache.errors import CacheError, ConfigError, RemoteProtocolError, UnavailableError
 
 R = TypeVar("R")
 
@@ -122,11 +122,11 @@ class Observer:
         If the owner is silent, a backup answers. `seen_by` names the member that answered.
 
         Raises:
-            ValueError: the map's name is empty.
+            ConfigError: the map's name is empty.
             UnavailableError: no holder of the key answers.
         """
         if not map_name:
-            raise ValueError("explain needs a map and a key: explain?map=users&key=ada")
+            raise ConfigError("explain needs a map and a key: explain?map=users&key=ada")
         found = await self._explain(map_name, key)
         for other in _keys_written_as(key) if isinstance(key, str) and not found["present"] else ():
             if (answer := await self._explain(map_name, other))["present"]:

@@ -24,7 +24,7 @@ from cache.cluster.ids import Address
 from cache.cluster.monitoring.prometheus import CONTENT_TYPE
 from cache.cluster.transport.inherited import let_go
 from cache.cluster.transport.sockets import serve_setting
-from cache.errors import CacheError, ConfigError
+from cache.errors import CacheError, CodecError, ConfigError
 from cache.forks import watch
 
 logger = logging.getLogger(__name__)
@@ -32,7 +32,7 @@ logger = logging.getLogger(__name__)
 Endpoint = Callable[[Mapping[str, Any]], Awaitable[object]]  # Any: JSON values
 """Takes the query of a GET, or the body of a POST with its sender in `by`, and returns JSON values.
 
-It raises `ValueError` for bad input, and `CacheError` if the cluster cannot answer.
+It raises `ConfigError` or `CodecError` for bad input, and another `CacheError` if the cluster cannot answer.
 """
 
 PAGES: Final = {"/": "index.html", "/index.html": "index.html", "/runs.html": "runs.html"}
@@ -128,7 +128,7 @@ class HttpPort:
             response = await self._respond(request)
         except web.HTTPException as refusal:
             response = web.Response(status=refusal.status, text=f"{refusal.text}\n")
-        except (ValueError, ConfigError) as error:
+        except (ConfigError, CodecError) as error:
             response = web.Response(status=400, text=f"{error}\n")
         except CacheError as error:
             response = web.Response(status=503, text=f"{error}\n")
@@ -181,14 +181,16 @@ class HttpPort:
         if request.content_type != "application/json":
             raise web.HTTPUnsupportedMediaType(text="changes need Content-Type: application/json")
         if not 0 < (length := request.content_length or 0) <= BODY_BYTES_MAX:
-            raise ValueError(f"the body needs a Content-Length of 1 to {BODY_BYTES_MAX} bytes")
+            raise ConfigError(f"the body needs a Content-Length of 1 to {BODY_BYTES_MAX} bytes")
         try:
             async with asyncio.timeout(BODY_TIMEOUT):
                 body = json.loads(await request.content.readexactly(length))
+        except ValueError as error:
+            raise ConfigError(f"the body is not JSON: {error}") from None
         except (TimeoutError, EOFError, RecursionError):
-            raise ValueError("the body is incomplete, or nested too deeply") from None
+            raise ConfigError("the body is incomplete, or nested too deeply") from None
         if not isinstance(body, dict):
-            raise ValueError("the body must be a JSON object")
+            raise ConfigError("the body must be a JSON object")
         return body
 
 

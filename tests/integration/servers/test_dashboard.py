@@ -264,7 +264,7 @@ async def test_the_page_does_not_deny_a_change_that_may_have_been_applied(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The operator would repeat it, and a run would get a signal twice."""
-    errors = [ValueError("no such run"), OperationTimeoutError("too late")]
+    errors = [ConfigError("no such run"), OperationTimeoutError("too late")]
     monkeypatch.setattr(Board, "change", AsyncMock(side_effect=errors))
     is_disabled = "document.querySelector('#sure .go').disabled"
     async with Node(config_with(http_bind="127.0.0.1:0", http_token=TOKEN)) as node:

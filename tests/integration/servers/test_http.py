@@ -354,3 +354,21 @@ asyncio.run(main())
 def test_a_forked_child_keeps_neither_the_port_nor_its_connections() -> None:
     """No sibling could take the port over, and probes would wait for a child that never answers."""
     assert b"free b''\n" == check_output([sys.executable, "-c", FORKING], timeout=60)
+
+
+@pytest.mark.parametrize(
+    ("error", "status"), [(ConfigError("bad input"), 400), (ValueError("a bug"), 500)]
+)
+async def test_only_bad_input_is_reported_as_not_applied(error: Exception, status: int) -> None:
+    changes = {"x": AsyncMock(side_effect=error)}
+    port = HttpPort(
+        token=TOKEN, why_unready=lambda: None, metrics=AsyncMock(), reads={}, changes=changes
+    )
+    address = await port.start(Address("127.0.0.1:0"))
+    headers = {"Authorization": f"Bearer {TOKEN}", "Content_Type": "application/json"}
+    headers["Origin"] = f"http://{address}"
+    try:
+        assert status == (await fetch(address, "/api/x", "{}", **headers)).status
+        assert 400 == (await fetch(address, "/api/x", "{", **headers)).status
+    finally:
+        await port.close()
