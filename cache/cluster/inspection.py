@@ -185,8 +185,8 @@ class Inspection:
 
     def members(self) -> list[ListedMember]:
         """Return the live members, oldest first, each with its share of the partitions."""
-        rows = self._partitions.table.rows
-        coordinator = self._partitions.coordinator_id()
+        coordinator, members = self._partitions.coordinator_id(), self._membership.members()
+        shares = [self._partitions.table.share_of(member.id) for member in members]
         return [
             {
                 "id": member.id,
@@ -196,14 +196,14 @@ class Inspection:
                 "leaving": member.leaving,
                 "lag": member.lag,
                 "seniority": member.seniority,
-                "owned": sum(row.owner == member.id for row in rows),
-                "copies": sum(member.id in row.replicas for row in rows),
+                "owned": owned,
+                "copies": copies,
                 "zone": member.zone,
                 "host": member.host,
                 "tags": dict(member.tags),
                 "is_coordinator": member.id == coordinator,
             }
-            for member in self._membership.members()
+            for member, (owned, copies) in zip(members, shares, strict=True)
         ]
 
     def _table(self) -> dict[str, Any]:  # Any: MessagePack values

@@ -147,7 +147,7 @@ class History:
 
     def _on_gone(self, member: Member) -> None:
         since = self._suspected_at.pop(member.id, None)
-        owned, copies = self._last_listed.pop(member.id, _share(self._partitions.table, member.id))
+        owned, copies = self._last_listed.pop(member.id, self._partitions.table.share_of(member.id))
         if member.state is MemberState.LEFT:
             event = self._add("left", "note", f"{member.name} left", "It stopped gracefully.")
         else:
@@ -207,7 +207,7 @@ class History:
             started.ended_at = started.at
         for member in old.addresses:
             if member not in new.addresses and member in self._known:
-                _remember(self._last_listed, member, _share(old, member), MEMBERS_MAX)
+                _remember(self._last_listed, member, old.share_of(member), MEMBERS_MAX)
         if self._partitions.just_lost and not self._partitions.expects_dumps:
             self._on_lost(old, self._partitions.just_lost)
         self._close_settled()
@@ -261,7 +261,7 @@ class History:
         if not member.holds_data:
             return ["It holds no data, so nothing moved"]
         if event.kind == "joined":
-            _, count = _share(self._partitions.table, member.id)
+            _, count = self._partitions.table.share_of(member.id)
             return [f"It received {many(count, 'copy', 'copies')} in {took}"]
         lost = sum(member.id in held for one in self._events for held in one.partitions.values())
         fate = f"{many(lost, 'partition')} had no other copy" if lost else "No partition was lost"
@@ -323,11 +323,6 @@ def _described(member: Member) -> EventMember:
         host=member.host,
         pid=tagged_pid(member.tags),
     )
-
-
-def _share(table: Table, member: MemberId) -> tuple[int, int]:
-    """Return the number of partitions that a member owns, and of all that it holds."""
-    return table.owners.count(member), sum(member in row.replicas for row in table.rows)
 
 
 def _remember(known: dict[K, V], key: K, value: V, limit: int) -> None:

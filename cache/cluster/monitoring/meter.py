@@ -52,7 +52,7 @@ MAPS_MAX: Final = 256
 KEYS_MAX: Final = 256
 """Maps that are measured, and keys that are tracked in one step. Further ones are ignored."""
 
-KEYS_SHOWN: Final = 10
+KEYS_REPORTED: Final = 10
 SAMPLE_EVERY: Final = 31
 """Every 31st read is sampled for the hot keys. A prime rarely stays in step with a loop over keys."""
 
@@ -173,8 +173,8 @@ class Meter:
         return {
             "seconds": last.at - first.at,
             "maps": maps,
-            "hot": [(*key, count * SAMPLE_EVERY) for key, count in hot.most_common(KEYS_SHOWN)],
-            "slow": [(*key, *call) for call, key in slow[:KEYS_SHOWN]],
+            "hot": [(*key, count * SAMPLE_EVERY) for key, count in hot.most_common(KEYS_REPORTED)],
+            "slow": [(*key, *call) for call, key in slow[:KEYS_REPORTED]],
         }
 
     def trends(self) -> list[TrendStep]:

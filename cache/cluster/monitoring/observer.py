@@ -141,9 +141,8 @@ class Observer:
             return {"map": map_name, "key": str(key), "seen_by": seed_name, **found}
         members = picture.view["members"]
         silent = {one["address"] for one in members if one["id"] not in picture.samples}
-        addresses = {
-            one["name"]: self.seed if one["is_self"] else one["address"] for one in members
-        }
+        by_id = self._addresses(members)
+        addresses = {one["name"]: by_id[one["id"]] for one in members}
         addresses[owner] = found["address"]  # It may have joined after the picture.
         for name in (owner, *found["copies"]):
             if name in addresses and addresses[name] not in silent:

@@ -103,6 +103,10 @@ class Table:
         """Return the partitions that `member` owns, ascending."""
         return [partition for partition, owner in enumerate(self.owners) if owner == member]
 
+    def share_of(self, member: MemberId) -> tuple[int, int]:
+        """Return the number of partitions that a member owns, and of all that it holds."""
+        return self.owners.count(member), sum(member in row.replicas for row in self.rows)
+
     def held_by(self, member: MemberId) -> list[int]:
         """Return the partitions that `member` holds or is joining, ascending."""
         return [
