@@ -108,6 +108,8 @@ class OnCluster:
     name: str
     link: WorkLink | None = None
     """The link of the node that a worker opened last, if it has an HTTP port."""
+    own_cache: ClusterCache[Any] | None = None
+    """The cache that `open` created last. It may still drain after a cancelled `open`."""
 
     async def open(self, config: AppConfig, *, is_worker: bool, may_create: bool = True) -> Opened:
         """See `Location.open`."""
@@ -118,7 +120,8 @@ class OnCluster:
         if isinstance(source, ClusterCache) and source.loop is None and not is_worker:
             source = source.config  # The workers of this host may have its port and its folder.
         if isinstance(source, ClusterConfig):
-            source = ClusterCache(_own_settings(source, is_worker=is_worker), self.name)
+            settings = _own_settings(source, is_worker=is_worker)
+            source = self.own_cache = ClusterCache(settings, self.name)
             close = source.close
             await source.__aenter__()  # Unlike `open`, it closes the node if it is cancelled.
         if isinstance(source, ClusterCache):

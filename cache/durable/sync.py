@@ -72,9 +72,15 @@ class SyncApp:
                 call_at_sigterm(thread.exit)
                 loop = thread.loop()
                 is_worker = self._is_worker and not (thread.is_ending or IS_INSPECTED.get())
-                wait_for(Context().run(submit, loop, self.app.start, worker=is_worker))
                 location = self.app._location
                 lender = location.source if isinstance(location, OnCluster) else None
+                try:
+                    wait_for(Context().run(submit, loop, self.app.start, worker=is_worker))
+                except BaseException:  # After Ctrl-C, the exit must wait for a member that drains.
+                    for cache in (lender, isinstance(location, OnCluster) and location.own_cache):
+                        if isinstance(cache, ClusterCache) and cache.loop is loop:
+                            thread.adopt(cache)
+                    raise
                 if isinstance(lender, ClusterCache) and lender.loop is loop:
                     thread.adopt(lender)  # If the app has opened it, nothing else closes it.
                     thread.adopt_worker(self.app)  # The app must close before its member.

@@ -6,7 +6,9 @@ import asyncio
 import errno
 import logging
 import os
+import signal
 import socket
+import sys
 import tempfile
 import time
 from collections.abc import Iterator, Mapping
@@ -1257,6 +1259,47 @@ async def test_a_cancelled_start_keeps_what_it_took_over_unless_it_is_cancelled_
     assert starting.cancelled()
     async with Node(config) as after:
         assert (KEYS if cancel_count == 1 else {}) == await after.map("shop").get_many(KEYS)
+
+
+INTERRUPTED = """
+import asyncio, sys
+from cache import SyncCache
+from cache.cluster.dumps.service import Dumps
+from cache.durable import App, SyncApp
+
+async def bring(self):
+    print("loading", flush=True)
+    while not self.is_closing:
+        await asyncio.sleep(0.01)
+    await asyncio.sleep(0.2)  # The start outlasts the main thread.
+
+Dumps._bring = bring
+kind, url = sys.argv[1:]
+(SyncCache.open(url) if kind == "cache" else SyncApp(App(url))).start()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["cache", "app"])
+async def test_ctrl_c_during_a_blocking_start_keeps_what_it_took_over(
+    folder: Path, kind: str
+) -> None:
+    config = ClusterConfig.local(partition_count=8)
+    [old] = await filled([Node(config)])
+    url = f"cluster://127.0.0.1:0/shop?peers={old.address}&partition_count=8&data_dir={folder}"
+    new = await asyncio.create_subprocess_exec(
+        sys.executable, "-c", INTERRUPTED, kind, url, stdout=asyncio.subprocess.PIPE
+    )
+    try:
+        assert new.stdout is not None
+        await new.stdout.readline()
+        assert 0 == (await old.drain()).dumped
+    finally:
+        new.send_signal(signal.SIGINT)
+        await new.communicate()
+
+    async with Node(config.with_changes(data_dir=str(folder))) as after:
+        assert KEYS == await after.map("shop").get_many(KEYS)
 
 
 @pytest.mark.parametrize("field", ["dump_dir", "data_dir"])
