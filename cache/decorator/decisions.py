@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 from weakref import WeakSet
 
 from cache.decorator.arguments import Arguments
+from cache.decorator.identity import Definition
 from cache.decorator.keys import KeyMaker, Template
 from cache.decorator.options import Settings
 from cache.decorator.policy import FAULTS, MISSING, CacheInfo, Freshness, Policy
@@ -100,7 +101,7 @@ class Plan:
             function, self._arguments, settings.key, is_method=is_method, is_local=is_local
         )
         if settings.key is None and self.root is not None:
-            keys.claim_name(function, inner)
+            keys.claim_name(Definition(function, settings.storage), inner)
         self.bind, self.key = self._arguments.bind, keys.make
         self._tags = [Template("tags", tag, self._arguments) for tag in settings.tags]
         self.copy = partial(self._arguments.copy, set(keys.names))

@@ -85,9 +85,10 @@ def _slots(value: object) -> dict[str, object]:
 
 
 class Definition:
-    """The code of a function and of its wrappers, and the values that they have captured."""
+    """The code of a function and of its wrappers, their captured values, and its `Settings.storage`."""
 
-    def __init__(self, function: Any) -> None:  # Any: attributes of any callable
+    def __init__(self, function: Any, storage: object) -> None:  # Any: attributes of any callable
+        self._storage = storage
         layers = [function]
         while hasattr(layers[-1], "__wrapped__"):
             layers.append(layers[-1].__wrapped__)
@@ -117,7 +118,9 @@ class Definition:
 
     def is_same(self, other: Definition) -> bool:
         """Return whether both functions certainly do the same."""
-        return len(self._parts) == len(other._parts) and all(
+        if self._storage != other._storage or len(self._parts) != len(other._parts):
+            return False
+        return all(
             a is b or (type(a) is type(b) and type(a) in (CodeType, str, int, float) and a == b)
             for a, b in zip(self._parts, other._parts, strict=True)
         )

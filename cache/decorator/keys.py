@@ -252,7 +252,7 @@ class KeyMaker:
         self.names = (self._template or arguments).names
         """The parameters, or attributes of them, that a key may depend on."""
 
-    def claim_name(self, function: object, cache: Any) -> None:  # Any: `Cache` imports this module.
+    def claim_name(self, own: Definition, cache: Any) -> None:  # Any: `Cache` imports this module.
         """Keep default keys apart from those of another function with the same name in `cache`.
 
         Raises:
@@ -261,7 +261,6 @@ class KeyMaker:
         cache, name = cache._locate(self._prefix)
         if cache._definitions is None:
             cache._definitions = {}
-        own = Definition(function)
         first = cache._definitions.setdefault(name, own)
         if own.is_same(first):
             return
@@ -272,8 +271,8 @@ class KeyMaker:
         else:
             raise ConfigError(
                 f"{self._arguments.function_name}: this cache already has a function of this name with "
-                "other code, other wrappers or another file, and they would share keys; rename it, or "
-                "pass key="
+                "other code, wrappers or options, or from another file, and they would share keys; "
+                "rename it, or pass key="
             )
 
     def make(self, args: tuple[Any, ...], kwargs: Mapping[str, Any], values: Values) -> Key:

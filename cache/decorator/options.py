@@ -83,6 +83,11 @@ class Settings:
         """Whether serving a hit requires its remaining time to live."""
         return self.grace > 0 or self.early > 0
 
+    @property
+    def storage(self) -> tuple[object, ...]:
+        """The options that shape a stored value. Functions may share values only if these are equal."""
+        return self.ttl, self.grace, self.none_ttl, self.skip_none, set(self.tags), self.copy
+
 
 def check_options(options: CachedOptions) -> Settings:
     """Validate the options.

@@ -325,3 +325,30 @@ def test_modules_of_one_name_from_different_files_share_no_keys() -> None:
 def test_a_cache_key_of_a_class_from_a_factory_is_rejected() -> None:
     with pytest.raises(CodecError, match="module level"):
         type("Made", (Keyed,), {})(1).price(1)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"ttl": 1},
+        {"stale": 1},
+        {"stale_if_error": 1},
+        {"none_ttl": 1},
+        {"skip_none": True},
+        {"tags": ["squares"]},
+        {"copy": False},
+    ],
+    ids=lambda options: next(iter(options)),
+)
+def test_one_function_with_other_storage_options_shares_no_keys(options: Any) -> None:
+    """Otherwise a caller would get a value that outlives its `ttl`, or that lacks its tags."""
+
+    def key(store: Any, ttl: Any = 60, **more: Any) -> object:
+        return cached(store, ttl=ttl, **more)(square.__wrapped__).key_for(2)
+
+    local, shared = cache.open("local://"), cache.open("local://?strict=true")
+
+    assert key(local) == key(local, ttl="1m", timeout=3) != key(local, **options)
+    assert key(shared, **options) == key(shared, **options)
+    with pytest.raises(ConfigError, match="already has a function of this name"):
+        key(shared)
