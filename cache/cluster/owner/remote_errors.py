@@ -9,6 +9,7 @@ from __future__ import annotations
 import sys
 from contextlib import suppress
 from hashlib import blake2b
+from inspect import getattr_static
 from typing import Any, Final  # Any: exceptions hold values of every type.
 
 import msgpack
@@ -48,7 +49,7 @@ def unpack_error(packed: bytes, otherwise: type[CacheError], who: str) -> Except
         return otherwise(f"{who} failed")
     found: object = sys.modules.get(module) if isinstance(module, str) else None
     for part in str(name).split("."):
-        found = getattr(found, part, None)
+        found = getattr_static(found, part, None)  # `getattr` could run a lazy import.
     if isinstance(found, type) and issubclass(found, Exception):
         for make in (_assemble, lambda kind, arguments, _: kind(*arguments)):
             with suppress(Exception):  # The state is None, or does not fit the class.

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import sys
 from http import HTTPStatus
+from types import ModuleType
 
+import msgpack
 import pytest
 
 from cache.cluster.owner.remote_errors import pack_error, unpack_error
@@ -59,3 +62,14 @@ def test_an_error_that_would_change_is_described(status: object) -> None:
     error = _sent(StatusError("gone", status=status))
 
     assert (LoaderError, "it raised StatusError: gone") == (type(error), str(error))
+
+
+def test_the_name_of_a_class_triggers_no_lazy_import(monkeypatch: pytest.MonkeyPatch) -> None:
+    imported: list[str] = []
+    lazy = ModuleType("lazy")
+    vars(lazy)["__getattr__"] = imported.append
+    monkeypatch.setitem(sys.modules, "lazy", lazy)
+
+    error = unpack_error(msgpack.packb(["lazy", "Heavy", "", None]), LoaderError, "it")
+
+    assert (LoaderError, []) == (type(error), imported)
