@@ -110,6 +110,14 @@ class AppConfig:
         for name in ("keep_finished", "keep_keyed", "keep_failed"):
             require(getattr(self, name) >= least, name, getattr(self, name), rule)
 
+    def grace(self, *, is_keyed: bool) -> float:
+        """Return the seconds for which a new owner keeps a result, even if its own clock finds it expired.
+
+        A caller may still be retrying, and the previous owner's clock may have been behind. After a long
+        outage, a step may also be about to repeat its keyed call.
+        """
+        return self.keep_finished if is_keyed else 2 * self.operation_timeout
+
     @property
     def reservation_lease(self) -> float:
         """Seconds without a message after which a worker and an owner both give up a placed run."""

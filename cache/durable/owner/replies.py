@@ -30,12 +30,12 @@ class Replies:
 
     async def restore(self, stored: Mapping[bytes, ReplyRecord]) -> None:
         """Remember the results of an earlier owner."""
-        # After a long outage, the step that made a keyed call may be about to repeat it.
-        grace = self._shard.workplace.clock.wall() + self._shard.workplace.config.keep_finished
+        clock, grace = self._shard.workplace.clock, self._shard.workplace.config.grace
 
         def keep(key: bytes) -> None:
             reply = stored[key]
-            self._keep(key, reply, max(reply.expires, grace) if reply.is_keyed else reply.expires)
+            earliest = clock.wall() + grace(is_keyed=reply.is_keyed)
+            self._keep(key, reply, max(reply.expires, earliest))
 
         await for_each(stored, keep)
 

@@ -261,10 +261,9 @@ class Runs:
         Only a worker forgets those runs or counts their crashes, because another process, such as
         `cache runs`, may lack the application's `AppConfig`.
         """
-        grace = self._workplace.clock.wall() + self._workplace.config.keep_finished
-        await for_each(sorted(stored, key=self._order), partial(self._restore, grace))
+        await for_each(sorted(stored, key=self._order), self._restore)
 
-    def _restore(self, grace: float, parts: RunParts) -> None:
+    def _restore(self, parts: RunParts) -> None:
         if self._shard.is_lost:
             return
         record = parts.record
@@ -273,8 +272,8 @@ class Runs:
         if record.state.has_ended:
             if not self._workplace.is_worker:
                 return
-            # After a long outage, a step that submitted this run may be about to repeat that.
-            self._forget_later(run, grace if record.is_keyed or record.needs_cleanup else 0.0)
+            grace = self._workplace.config.grace(is_keyed=record.is_keyed or record.needs_cleanup)
+            self._forget_later(run, self._workplace.clock.wall() + grace)
             if record.needs_cleanup and record.crashes < self._workplace.config.crashes_max:
                 record.has_lost_worker = True
                 self._enqueue(run)

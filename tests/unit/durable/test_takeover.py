@@ -1,4 +1,4 @@
-"""The takeover of a shard with more records than one turn of the event loop should restore."""
+"""A new owner continues from the records of a shard, over several turns of the event loop."""
 
 from __future__ import annotations
 
@@ -19,7 +19,8 @@ from cache.durable.owner.shard import Shard
 from cache.durable.owner.stored_run import StoredRun
 from cache.durable.records import ShardRecords
 from cache.durable.store import SHARD_COUNT, MemoryStore, shard_of
-from tests.unit.durable.worlds import crash, simulate
+from cache.errors import IndeterminateError
+from tests.unit.durable.worlds import crash, simulate, wait
 
 PER_TURN = 4
 COUNT = 10 * PER_TURN
@@ -186,3 +187,34 @@ def test_small_shards_do_not_wait_for_a_large_one() -> None:
         return len(code.member._owners)
 
     assert SHARD_COUNT == simulate(code.app, scenario)
+
+
+@pytest.mark.parametrize("is_entity", [True, False])
+def test_a_retry_takes_effect_once_although_the_next_owners_clock_is_ahead(is_entity: bool) -> None:
+    app, calls = App("local://"), []
+    tally = app.entity(Tally)["ada"]
+
+    @app.task
+    async def note() -> None:
+        calls.append(1)
+
+    async def scenario() -> int:
+        member: Any = app._caller.running()  # Any: its clock and its store are simulated.
+        ask_once = member._ask_once
+
+        async def lose_answer(*arguments: object) -> None:
+            await ask_once(*arguments)
+            await wait(1)
+            member._ask_once = ask_once
+            member.clock.skew = 3600
+            await crash(app)
+            await wait(1)
+            raise IndeterminateError("the owner died")
+
+        member._ask_once = lose_answer
+        await (tally.add() if is_entity else note.submit())
+        await wait(1)
+        assert 3600 == member.clock.skew
+        return len(calls) + await tally.add() - 1
+
+    assert 1 == simulate(app, scenario)
