@@ -226,6 +226,7 @@ def _build_upper_layers(
 ) -> Services:
     clock, metrics, scope = context.environment.clock, context.metrics, context.scope
     replication, commits, handover, upkeep, repair = replicating
+    agreed = replace(context.environment, clock=replication.clock)
     map_owner = _build_map_owner(context, replication, commits)
     dumps = _dumps(context, membership, replication, repair)
     leaving = Leaving(membership, replication, repair, context.finder, map_owner, consensus, dumps)
@@ -272,7 +273,7 @@ def _build_upper_layers(
             metrics,
             pid=context.environment.pid(),
         ),
-        work_link=WorkLink(context.environment, ShardCalls(context.rpc), membership, consistent),
+        work_link=WorkLink(agreed, ShardCalls(context.rpc), membership, consistent),
     )
 
 

@@ -78,6 +78,7 @@ class WorkLink:
         consistent: Consistent,
     ) -> None:
         self.environment = environment
+        """The node's environment, with the time that the members agree on as its wall clock."""
         self.calls = calls
         self.board: WorkSource | None = None
         """The work of the application that runs on this node, for the HTTP port."""

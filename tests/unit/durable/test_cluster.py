@@ -463,3 +463,23 @@ async def test_a_burst_of_large_results_on_narrow_links_interrupts_no_work(
     assert [] == events
     for run in runs:
         assert "done" == (await one.run(run.status())).state
+
+
+@on_cluster()
+async def test_a_worker_whose_clock_is_ahead_uses_the_time_of_the_cluster(
+    cluster: Cluster[Code], events: Events
+) -> None:
+    """Otherwise it would start delayed runs early, and forget keys and failed runs."""
+    await cluster.start_all()
+    caller = other_than(cluster, cluster.owner(shard_of("late")))
+    await caller.run(caller.code.flow.options(key="late", delay="1d").submit(0))
+    await cluster.owner(shard_of("late")).close()
+
+    cluster.load = partial(Code, events, AppConfig(session_ttl=2, weight=100))
+    wrong = cluster.create()
+    wrong.process.clock.skew = 10 * 86_400
+    await wrong.start()
+    await cluster.until(lambda: shard_of("late") in wrong.owned())
+    await wait(2)
+
+    assert [] == steps(events)
