@@ -31,7 +31,7 @@ from cache.durable import (
     version,
 )
 from cache.durable.host.files import LogFile
-from cache.durable.messages import Answer, Cancel, Request
+from cache.durable.messages import Answer, Cancel, Request, Reserve, Stage
 from cache.durable.owner.dispatch import Dispatcher
 from cache.durable.owner.owner import Owner
 from cache.durable.store import shard_of
@@ -1109,3 +1109,21 @@ def test_a_worker_refuses_to_start_if_a_result_may_not_fit_into_a_frame() -> Non
 def test_random_work_ends_within_the_limits_and_leaves_nothing_behind(seed: int) -> None:
     """In these seeds, workers only join; also drain; and also die and hang."""
     run_seed(seed)
+
+
+def test_a_worker_refuses_a_reservation_for_its_predecessor() -> None:
+    """A worker with other tags may have had its address, and an owner may not know of the change yet."""
+    app = App("local://")
+
+    @app.task(on=Workers())
+    async def render() -> None: ...
+
+    async def scenario() -> list[Stage]:
+        member = app._caller.running()
+        requests = (
+            Reserve(worker, "owner", worker, "render", Workers(), 0, is_suspect=False)
+            for worker in ("predecessor", member._workplace.member)
+        )
+        return [(await member._computations.serve(one)).stage for one in requests]
+
+    assert [Stage.GONE, Stage.RESERVED] == simulate(app, scenario)
