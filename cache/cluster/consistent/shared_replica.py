@@ -69,6 +69,9 @@ logger = logging.getLogger(__name__)
 FILE_BYTES_MAX: Final = 4 * 1024 * 1024
 """Bytes of records after which the file is rotated; twice the state's size if that is more."""
 
+SPARE_BYTES: Final = 512 * 1024
+"""Free bytes that a rotation needs besides the machine's state, for the sessions and the next records."""
+
 BATCH_BYTES_MAX: Final = FRAME_BYTES_MAX - COMMAND_BYTES_MAX - 1024
 """Bytes of operations after which a batch takes no more. The last one and the head still fit into a frame."""
 
@@ -486,12 +489,11 @@ class SharedReplica:
         raise UnavailableError(self.damage)
 
     def _end_if_there_is_room(self) -> None:
-        """Rotate the file. If the disk has no space for another one, keep using this one."""
-        used = self._log.position
-        self._end_bytes = 2 * used
+        """Rotate the file. While the state does not fit on the disk, keep using this one."""
         with suppress(OSError):
-            if self._log.room() > 2 * used:
+            if self._log.room() > self.state.machine.used_bytes + SPARE_BYTES:
                 self._end_file()
+                self._end_bytes = 2 * self._log.position  # One end record is enough.
 
     # -- files -----------------------------------------------------------------------------------
 

@@ -496,6 +496,29 @@ def test_a_large_state_is_written_and_read_in_a_thread(
     assert {"snapshot", "make", "_restore", "flush"} == set(threads)
 
 
+def test_a_long_file_is_rotated_as_soon_as_the_state_fits_on_the_disk(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A file that waited for more space than that would grow until it filled the disk."""
+    monkeypatch.setattr(shared_replica, "FILE_BYTES_MAX", 3000)
+    value = "x" * 200_000
+
+    async def scene(machine: Machine) -> None:
+        register = machine.process().register("r")
+        monkeypatch.setattr(SharedLog, "room", lambda _: len(value) // 2)
+        for _ in range(5):
+            await register.set(value)
+        assert "main.1" == machine.file.name
+
+        monkeypatch.setattr(SharedLog, "room", lambda _: 4 * len(value))
+        await register.set(value)
+        assert value == await register.get()
+
+        assert machine.file.stat().st_size < 2 * len(value)
+
+    play(tmp_path, scene)
+
+
 def test_a_network_file_system_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shared_replica, "file_system", lambda *_: "nfs4")
 
