@@ -58,7 +58,7 @@ from cache.cluster.dumps.messages import UNSETTLED, FetchProgress, Share, Stage,
 from cache.cluster.dumps.rules import DeleteHistory, Runs, reach_at_start
 from cache.cluster.dumps.start import Phase, Start, knows_last_run
 from cache.cluster.environment import Environment
-from cache.cluster.hlc import made_at, wall_of
+from cache.cluster.hlc import made_stamp, wall_of
 from cache.cluster.ids import GENERATION_SEPARATOR, MemberId
 from cache.cluster.membership.members import Member
 from cache.cluster.membership.service import MembershipService
@@ -165,12 +165,12 @@ def _expire_idle(block: Block, maps: set[str]) -> None:
             block.ttls[index], block.origins[index] = 0.0, max(0, block.origins[index] - 1)
 
 
-def _renew_tombstones(block: Block, since: float, lifetime: float) -> None:
-    """Give the tombstones whose versions are from the wall time `since` or later their full lifetime."""
+def _renew_tombstones(block: Block, after: int, lifetime: float) -> None:
+    """Give the tombstones whose timestamps are later than `after` their full lifetime."""
     if None in block.values:
         block.ttls[:] = for_each(block.ttls, len(block.keys))
         for index, origin in enumerate(for_each(block.origins, len(block.keys))):
-            if block.values[index] is None and made_at(block.hlcs[index], origin) >= since:
+            if block.values[index] is None and made_stamp(block.hlcs[index], origin) > after:
                 block.ttls[index] = lifetime
 
 
@@ -430,14 +430,10 @@ class Dumps:
 
         If other hosts may start later, the tombstones that are later than any valid dump are renewed.
         """
-        now, lifetime = self._clock.monotonic(), self._config.tombstone_lifetime
-        # The writer's timestamp is the reference, because the wall clock may have been set since.
-        since = (
-            wall_of(dump.header.hlc) + now - dump.written_at - self._history.reach(now, lifetime)
-        )
+        after, lifetime = self._history.runs.history_stamp, self._config.tombstone_lifetime
         for block in dump.blocks():
             if not self._is_only_host:
-                _renew_tombstones(block, since, lifetime)
+                _renew_tombstones(block, after, lifetime)
             _expire_large(block, self._config.limits.frame_bytes_max - FRAME_RESERVE_BYTES)
             age, policies = self._clock.monotonic() - dump.written_at, self._replication.policies
             if idle := {name for name in block.maps if age >= policies.of(name).max_idle}:
@@ -832,7 +828,8 @@ class Dumps:
         now, count = self._clock.monotonic(), 0
         name = _dump_name(self._replication.member)
         owned, end = self._holdings()
-        remembered, runs = self._history.to_pass_on(now, self._config.tombstone_lifetime)
+        stamp = self._replication.hlc.last
+        remembered, runs = self._history.to_pass_on(now, self._config.tombstone_lifetime, stamp)
         header = Header(
             cluster=self._config.cluster_name,
             partition_count=self._config.partition_count,
@@ -844,7 +841,7 @@ class Dumps:
             others=sorted(self._this_run),
             awaited=self._awaited.report(now),
             footprint=self._footprint if copies else Footprint(),
-            hlc=self._replication.hlc.last,
+            hlc=stamp,
             runs=runs,
         )
         try:

@@ -237,6 +237,42 @@ def test_a_restart_renews_the_tombstones_that_a_late_dump_needs(
         scenario, size=1, partition_count=2, tombstone_lifetime=60.0, dump_dir=str(tmp_path)
     )
 
+
+@pytest.mark.slow
+def test_a_restart_renews_a_tombstone_from_before_the_clock_was_set_forward(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The tombstone's version is much older than the last one, although only 40 s lie between them."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await cluster.member(0).map("shop").set("deleted", 1)
+        await cluster.sleep(90.0)
+        await cluster.remove_member(0)
+        (path,) = dumps_in(tmp_path)
+        old = path.read_bytes()
+        await cluster.sleep(600.0)
+        shop = (await cluster.restart(0)).map("shop")
+        cluster.clock(0, skew=-3600.0)
+        await cluster.sleep(3.0)
+        await shop.delete("deleted")
+        cluster.clock(0, skew=0.0)
+        await cluster.sleep(40.0)
+        await shop.set("other", 1)
+        await cluster.remove_member(0)
+        await cluster.restart(0)
+        await cluster.sleep(40.0)
+
+        path.write_bytes(old)
+        await cluster.sleep(3.0)
+
+        assert [] == dumps_in(tmp_path)
+        assert not await cluster.member(0).map("shop").exists("deleted")
+
+    run_cluster(
+        scenario, size=1, partition_count=2, tombstone_lifetime=60.0, dump_dir=str(tmp_path)
+    )
+    assert "dumps.outlived" not in caplog.text
+
     assert "dumps.outlived" not in caplog.text
 
 
