@@ -80,13 +80,19 @@ class Header(_Record, frozen=True, tag=1):
     """The writer's latest timestamp. A store may have it although no entry does."""
     runs: Runs = Runs()
     """The runs of the cluster since `remembered` was last cut."""
+    agreed: float = 0.0
+    """The cluster's agreed time at the writing."""
+
+    def is_of_boot(self, boot: str) -> bool:
+        """Return whether `monotonic` is known to count from the given boot."""
+        return bool(boot) and boot == self.boot
 
     def age(self, boot: str, clock: Clock) -> float:
         """Return the seconds since the dump was written.
 
         Within the same boot this uses the monotonic clock, so changes of the wall clock have no effect.
         """
-        if boot and boot == self.boot:
+        if self.is_of_boot(boot):
             return max(clock.monotonic() - self.monotonic, 0.0)
         return max(clock.wall() - self.wall, 0.0)
 

@@ -335,6 +335,10 @@ class Dumps:
         else:
             self._dump_names.append(path.stem)
             self._replication.hlc.observe(header.hlc, self._replication.clock.wall())
+            # This machine's clock may be behind that of hosts that start later. After a reboot the
+            # age depends on that clock, and could put every member's versions ahead.
+            if header.is_of_boot(self._boot):
+                self._replication.hlc.stamp(header.agreed + age)
             self._owned.update(header.owned)
             self._last_run += header.others
             self._awaited.merge(header.awaited, self._clock.monotonic())
@@ -843,6 +847,7 @@ class Dumps:
             footprint=self._footprint if copies else Footprint(),
             hlc=stamp,
             runs=runs,
+            agreed=self._replication.clock.wall(),
         )
         try:
             with create(folder, name) as file:

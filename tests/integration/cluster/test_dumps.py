@@ -1095,6 +1095,24 @@ async def test_a_host_with_a_copy_of_everything_waits_for_one_that_ran_later(
     assert forgets == ("dumps.outlived" in caplog.text)
 
 
+@pytest.mark.slow
+async def test_a_host_whose_clock_is_behind_starts_from_the_agreed_time(
+    folder: Path, ports: list[int]
+) -> None:
+    """It stops first and starts alone, so it has not seen the version that its write must replace."""
+    behind = replace(system_environment(), clock=Shifted(-HOUR))
+    async with host(folder, ports, 0, join_timeout=0.2) as right:
+        async with host(folder, ports, 1, behind):
+            pass
+        await right.map("shop").set("key", "old")
+
+    async with host(folder, ports, 1, behind, join_timeout=0.2) as wrong:
+        await wrong.map("shop").set("key", "new")
+        async with host(folder, ports, 0) as right:
+            assert 1 == right.stats().readings["dumps.entries_loaded"]
+            assert "new" == await right.map("shop").get("key")
+
+
 async def test_workers_without_entries_are_not_awaited(
     folder: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
