@@ -50,6 +50,9 @@ class CacheEntry(NamedTuple, Generic[V]):
     version: str | None = None
     """Identifies the write that stored the value, for `set(…, if_version=…)`. Cluster maps only."""
     age: float | None = None
-    """Seconds since the write, measured between the clocks of two members. Cluster maps only."""
+    """Seconds since the write, by the clocks of the reader and the owner. Cluster maps only.
+
+    It is wrong on a client whose clock is wrong, and 0 while versions are ahead of the agreed time.
+    """
     size: int | None = None
     """Bytes of the encoded value, including its tags. Cluster maps only."""
