@@ -38,6 +38,7 @@ from cache.cluster.discovery.standbys import Standbys
 from cache.cluster.dumps import file, service
 from cache.cluster.dumps.rules import DeleteHistory
 from cache.cluster.environment import Environment
+from cache.cluster.hlc import wall_of
 from cache.cluster.membership.members import Member
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.opened import ClusterCache
@@ -1111,6 +1112,18 @@ async def test_a_host_whose_clock_is_behind_starts_from_the_agreed_time(
         async with host(folder, ports, 0) as right:
             assert 1 == right.stats().readings["dumps.entries_loaded"]
             assert "new" == await right.map("shop").get("key")
+
+
+async def test_a_clock_that_is_ahead_after_a_reboot_advances_no_version(folder: Path) -> None:
+    """That clock inflates the age of the dump, and the running member would adopt the result."""
+    async with worker(folder) as first:
+        await first.map("shop").set("key", 1)
+    config = ClusterConfig.local(discovery=Siblings("shop", folder))
+    rebooted = replace(system_environment(), clock=Shifted(HOUR), clock_origin="another boot")
+
+    async with worker(folder, data=False), Node(config, environment=rebooted) as after:
+        assert 1 == await after.map("shop").get("key")
+        assert wall_of(after._services.replication.hlc.last) < SystemClock.wall() + HOUR / 2
 
 
 async def test_workers_without_entries_are_not_awaited(
