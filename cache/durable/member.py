@@ -49,6 +49,7 @@ from cache.errors import (
     NoQuorumError,
     NotOwnerError,
     OperationTimeoutError,
+    OverloadedError,
     RejectedError,
     StorageMismatchError,
     UnavailableError,
@@ -315,7 +316,8 @@ class Member:
         def note(error: Exception) -> None:
             nonlocal may_be_applied
             may_be_applied |= isinstance(error, IndeterminateError)
-            self.store.hurry()
+            if not isinstance(error, OverloadedError):  # A look would only add to the load.
+                self.store.hurry()
 
         def may_repeat() -> bool:
             return not self.has_stopped and self.loop.time() + FOREGROUND.longest < deadline

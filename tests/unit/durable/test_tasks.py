@@ -453,6 +453,23 @@ def test_a_full_queue_makes_submit_wait_and_then_raise() -> None:
     assert (3, 13) == simulate(app, scenario)
 
 
+def test_a_full_queue_does_not_make_its_callers_poll_the_keeper() -> None:
+    """Otherwise back-pressure would add up to 100 looks a second to the load of the store."""
+    app = App("local://", AppConfig(waiting_max=1))
+
+    @app.task(queue="q")
+    async def job() -> None:
+        pass
+
+    async def scenario() -> int:
+        await job.options(delay=60).submit()
+        with mock.patch.object(MemoryStore, "hurry") as hurry, pytest.raises(OverloadedError):
+            await job.submit()
+        return hurry.call_count
+
+    assert 0 == simulate(app, scenario)
+
+
 def test_a_rejected_submit_never_runs() -> None:
     app, calls = App("local://", AppConfig(waiting_max=1)), list[str]()
 
