@@ -69,7 +69,7 @@ class RetryPolicy:
 FOREGROUND: Final = RetryPolicy(
     errors=(RejectedError, IndeterminateError), first=0.005, longest=0.1
 )
-"""For a request whose caller waits. The caller receives every error that an outage does not explain."""
+"""For a request whose caller waits. It repeats after an outage or an overload, and raises other errors."""
 
 BACKGROUND: Final = RetryPolicy(errors=(Exception,), first=0.05, longest=0.5)
 """For work that has no caller to receive an error, and whose end would stall the member."""

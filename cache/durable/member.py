@@ -113,7 +113,7 @@ class Member:
         self._calls: dict[asyncio.Future[Reply], tuple[int, Address]] = {}
         """The calls to other members that are under way, each with its shard and that shard's owner."""
         self._problem = ""
-        """The reason why shards cannot be read; empty if there is none."""
+        """The reason why shards cannot be read or handed over; empty if there is none."""
         self._idle = asyncio.Event()
         """Set when none of the application's code executes here, or for this member's shards."""
         self._moving = asyncio.Lock()

@@ -91,7 +91,7 @@ class RaftStore(ClaimingStore):
     # -- ownership -------------------------------------------------------------------------------
 
     async def _first_look(self) -> None:
-        """Do not wait for the group, which exists only when a majority of the hosts has started."""
+        """Leave the first look to `_poll`, because the group exists only once most hosts have started."""
         self._scope.spawn(self._watch_group(), name="watch_group")
         self._scope.spawn(self._watch_members(self._node.events()), name="watch_members")
         self.hurry()

@@ -64,6 +64,7 @@ class Approvals:
         self.names: tuple[str, ...] = ()
         """The admitted names. They stay known while the group is unavailable or lost."""
         self.on_names: Callable[[], None] = lambda: None
+        """Called when `names` changes."""
         self._register = register
         self._membership = membership
         self._clock = clock

@@ -95,7 +95,7 @@ class Lane(Gate):
     def assign(self, slot: Slot, remote: RemoteSlot) -> None:
         """Admit a waiting run, which holds `remote` from now on."""
         self._admitted[slot] = remote
-        self.admit(slot)
+        self.admit(slot)  # This starts the run, through the slot's `on_granted`.
 
     def remote_of(self, slot: Slot) -> RemoteSlot:
         """Return the slot in a worker that an admitted run holds."""
@@ -195,6 +195,7 @@ class Dispatcher:
         remote.renewal = asyncio.get_running_loop().call_later(hold, renew)
 
     async def _send_once(self, remote: RemoteSlot, request: WorkerRequest) -> None:
+        """Send a request without repeating it, and ignore its outcome."""
         lease = self._workplace.config.reservation_lease
         with suppress(CacheError):
             await self._send(remote.offer.address, request, lease)
@@ -203,6 +204,7 @@ class Dispatcher:
         Context().run(self._workplace.scope.spawn_if_open, work, name=name)
 
     def _ask_workers(self, lane: Lane) -> None:
+        """Start `_feed` for each selected worker at which a waiting lane does not queue yet."""
         for worker, offer in self._members.items():
             if (
                 worker not in lane.asked
