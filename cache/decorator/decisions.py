@@ -429,7 +429,7 @@ class Decisions(ABC, Generic[Refresh]):
 
     @abstractmethod
     async def _delete(self, key: Key) -> None:
-        """Remove `key` from the cache."""
+        """Remove `key` after a reload. The function's `timeout` applies, unlike in `invalidate`."""
 
     @abstractmethod
     async def _call_without_cache(self, call: Call) -> Any:
@@ -437,7 +437,7 @@ class Decisions(ABC, Generic[Refresh]):
 
     @abstractmethod
     async def _read(self, key: Key) -> Any:
-        """Return the stored value of `key`, or `MISSING`."""
+        """Return the stored value of `key`, or `MISSING`. The function's `timeout` applies."""
 
     @abstractmethod
     def _run_soon(self, key: Key | None, work: Work) -> Refresh | None:

@@ -33,7 +33,8 @@ class Guard(AsyncCalls):
 
     async def discard(self, key: str) -> None:
         """Remove `key`. A skipped cache gets the removal in the background, because the owner may respond."""
-        work = partial(self._counted, partial(self._delete, key), None)
+        # Only the cache's own timeout applies, because giving up would leave an old response.
+        work = partial(self._counted, partial(self.cache.delete, key), None)
         if self._policy.is_skipping:
             self._probe_if_due(key)
             self._run_soon(key, work)

@@ -8,7 +8,7 @@ import httpx
 import pytest
 
 from cache import LocalCache
-from cache.decorator import policy
+from cache.decorator import options, policy
 from cache.integrations.asgi import HttpCache, Message, Receive, Send
 from tests.contract.conftest import ManualClock
 from tests.unit.decorator.support import UNAVAILABLE, FlakyCache, turns
@@ -222,15 +222,18 @@ async def test_requests_skip_a_silent_cache_until_it_is_back(
     assert 1 == await site.get()
 
 
-async def test_a_skipped_cache_is_invalidated_in_the_background(
-    monkeypatch: pytest.MonkeyPatch,
+@pytest.mark.parametrize("is_skipped", [False, True])
+async def test_an_invalidation_outlasts_the_timeout_of_reads(
+    monkeypatch: pytest.MonkeyPatch, *, is_skipped: bool
 ) -> None:
-    """Other workers may still serve the URL."""
+    """A failover takes longer than that timeout. A skipped cache is invalidated in the background."""
+    monkeypatch.setattr(options, "TIMEOUT", 1e-9)
     site, flaky = _flaky_site()
     await site.get()
-    flaky.read_error = UNAVAILABLE
-    await site.get()
-    await site.get()
+    if is_skipped:
+        flaky.read_error = UNAVAILABLE
+        await site.get()
+        await site.get()
     back, delete = asyncio.Event(), flaky.delete
 
     async def delete_later(key: str) -> bool:
@@ -240,9 +243,10 @@ async def test_a_skipped_cache_is_invalidated_in_the_background(
     monkeypatch.setattr(flaky, "delete", delete_later)
     request = asyncio.ensure_future(site.client.put("/"))
     await turns()
-    assert request.done()
+    assert is_skipped == request.done()
     size = await flaky.size()
 
     back.set()
+    await request
     await turns()
     assert size - 1 == await flaky.size()
