@@ -34,7 +34,7 @@ class Lease:
     token: bytes
     holder: str
     """The member that loads; "" if the caller is not a member."""
-    term: object
+    ownership: object
     """The ownership in which the lease was granted; compared by identity."""
     version: Version
     tags: frozenset[str]
@@ -65,13 +65,17 @@ class Leases:
         self.granted: dict[LeaseKey, Lease] = {}
 
     def current(
-        self, key: LeaseKey, term: object, now: float, is_alive: Callable[[str], bool]
+        self, key: LeaseKey, ownership: object, now: float, is_alive: Callable[[str], bool]
     ) -> Lease | None:
         """Return the valid lease of a key, if any. End a lease that is no longer valid."""
         lease = self.granted.get(key)
         if lease is None:
             return None
-        if lease.term is term and now - lease.renewed_at < LEASE_SECONDS and is_alive(lease.holder):
+        if (
+            lease.ownership is ownership
+            and now - lease.renewed_at < LEASE_SECONDS
+            and is_alive(lease.holder)
+        ):
             return lease
         self.finish(key)
         return None
@@ -81,10 +85,10 @@ class Leases:
         assert key not in self.granted, "one lease per key"
         self.granted[key] = lease
 
-    def held(self, key: LeaseKey, token: bytes, term: object) -> Lease | None:
+    def held(self, key: LeaseKey, token: bytes, ownership: object) -> Lease | None:
         """Return the lease if the attempt with `token` still holds it."""
         lease = self.granted.get(key)
-        return lease if lease and lease.token == token and lease.term is term else None
+        return lease if lease and lease.token == token and lease.ownership is ownership else None
 
     def finish(self, key: LeaseKey, turn: int = LOAD_BUSY, value: bytes = b"") -> None:
         """End a lease, and pass `turn` and `value` to its waiters. By default they retry."""

@@ -68,7 +68,7 @@ class LoadService:
                 Lease(
                     token=message.token,
                     holder=self._replication.member if peer is None else peer.member or "",
-                    term=ownership,
+                    ownership=ownership,
                     version=None if entry is None else entry.version,
                     tags=frozenset(message.tags),
                     renewed_at=now,
