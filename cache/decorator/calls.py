@@ -29,7 +29,7 @@ TASK_NAME: Final = "cache.refresh"
 
 @runtime_checkable
 class AsyncCache(Protocol):
-    """The methods of `Cache` that the decorator needs."""
+    """The methods that the decorator requires. It also uses `get_nowait` and the private hooks of `Cache`."""
 
     async def __aenter__(self) -> object:
         """Distinguishes an async cache from a blocking one, whose other methods have the same names."""

@@ -108,10 +108,17 @@ def run(
     entry: MutableEntry,
     commands: list[list[bytes]],
     watched: list[list[bytes]],
-    context: list[Any],  # Any: the three numbers below
+    context: list[Any],  # Any: a float and two integers
     *others: MutableEntry,
 ) -> list[object] | None:
     """Run commands, and return their packed replies. Return None if a watched key has another version.
+
+    Args:
+        entry: the entry of the first key.
+        commands: the words of each command.
+        watched: [key, version] of each watched key.
+        context: the sender's wall time, `limits.value_bytes_max` and `limits.resp_output_bytes_max`.
+        others: the entries of the other keys.
 
     Raises:
         CodecError: the run exceeds a limit, so nothing changes.
