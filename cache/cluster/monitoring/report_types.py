@@ -176,6 +176,8 @@ class Measurements(TypedDict):
 class GroupReport(TypedDict):
     """The fields of `GroupInfo` that an observer reads."""
 
+    uuid: str
+    halted: str | None
     role: str | None
     leader: str
     term: Count

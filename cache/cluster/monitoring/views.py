@@ -15,6 +15,7 @@ from cache.cluster.monitoring.histogram import add_up, percentiles, quantile
 from cache.cluster.monitoring.report_types import (
     DroppedReport,
     EventReport,
+    GroupReport,
     MapField,
     MapSample,
     MemberIdentity,
@@ -267,11 +268,7 @@ def _problems(picture: Picture, rows: list[MemberRow]) -> Iterator[Problem]:
     elif (count := sum(bool(row["holds_data"]) for row in rows)) < needed and needed > 1:
         detail = f"{many(count, 'member holds', 'members hold')} data, and {setting} is {needed}."
         yield _problem("act", "Too few members to serve.", detail, "Start the missing ones.")
-    for group in groups(picture):
-        if group["voters"] and group["spare"] < 0:
-            gone = listed([one["member"] for one in group["voters"] if one["state"] == "gone"])
-            detail = f"The group {group['name']} has no majority of its voters."
-            yield _problem("act", "No locks can be acquired.", detail, f"Start {gone} again.")
+    yield from _problems_of_groups(picture)
     for event in _recent(picture, "healed")[:1]:
         if count := len(event["dropped"]):
             title = f"A split healed, and dropped {many(count, 'older write')}."
@@ -282,6 +279,33 @@ def _problems(picture: Picture, rows: list[MemberRow]) -> Iterator[Problem]:
         todo = "Run the same release on all members, and here."
         yield _problem("look", f"The report of {names} cannot be read.", detail, todo)
     yield from _problems_of_members(view, rows, has_lost=bool(lost or view["unheld"]))
+
+
+def _problems_of_groups(picture: Picture) -> Iterator[Problem]:
+    rows = groups(picture)
+    halted = {
+        sample["name"]: info["halted"]
+        for sample in picture.samples.values()
+        for info in sample["groups"].values()
+        if info["halted"]
+    }
+    for name in dict.fromkeys(row["name"] for row in rows):
+        group, *others = (row for row in rows if row["name"] == name)
+        if others:
+            detail = "They were created apart and never merge, so a lock can have two holders."
+            todo = "Choose one, and restart the other's members without their data."
+            yield _problem("act", f"{len(others) + 1} groups have the name {name}.", detail, todo)
+        elif group["spare"] < 0:
+            gone = [one["member"] for one in group["voters"] if one["state"] == "gone"]
+            todo = f"Start {listed(gone) or 'its voters'} again."
+            if halted:
+                todo = "Restart its voters, after you have repaired those that stopped."
+            detail = f"The group {name} has no majority of its voters."
+            yield _problem("act", "No locks can be acquired.", detail, todo)
+    if reason := next(iter(halted.values()), None):
+        title = f"The log for locks has stopped on {listed(list(halted))}."
+        todo = "Remove the cause that the member has logged, and restart it."
+        yield _problem("look", title, f"The reason: {reason}.", todo)
 
 
 def _problems_of_members(
@@ -326,7 +350,7 @@ def _restart(picture: Picture, rows: list[MemberRow]) -> RestartAdvice:
     """
     live = [row for row in rows if row["state"] != "dead"]
     holders = [row for row in live if row["holds_data"]]
-    tight = [one["name"] for one in groups(picture) if one["voters"] and one["spare"] < 1]
+    tight = [one["name"] for one in groups(picture) if one["spare"] < (1 if one["voters"] else 0)]
     why, (needed, setting) = None, picture.view["replica_quorum"]
     if len(holders) < 2:
         why = "Nobody could take over its data."
@@ -498,38 +522,50 @@ def keys(picture: Picture) -> NotableKeys:
 
 
 def groups(picture: Picture) -> list[GroupRow]:
-    """Return each consensus group as its leader sees it, or else as the best informed member does."""
-    live = {one["name"] for one in picture.view["members"]}
+    """Return each consensus group as its leader sees it, or else as the best informed member does.
+
+    Groups that were created apart under one name have a row each.
+    """
     found: list[GroupRow] = []
     for name in sorted({name for one in picture.samples.values() for name in one["groups"]}):
-        info = max(
+        reports = sorted(
             (one["groups"][name] for one in picture.samples.values() if name in one["groups"]),
-            key=lambda one: (one["term"], one["role"] == "leader", one["commit"]),
+            key=lambda one: (one["term"], one["role"] == "leader", one["commit"], one["uuid"]),
         )
-        voters: list[VoterRow] = []
-        for voter in [] if info["shared_log"] else info["voters"]:
-            member, behind = replica_member(voter), info["lag"].get(voter, 0)
-            state = "behind" if behind >= BEHIND_MIN else "ok"
-            is_gone = voter in info["gone"] or member not in live
-            voters.append(
-                {"member": member, "state": "gone" if is_gone else state, "behind": behind}
-            )
-        spare = sum(one["state"] != "gone" for one in voters) - len(voters) // 2 - 1
-        leader = replica_member(info["leader"]) if info["leader"] else None
-        has_leader = leader in live and spare >= 0
-        waits_for = "an election" if spare >= 0 else "most voters are gone"
-        found.append(
-            {
-                "name": name,
-                "leader": leader if has_leader else None,
-                "term": info["term"],
-                "voters": voters,
-                "spare": spare if voters else 0,
-                "is_shared_log": bool(info["shared_log"]),
-                "waits_for": None if has_leader else waits_for if voters else info["waits_for"],
-            }
-        )
+        # Only a running replica reports voters. The last report of each uuid is its best.
+        running = {one["uuid"]: one for one in reports if one["voters"]}
+        found += [_group_row(picture, name, one) for one in running.values() or reports[-1:]]
     return found
+
+
+def _group_row(picture: Picture, name: str, info: GroupReport) -> GroupRow:
+    live = {one["name"] for one in picture.view["members"]}
+    voters: list[VoterRow] = []
+    for voter in info["voters"]:
+        member, behind = replica_member(voter), info["lag"].get(voter, 0)
+        state = "behind" if behind >= BEHIND_MIN else "ok"
+        is_gone = voter in info["gone"] or member not in live
+        voters.append({"member": member, "state": "gone" if is_gone else state, "behind": behind})
+    if voters:
+        spare = sum(one["state"] != "gone" for one in voters) - len(voters) // 2 - 1
+        waits_for = "an election" if spare >= 0 else "most voters are gone"
+    elif not info["uuid"] or info["shared_log"]:
+        spare, waits_for = 0, info["waits_for"]
+    elif len(picture.samples) < len(picture.view["members"]):
+        spare, waits_for = 0, "no voter answers"
+    else:
+        spare, waits_for = -1, "no voter runs"
+    leader = replica_member(info["leader"]) if info["leader"] else None
+    has_leader = leader in live and spare >= 0
+    return {
+        "name": name,
+        "leader": leader if has_leader else None,
+        "term": info["term"],
+        "voters": voters,
+        "spare": spare,
+        "is_shared_log": bool(info["shared_log"]),
+        "waits_for": None if has_leader else waits_for,
+    }
 
 
 def key_text(encoded: bytes) -> str:

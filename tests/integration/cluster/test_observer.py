@@ -7,7 +7,7 @@ import json
 import logging
 import math
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from functools import partial
 from itertools import permutations
 from typing import Any
@@ -15,7 +15,7 @@ from unittest.mock import patch
 
 import pytest
 
-from cache.cluster import LimitsConfig
+from cache.cluster import ConsistentConfig, LimitsConfig
 from cache.cluster.ids import Address
 from cache.cluster.monitoring import history, meter, views
 from cache.cluster.monitoring.observer import Observer
@@ -451,6 +451,74 @@ async def test_no_restart_while_a_member_is_silent_or_a_voter_is_missing(
     await cluster.kill(2)
     await cluster.wait_for_convergence()
     assert "no voter to spare" in (await look(cluster, "overview"))["restart"]["why"]
+
+
+async def count(cluster: TestCluster, index: int) -> Any:
+    return await run_on(
+        cluster, index, lambda: node_of(cluster, index).consistent.counter("n").add(1)
+    )
+
+
+@pytest.mark.parametrize("full", [[2], [1, 2], [0, 1, 2]])
+def test_replicas_that_a_full_disk_has_stopped_are_a_problem(full: list[int]) -> None:
+    """A stopped replica reports no voters, like a group that nobody uses."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await count(cluster, 0)
+        await cluster.wait_for_voters(3)
+        for index in full:
+            cluster.disk(index, full=True)
+        with suppress(CacheError):
+            await count(cluster, 0)
+        await cluster.sleep(30)
+
+        overview = await look(cluster, "overview")
+
+        *worse, stopped = overview["problems"]
+        assert ["No locks can be acquired."] * (len(full) > 1) == [one["title"] for one in worse]
+        assert all(f"m{index}" in stopped["title"] for index in full)
+        assert ("is full" in stopped["detail"], False) == (True, overview["restart"]["safe"])
+        assert not any(one["todo"].startswith("Start") for one in worse)
+
+    run_cluster(scenario, world="simulated", partition_count=16, data_dir="kept")
+
+
+@cluster_test("simulated", size=5, partition_count=16, consistent=ConsistentConfig.local(voters=3))
+async def test_a_group_whose_voters_all_died_is_not_taken_for_unused(cluster: TestCluster) -> None:
+    await count(cluster, 0)
+    assert ["m0", "m1", "m2"] == sorted(await cluster.wait_for_voters(3))
+    with ExitStack() as silence:
+        for index in range(3):
+            monitoring = node_of(cluster, index)._services.monitoring
+            silence.enter_context(patch.object(monitoring, "answer", side_effect=UnavailableError))
+        problems = (await look(cluster, "overview", at=3))["problems"]
+        assert ["wait"] == [one["level"] for one in problems]  # Only the observer misses them.
+
+    for index in range(3):
+        await cluster.kill(index)
+    await cluster.sleep(views.RECENT + 60)
+
+    overview = await look(cluster, "overview", at=3)
+    assert ["No locks can be acquired."] == [one["title"] for one in overview["problems"]]
+    assert not overview["restart"]["safe"]
+
+
+@cluster_test("simulated", size=6, partition_count=16)
+async def test_two_groups_of_one_name_are_a_problem_until_one_is_gone(cluster: TestCluster) -> None:
+    cluster.partition([0, 1, 2], [3, 4, 5])
+    await cluster.sleep(30)
+    assert [1, 1] == [await count(cluster, 0), await count(cluster, 3)]
+    cluster.heal()
+    await cluster.wait_for_convergence()
+
+    (problem,) = (await look(cluster, "overview"))["problems"]
+    assert ("act", "2 groups have the name main.") == (problem["level"], problem["title"])
+    assert 2 == len(await look(cluster, "groups"))
+
+    for index in (3, 4, 5):
+        await cluster.kill(index)
+    await cluster.sleep(views.RECENT + 60)
+    assert [] == (await look(cluster, "overview"))["problems"]
 
 
 @cluster_test("simulated", partition_count=16, member_quorum=3)
