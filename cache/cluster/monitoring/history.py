@@ -17,7 +17,12 @@ from cache.cluster.hlc import made_at, origin_hash
 from cache.cluster.ids import MemberId, member_name, tagged_pid
 from cache.cluster.membership.members import Member, MemberState
 from cache.cluster.membership.service import MembershipService
-from cache.cluster.monitoring.report_types import DroppedReport, EventMember, EventReport
+from cache.cluster.monitoring.report_types import (
+    DROPPED_MAX,
+    DroppedReport,
+    EventMember,
+    EventReport,
+)
 from cache.cluster.monitoring.words import listed, many, span
 from cache.cluster.partitions.table import Table
 from cache.cluster.replication.differences import Version
@@ -30,9 +35,6 @@ K = TypeVar("K")
 V = TypeVar("V")
 
 EVENTS_MAX: Final = 50
-DROPPED_MAX: Final = 100
-"""Number of dropped writes that a member remembers. The oldest is discarded first."""
-
 MEMBERS_MAX: Final = 256
 """Number of suspected or absent members about which details are kept."""
 

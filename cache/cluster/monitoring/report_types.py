@@ -20,6 +20,9 @@ R = TypeVar("R")
 NUMBER_MAX: Final = 2**63 - 1
 """The limit of all numbers. It excludes infinity and NaN, which JSON lacks, and keeps sums finite."""
 
+DROPPED_MAX: Final = 100
+"""Number of dropped writes that a member remembers. The oldest is discarded first."""
+
 Count = Annotated[int, Meta(ge=0, le=NUMBER_MAX)]
 Seconds = Annotated[float, Meta(ge=0, le=NUMBER_MAX)]
 """A duration, or a Unix time."""

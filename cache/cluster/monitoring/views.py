@@ -13,6 +13,7 @@ from cache.cluster.ids import PROCESS_TAG, Address, tagged_pid
 from cache.cluster.membership.standing import Standing
 from cache.cluster.monitoring.histogram import add_up, percentiles, quantile
 from cache.cluster.monitoring.report_types import (
+    DROPPED_MAX,
     DroppedReport,
     EventReport,
     GroupReport,
@@ -271,7 +272,8 @@ def _problems(picture: Picture, rows: list[MemberRow]) -> Iterator[Problem]:
     yield from _problems_of_groups(picture)
     for event in _recent(picture, "healed")[:1]:
         if count := len(event["dropped"]):
-            title = f"A split healed, and dropped {many(count, 'older write')}."
+            bound = "at least " if count >= DROPPED_MAX else ""
+            title = f"A split healed, and dropped {bound}{many(count, 'older write')}."
             detail = f"{event['because']} Where both sides wrote a key, the later write stays."
             yield {**_problem("look", title, detail, "See which ones"), "event": event["id"]}
     if names := _unreadable(picture):

@@ -691,6 +691,23 @@ def test_a_healed_split_lists_the_writes_that_it_dropped(
     run_cluster(scenario, size=4)
 
 
+@cluster_test("simulated", size=2, partition_count=16)
+async def test_a_full_list_of_dropped_writes_is_not_given_as_their_number(
+    cluster: TestCluster,
+) -> None:
+    cluster.partition([0], [1])
+    await cluster.sleep(30)
+    for member in cluster.members:
+        await member.map("m").set_many(dict.fromkeys(range(500), 1))
+        await cluster.sleep(1)
+
+    cluster.heal()
+    await cluster.wait_for_convergence()
+
+    (problem,) = (await look(cluster, "overview"))["problems"]
+    assert "dropped at least" in problem["title"]
+
+
 def test_dropped_writes_are_listed_once_whoever_held_them_and_in_every_split() -> None:
     """With six members, the merged table omits holders, which then offer their entries to the owner."""
 
