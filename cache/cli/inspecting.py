@@ -56,7 +56,8 @@ def _number(value: object) -> str:
 def ready(wait: float, *, target: Target) -> None:
     """Exit with 0 if this member serves and nothing is left to copy or move, else with 1.
 
-    In a rolling restart, wait for this before you stop the next member.
+    In a rolling restart, wait for this before you stop the next member. It does not check that the
+    quorums can spare one; `cache members` does.
     """
     unfinished = observe(target, lambda members: _ready(members, wait))
     say("ready" if not unfinished else f"not ready: {unfinished}")

@@ -106,7 +106,7 @@ def target_options(command: F) -> Callable[..., Any]:  # Any: as click's own dec
         show_default=True,
         metavar="SECONDS",
         type=click.FloatRange(min=0, min_open=True),
-        help="Limit for each request.",
+        help="Limit for each request. A command that asks several members waits at most 3 s for each.",
     )
     @tls_options
     @wraps(command)
