@@ -26,7 +26,7 @@ from cache.durable.messages import (
     Watch,
 )
 from cache.durable.owner.branch import Branch, Elsewhere, Step
-from cache.durable.owner.execution import Wait
+from cache.durable.owner.execution import Mode, Wait
 from cache.durable.records import RunRecord, RunState, StepKind, Why
 from cache.durable.values import Failure, digest_of
 from cache.errors import CacheError, ClosedError, WrongLoopError
@@ -108,7 +108,7 @@ class Caller:
             execution.check()  # The replay of a halted execution still needs the run.
             step = execution.run.steps.get(place)
             # `App.check` only replays, and must cancel nothing.
-            if step is not None and step.run and execution.on_replayed is None:
+            if step is not None and step.run and execution.mode is not Mode.REPLAY:
                 with suppress(CacheError):
                     await self.running().ask(Cancel(step.run, self.new_id(), is_keyed=False))
             raise

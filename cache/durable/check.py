@@ -14,7 +14,7 @@ from cache.durable.catalog import Catalog, TaskSpec
 from cache.durable.config import AppConfig
 from cache.durable.owner.branch import execute
 from cache.durable.owner.committer import Committer
-from cache.durable.owner.execution import Changed, Execution, Wait
+from cache.durable.owner.execution import Changed, Execution, Mode, Wait
 from cache.durable.owner.gates import Gate
 from cache.durable.owner.shard import Shard, Workplace
 from cache.durable.owner.stored_run import StoredRun
@@ -35,10 +35,12 @@ class Difference:
 
 
 class _NoSeat:
-    """A `Seat` for executions that only replay, and so never park."""
+    """A `Seat` for executions that only replay. It halts one that has finished."""
+
+    execution: Execution
 
     def park(self, waits: Collection[Wait], latest: float) -> None:
-        pass
+        self.execution.halt()
 
     async def resume(self) -> None:
         pass
@@ -86,8 +88,8 @@ async def _difference(run: StoredRun, spec: TaskSpec | None) -> str:
         except CodecError as error:
             return str(error)
         return ""
-    execution = Execution(run, spec, _NoSeat())
-    execution.on_replayed = execution.halt
+    seat = _NoSeat()
+    execution = seat.execution = Execution(run, spec, seat, Mode.REPLAY)
     difference = ""
 
     async def replay() -> None:

@@ -16,7 +16,7 @@ from xxhash import xxh3_128_hexdigest
 from cache.durable.catalog import TaskSpec, backoff
 from cache.durable.errors import TooLargeError, UsageError
 from cache.durable.frames import CURRENT, Frame, Stepless
-from cache.durable.owner.execution import Changed, Execution, Outcome, Restarted, Wait
+from cache.durable.owner.execution import Changed, Execution, Mode, Outcome, Restarted, Wait
 from cache.durable.owner.shard import Workplace
 from cache.durable.owner.stacks import time_left
 from cache.durable.owner.threads import Threads
@@ -154,7 +154,7 @@ class Branch(Frame):
     def _next_number(self) -> int:
         assert self._task is not None
         # The cancellation reaches the task of a `gather`'s branch one turn after its run.
-        if self.execution.is_cancelled and self._task.cancelling() > self._cancellations:
+        if self.execution.mode is Mode.CLEANUP and self._task.cancelling() > self._cancellations:
             return max(self._count, CLEANUP_OFFSET) + 1
         return self._count + 1
 
@@ -192,7 +192,8 @@ class Branch(Frame):
         self, spec: TaskSpec, args: tuple[object, ...], kwargs: Mapping[str, object]
     ) -> Awaitable[bytes]:
         """Run one attempt of a task as the body of this branch, see `attempt_task`."""
-        return attempt_task(spec, args, kwargs, self, self.execution.workplace, self._track)
+        workplace, queued = self.execution.workplace, self.execution.seat.queued
+        return attempt_task(spec, args, kwargs, self, workplace, track=self._track, queued=queued)
 
     @contextmanager
     def _track(self, limit: asyncio.Timeout, seconds: float) -> Iterator[None]:
@@ -210,19 +211,19 @@ class Branch(Frame):
         place, record = self._next(kind, name, digest)
         if not record.has_ended:
             try:
-                if execution.on_replayed and not execution.run.steps_below(f"{place}/"):
+                if execution.mode is Mode.REPLAY and not execution.run.steps_below(f"{place}/"):
                     await self._hold()  # A step that has recorded steps of its own is replayed.
                 await execution.settle()
                 await execution.resume()
                 await self._keep_previous_failure()
                 step = Step(execution, place, record)
-                if execution.is_cancelled:
+                if execution.mode is Mode.CLEANUP:
                     # A replay must find the cancellation, and must notice if it cleans up in another way.
                     step.save()
                     await execution.commit()
                 outcome = await work(step)
-                if execution.on_replayed:  # Otherwise the body could end without its clean-up.
-                    await self._hold()
+                if execution.mode is Mode.REPLAY:
+                    await self._hold()  # Otherwise the body could end without its clean-up.
                 self._end(step, outcome)
                 await execution.commit()
                 await execution.resume()  # A timeout may have ended the step while it was parked.
@@ -275,7 +276,7 @@ class Branch(Frame):
                 " and make steps outside to_thread"
             )
         execution.check()
-        if not execution.is_cancelled:
+        if execution.mode is not Mode.CLEANUP:
             self._check_not_interrupted(name)
         place, self._count = self.next_place, self._next_number
         execution.next_places.discard(place)
@@ -351,7 +352,7 @@ class Branch(Frame):
     async def _attempts(self, spec: TaskSpec, arguments: bytes, step: Step) -> bytes | Failure:
         execution, record = self.execution, step.record
         while True:
-            if record.until is not None and execution.on_replayed is None:
+            if record.until is not None and execution.mode is not Mode.REPLAY:
                 await execution.pause(Why.RETRY, record.until)
                 await execution.resume()  # The last attempt may have timed out while it was parked.
                 step.started = execution.workplace.clock.wall()
@@ -359,7 +360,7 @@ class Branch(Frame):
             if isinstance(outcome, bytes):
                 return outcome
             record.failures += 1
-            if outcome.is_final or record.failures > spec.retries or execution.on_replayed:
+            if outcome.is_final or record.failures > spec.retries or execution.mode is Mode.REPLAY:
                 return outcome
             step.end_attempt(outcome)
             pause = backoff(spec.backoff, record.failures, execution.workplace.rng)
@@ -372,7 +373,7 @@ class Branch(Frame):
         """Call a step's function once. It cannot hide a cancellation or a timeout from its caller."""
         assert self._task is not None
         execution = self.execution
-        was_cancelled, requests = execution.is_cancelled, self._task.cancelling()
+        mode, requests = execution.mode, self._task.cancelling()
         share = await execution.admit(spec.name)
         try:
             execution.check()
@@ -394,9 +395,9 @@ class Branch(Frame):
             if share is not None:
                 share.release()
         # A branch is cancelled one turn of the event loop after its run, and must not be cancelled twice.
-        if execution.is_cancelled and not was_cancelled and self._task.cancelling() > requests:
+        if execution.mode is not mode and self._task.cancelling() > requests:
             raise asyncio.CancelledError
-        if not execution.is_cancelled:
+        if execution.mode is not Mode.CLEANUP:
             self._check_in_time()
         return outcome
 
@@ -431,7 +432,7 @@ class Branch(Frame):
                 execution.add_active(-1)
 
         try:
-            if is_new and execution.on_replayed is None:
+            if is_new and execution.mode is not Mode.REPLAY:
                 await self._keep_previous_failure()
             execution.add_active(max(0, left - 1))
             async with asyncio.TaskGroup() as group:
@@ -463,20 +464,18 @@ async def attempt_task(
     kwargs: Mapping[str, object],
     frame: Frame,
     workplace: Workplace,
+    *,
     track: Callable[[asyncio.Timeout, float], AbstractContextManager[None]] | None = None,
+    queued: Callable[[], AbstractContextManager[None]] = nullcontext,
 ) -> bytes:
     """Call a task once in `frame`, within its timeout; return its encoded result.
 
-    Runs, steps and placed calls all use this function. `track` encloses a call that has a timeout.
+    Runs, steps and placed calls all use this function. `track` encloses a call that has a timeout, and
+    `queued` its wait for a thread.
     """
     codec = spec.signature.result  # It may raise, which must come before the body's effects.
     if not spec.is_async:  # Before the timeout begins, or a task could fail without running.
-        must_wait = workplace.threads.is_full
-        with (
-            frame.execution.seat.queued()
-            if must_wait and isinstance(frame, Branch)
-            else nullcontext()
-        ):
+        with queued() if workplace.threads.is_full else nullcontext():
             await workplace.threads.reserve()
     previous = CURRENT.set(frame)
     try:

@@ -16,6 +16,7 @@ looks like the death of its process: an `except` or `finally` block can make no 
 from __future__ import annotations
 
 import asyncio
+import enum
 import math
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import AbstractContextManager, suppress
@@ -42,6 +43,15 @@ leaving a `gather` takes fewer.
 
 _SHARES: Final[ContextVar[tuple[Share, ...]]] = ContextVar("cache.durable.shares", default=())
 """The shares of the steps that enclose the current code. Some may have been released."""
+
+
+class Mode(enum.Enum):
+    """The steps that an execution may make. `Execution.cancel` leads to `CLEANUP`, and nothing leads back."""
+
+    FORWARD = enum.auto()
+    REPLAY = enum.auto()
+    """Only recorded ones, for `App.check` or a cancelled run. A branch waits at a step without an outcome."""
+    CLEANUP = enum.auto()
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,7 +108,10 @@ class Seat(Protocol):
     """Frees the slot of an execution that parks, and gets it a new one."""
 
     def park(self, waits: Collection[Wait], latest: float) -> None:
-        """Record that the run waits, at most until the wall time `latest`, and free its slot."""
+        """Record that the run waits, at most until the wall time `latest`, and free its slot.
+
+        In `Mode.REPLAY` the replay is complete, so the seat cancels or halts the execution instead.
+        """
         ...
 
     async def resume(self) -> None:
@@ -115,27 +128,13 @@ class Seat(Protocol):
 
 
 class Execution:
-    """Runs the body of a run once.
+    """Runs the body of a run once."""
 
-    Args:
-        on_replayed: if given, the execution only replays recorded steps. It calls this function when every
-            branch has reached a step without an outcome. `App.check` and cancelled runs use it. `cancel`
-            sets it to None, which lets the body make new steps.
-    """
-
-    def __init__(
-        self,
-        run: StoredRun,
-        spec: TaskSpec,
-        seat: Seat,
-        *,
-        on_replayed: Callable[[], None] | None = None,
-    ) -> None:
+    def __init__(self, run: StoredRun, spec: TaskSpec, seat: Seat, mode: Mode) -> None:
         self.run = run
         self.spec = spec
         self.workplace = run.shard.workplace
-        self.on_replayed = on_replayed
-        self.is_cancelled = False
+        self.mode = mode
         self.has_reached_step = False
         """Whether the body has begun a step, which may have no record yet."""
         self.next_places: set[str] = set()
@@ -201,7 +200,7 @@ class Execution:
         if self._task is None:
             self.halt()
         else:
-            self.on_replayed, self.is_cancelled = None, True
+            self.mode = Mode.CLEANUP
             self._task.cancel()
 
     def check(self) -> None:
@@ -233,12 +232,8 @@ class Execution:
     def add_active(self, count: int) -> None:
         """Add `count`, which may be negative, to the executing branches. Park if none is left."""
         self._active_count += count
-        if self._active_count or self._is_halted:
-            return
-        if self.on_replayed is not None:
-            self.on_replayed()
-        else:
-            self._is_parked = True
+        if not (self._active_count or self._is_halted):
+            self._is_parked = self.mode is not Mode.REPLAY
             self.seat.park(self._waits, min(self.deadlines, default=math.inf))
 
     async def wait(self, wait: Wait, event: Awaitable[T]) -> T:

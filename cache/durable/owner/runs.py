@@ -1,8 +1,8 @@
 """The runs of one shard, from their submission until they are forgotten.
 
     from               to                  cause                                    method
-    waiting            running             the run gets its slot, or its wait ends  `_Seat.take`
-    running            waiting             every branch waits                       `_Seat.park`
+    waiting            running             the run gets its slot, or its wait ends  `RunSeat._take`
+    running            waiting             every branch waits                       `RunSeat.park`
     running            waiting             a failed attempt, a restart or a crash   `_wait`
     running            waiting             the member leaves                        `suspend`
     running, waiting   changed             the code does not match the records      `_conclude`
@@ -20,18 +20,18 @@ import asyncio
 import copy
 import logging
 import math
-from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Awaitable, Callable, Collection, Iterable
+from contextlib import suppress
 from functools import partial
-from typing import Final
 
 from cache.durable.catalog import TaskSpec, backoff
 from cache.durable.errors import Fatal, KeyConflictError, UnknownRunError
 from cache.durable.messages import Answer, Cancel, Send, Submit, Watch
 from cache.durable.owner.branch import execute
 from cache.durable.owner.dispatch import Dispatcher, Lane, RemoteSlot
-from cache.durable.owner.execution import Changed, Execution, Interrupted, Outcome, Restarted, Wait
+from cache.durable.owner.execution import Changed, Execution, Interrupted, Mode, Outcome, Restarted
 from cache.durable.owner.gates import Gate, Slot
+from cache.durable.owner.seat import Gates, RunSeat, warn_of_cleanup
 from cache.durable.owner.shard import Shard
 from cache.durable.owner.stalls import HardGate
 from cache.durable.owner.stored_run import StoredRun
@@ -43,193 +43,29 @@ from cache.retries import BACKGROUND
 
 logger = logging.getLogger(__name__)
 
-REPLAY_TIMEOUT: Final = 3600.0
-"""Seconds in which a cancelled run has to replay its steps. It may wait for the application's locks."""
-
 Ask = Callable[[Cancel], Awaitable[Answer]]
 """Sends a request to the owner of its shard, see `Member.ask`."""
-
-_Gates = tuple[list[Gate], list[Gate]]
-"""The gates of a run's queue, and those of its worker."""
 
 
 class CrashLoopError(Fatal):
     """The workers that executed a run died too often. The run may be the cause."""
 
 
-class _Seat:
-    """Requests and frees the slots of one execution, and records whether its run executes or waits.
-
-        state      passed gates   steps use   next state
-        queued     some or none   -           seated (`take`)
-        seated     all            the slot    parked or lent (`park`)
-        parked     none           -           resuming (`resume`)
-        resuming   none           -           standing (`_take_and_wake`)
-        standing   its queue's    a spare     seated (`_wake_steps`), parked or lent
-        lent       its queue's    -           standing (`resume`)
-
-    A cancelled run does not become parked. It becomes lent if it waits for another run, and otherwise
-    keeps its state. `free` ends any state. The seat is *taken* while it is seated, standing or lent.
-    """
-
-    def __init__(self, run: StoredRun, gates: Callable[[], _Gates], priority: int) -> None:
-        self.slot: Slot | None = None
-        self.execution: Execution | None = None
-        self.is_detached = False
-        """Whether the execution is halted. The run may have another seat by now."""
-        self._run = run
-        self._gates = gates
-        self._priority = priority
-        self._is_taken = False
-        self._pending: Slot | None = None
-        """The slot at the worker's gates, for which a resumed run does not wait."""
-        self._has_slot = True
-        self._steps: dict[asyncio.Event, None] = {}
-        """Wakes the steps that wait in `admit`."""
-        self._on_late: Callable[[], None] | None = None
-        self._queued_count = 0
-        """Number of steps that are inside `queued`."""
-
-    def limit_cleanup(self, on_late: Callable[[], None] | None) -> None:
-        """Call `on_late` after `cleanup_timeout`; None cancels that. A wait for a slot restarts the time."""
-        shard, self._on_late = self._run.shard, on_late
-        shard.cancel_timer(self)
-        if on_late is not None:
-            shard.at(
-                self, shard.workplace.clock.wall() + shard.workplace.config.cleanup_timeout, on_late
-            )
-
-    @contextmanager
-    def queued(self) -> Iterator[None]:
-        """See `Seat.queued`."""
-        self._queued_count += 1
-        self._run.shard.cancel_timer(self)
-        try:
-            yield
-        finally:
-            self._queued_count -= 1
-            if not self._queued_count:
-                self.limit_cleanup(self._on_late)
-
-    def request(self, on_granted: Callable[[], None]) -> None:
-        """Ask for a slot. `on_granted` is called when the run has one, possibly during this call."""
-        queue, worker = self._gates()
-        self._enter([*queue, *worker], on_granted)
-
-    def _enter(self, gates: list[Gate], on_granted: Callable[[], None]) -> None:
-        self.free()
-        self._run.shard.cancel_timer(self)
-        self.slot = self._new_slot(gates, on_granted)
-        self.slot.request()
-
-    def _new_slot(self, gates: list[Gate], on_granted: Callable[[], None]) -> Slot:
-        slot = Slot(gates, on_granted, self._priority)
-        slot.is_blocked = self._is_blocked
-        return slot
-
-    def _is_blocked(self) -> bool:
-        return self.execution is not None and self.execution.is_blocked
-
-    def take(self) -> None:
-        """Record that the run executes here. A later crash counts toward `crashes_max`."""
-        self._is_taken = True
-        self._run.shard.add_busy(1)
-        self.limit_cleanup(self._on_late)
-        record = self._run.record
-        if not self.is_detached and record.state is not RunState.CANCELLED:
-            record.state, record.member = RunState.RUNNING, self._run.shard.workplace.member
-            record.why, record.due, record.signals = Why.QUEUE, 0.0, ()
-            self._run.save()
-
-    def free(self) -> None:
-        """Give up the slot, or the wait for it."""
-        if self._is_taken:
-            self._is_taken = False
-            self._run.shard.add_busy(-1)
-        for slot in (self.slot, self._pending):
-            if slot is not None:
-                slot.release()
-
-    def close(self) -> None:
-        """Free the slot for good. Drop the execution and the slots, because they refer to this seat."""
-        self.execution = None
-        self.free()
-        self.slot = self._pending = None
-
-    def park(self, waits: Collection[Wait], latest: float) -> None:
-        """See `Seat.park`. A cancelled run keeps its shard, its place in its queue and its time limit."""
-        if self._run.record.state is RunState.CANCELLED:
-            # A run that the clean-up waits for may need this slot.
-            if self._is_taken and any(wait.why is Why.RUN for wait in waits):
-                assert self.slot is not None
-                self.slot.release(kept_count=len(self._gates()[0]))
-                if self._pending is not None:
-                    self._pending.release()
-                self._has_slot, self._pending = False, None
-            return
-        first, record = min(waits, key=lambda wait: wait.until), self._run.record
-        record.state, record.why, record.due = RunState.WAITING, first.why, min(first.until, latest)
-        record.signals = tuple(dict.fromkeys(one.signal for one in waits if one.signal is not None))
-        self._run.save()
-        self.free()
-
-    async def resume(self) -> None:
-        """See `Seat.resume`."""
-        granted, (queue, worker) = asyncio.Event(), self._gates()
-        if not self._is_taken:
-            self._enter(queue, partial(self._take_and_wake, granted, worker))
-            await granted.wait()
-        elif not self._has_slot and self._pending is None:
-            self._request_pending(worker)
-
-    def _take_and_wake(self, granted: asyncio.Event, gates: list[Gate]) -> None:
-        if self._run.shard.workplace.is_worker:  # One that leaves continues no run.
-            self.take()
-            self._request_pending(gates)
-            granted.set()
-
-    def _request_pending(self, gates: list[Gate]) -> None:
-        self._has_slot, self._pending = False, self._new_slot(gates, self._wake_steps)
-        self._pending.request()
-
-    def _wake_steps(self) -> None:
-        self._has_slot = True
-        for granted in self._steps:
-            granted.set()
-
-    async def admit(self, task: str) -> Slot | None:
-        """See `Seat.admit`."""
-        if self._has_slot:
-            return None
-        shard, granted = self._run.shard, asyncio.Event()
-        spare = Slot([shard.workplace.spares[task]], granted.set, self._priority)
-        spare.request()
-        if granted.is_set():
-            return spare
-        self._steps[granted] = None
-        try:
-            with self.queued():
-                await granted.wait()
-        except asyncio.CancelledError:
-            spare.release()
-            raise
-        finally:
-            del self._steps[granted]
-        spare.withdraw()
-        return spare if spare.passed() else None
-
-
 class _Run(StoredRun):
     """A run, with the state that only its current owner has."""
 
-    __slots__ = ("ended", "execution", "seat")
+    __slots__ = ("ended", "seat")
 
     def __init__(self, parts: RunParts, shard: Shard) -> None:
         super().__init__(parts, shard)
-        self.seat: _Seat | None = None
-        self.execution: Execution | None = None
+        self.seat: RunSeat | None = None
         self.ended: asyncio.Event | None = None
         """Wakes the callers of `Runs.wait_for_end`. The first of them creates it."""
+
+    @property
+    def execution(self) -> Execution | None:
+        """The execution that may change this run."""
+        return None if self.seat is None else self.seat.execution
 
     @property
     def backlog(self) -> str:
@@ -409,7 +245,8 @@ class Runs:
         self._end(run, RunState.CANCELLED)
         # In the middle of a replay, the body would not yet know the steps that it has to undo.
         if execution is not None and execution.is_under_way and not execution.is_replaying:
-            self._interrupt(run)
+            assert run.seat is not None
+            run.seat.interrupt()
         else:
             self._detach(run)
             if run.record.needs_cleanup:
@@ -477,13 +314,14 @@ class Runs:
             if record.why is not Why.WORKER:  # A takeover must not write the whole backlog again.
                 record.why = Why.WORKER
                 run.save()
-        run.seat = _Seat(run, partial(self._gates, record, spec, lane), self._priority(record))
+        gates, abort = partial(self._gates, record, spec, lane), partial(self._abort_cleanup, run)
+        run.seat = RunSeat(run, gates, self._priority(record), abort)
         run.seat.request(partial(self._start, run, spec, run.seat, lane))
 
     def _is_suspect(self, record: RunRecord) -> bool:
         return record.crashes >= max(1, self._workplace.config.crashes_max - 1)
 
-    def _gates(self, record: RunRecord, spec: TaskSpec, lane: Lane | None) -> _Gates:
+    def _gates(self, record: RunRecord, spec: TaskSpec, lane: Lane | None) -> Gates:
         """Return the gates that a run has to pass now."""
         workplace, catalog = self._workplace, self._workplace.catalog
         gates = []
@@ -502,25 +340,19 @@ class Runs:
             worker.append(workplace.threads.gate)
         return gates, [*worker, workplace.bodies]
 
-    def _start(self, run: _Run, spec: TaskSpec, seat: _Seat, lane: Lane | None) -> None:
+    def _start(
+        self, run: _Run, spec: TaskSpec, seat: RunSeat, lane: Lane | None, slot: Slot
+    ) -> None:
         if self._shard.is_lost:
             return
         run.record.difference, run.record.may_hide_timeout = "", False
-        seat.take()
-        assert seat.slot is not None
-        remote = None if lane is None else lane.remote_of(seat.slot)
+        # A run that was cancelled in storage first replays its steps, to reach the place where it waited.
+        mode = Mode.REPLAY if run.record.needs_cleanup else Mode.FORWARD
+        seat.start(execution := Execution(run, spec, seat, mode))
+        remote = None if lane is None else lane.remote_of(slot)
         if remote is not None and remote.worker != self._workplace.member:
             run.record.member, run.record.why = remote.worker, Why.WORKER
             run.save()
-        # A run that was cancelled in storage first replays its steps, to reach the place where it waited.
-        on_replayed = partial(self._interrupt, run) if run.record.needs_cleanup else None
-        if on_replayed is not None:
-            seat.limit_cleanup(partial(self._check_replay, run, REPLAY_TIMEOUT))
-            # Count a crash in advance, because the state of a cancelled run would not show it.
-            run.record.crashes += 1
-            run.save()
-        execution = Execution(run, spec, seat, on_replayed=on_replayed)
-        run.execution = seat.execution = execution
         task = self._shard.spawn(self._execute(run, execution, remote), f"run.{spec.name}")
         task.add_done_callback(lambda _: seat.close())
 
@@ -535,28 +367,8 @@ class Runs:
             self._detach(run)
             self._conclude(run, execution.spec, outcome)
 
-    def _check_replay(self, run: _Run, left: float) -> None:
-        """Give the slow replay of a cancelled run more time, or interrupt it where it is."""
-        assert run.execution is not None
-        assert run.seat is not None
-        left -= self._workplace.config.cleanup_timeout
-        if run.execution.is_replaying:
-            # A branch that has finished its replay may hold a lock for which the others wait.
-            if left > 0 and not run.execution.has_waiting_branch:
-                run.seat.limit_cleanup(partial(self._check_replay, run, left))
-                return
-            _warn_of_cleanup(run, "its replay did not reach all recorded steps")
-        self._interrupt(run)
-
-    def _interrupt(self, run: _Run) -> None:
-        """Let the body of a cancelled run clean up, within `cleanup_timeout`."""
-        assert run.execution is not None
-        assert run.seat is not None
-        run.execution.cancel()
-        run.seat.limit_cleanup(partial(self._abort_cleanup, run))
-
     def _abort_cleanup(self, run: _Run) -> None:
-        _warn_of_cleanup(run, "it took longer than cleanup_timeout")
+        warn_of_cleanup(run, "it took longer than cleanup_timeout")
         self._end_cleanup(run)
 
     def _end_cleanup(self, run: _Run) -> None:
@@ -566,17 +378,9 @@ class Runs:
         self._cancel_placed(run)
 
     def _detach(self, run: _Run) -> None:
-        """Separate a run from its execution. A body that ignores the halt keeps its slot until it ends."""
-        execution, seat, run.execution, run.seat = run.execution, run.seat, None, None
+        seat, run.seat = run.seat, None
         if seat is not None:
-            seat.is_detached = True
-            seat.limit_cleanup(None)
-            if execution is None:
-                seat.close()
-            elif seat.slot is not None:
-                seat.slot.withdraw()
-        if execution is not None:
-            execution.halt()
+            seat.detach()
 
     # -- outcomes --------------------------------------------------------------------------------
 
@@ -584,7 +388,7 @@ class Runs:
         record = run.record
         if record.state is RunState.CANCELLED:
             if isinstance(outcome, Changed):
-                _warn_of_cleanup(run, outcome.difference)
+                warn_of_cleanup(run, outcome.difference)
             self._end_cleanup(run)
             return
         if not isinstance(outcome, Interrupted):
@@ -596,8 +400,8 @@ class Runs:
                 else:
                     self._wait(run, Why.QUEUE, 0.0)
                 # The run keeps its turn, as it does when its owner is replaced.
-                if run.seat is not None and run.seat.slot is not None:
-                    run.seat.slot.go_first()
+                if run.seat is not None:
+                    run.seat.go_first()
             case bytes():
                 record.result = outcome
                 run.set_arguments(b"")
@@ -702,16 +506,11 @@ class Runs:
     def close(self) -> None:
         """Halt the bodies and free their slots, after the shard was lost."""
         for run in self._runs.values():  # First, so that no freed slot goes to a run of this shard.
-            if run.seat is not None and run.seat.slot is not None:
-                run.seat.slot.withdraw()
+            if run.seat is not None:
+                run.seat.withdraw()
         for run in self._runs.values():
             self._detach(run)
             run.wake_watchers()
             if not run.record.state.has_ended:
                 self._uncount(run)
         self._runs.clear()
-
-
-def _warn_of_cleanup(run: _Run, reason: str) -> None:
-    record = run.record
-    logger.warning("durable.cleanup_incomplete run=%s task=%s: %s", record.id, record.task, reason)
