@@ -266,6 +266,7 @@ class Member:
         """Read shards and serve them. One that cannot be decoded does not hold up the others."""
         unreadable: dict[int, Exception] = {}
         contents = await self.store.read(tokens)
+        is_complete = len(contents) == len(tokens)
         # The calls for small shards must not wait for a large one.
         for number in sorted(contents, key=lambda number: len(contents[number]) // ITEMS_PER_TURN):
             stored, records = contents.pop(number), ShardRecords()
@@ -284,6 +285,9 @@ class Member:
                 f"shards {sorted(unreadable)} have records that this version cannot read"
                 f" ({unreadable.popitem()[1]}); run the version that wrote them"
             )
+        if not is_complete:  # The keeper may still list the outdated tokens.
+            self.store.hurry()
+            await asyncio.sleep(BACKGROUND.first)
 
     async def _retire(self, numbers: list[int]) -> None:
         """Stop serving shards, and wait until their last changes are stored."""

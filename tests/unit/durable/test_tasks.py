@@ -6,6 +6,7 @@ import asyncio
 import enum
 import runpy
 import sys
+from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import partial
@@ -34,7 +35,7 @@ from cache.durable import (
     task,
     token,
 )
-from cache.durable.store import MemoryStore, shard_of
+from cache.durable.store import Contents, MemoryStore, shard_of
 from cache.durable.values import digest_of
 from cache.errors import CacheError, ClosedError, CodecError, ConfigError, OverloadedError
 from tests.unit.durable.worlds import crash, deploy, elapsed, simulate, simulate_crashes, wait
@@ -992,3 +993,23 @@ def test_a_process_that_is_no_worker_leaves_a_crash_for_a_worker_to_count() -> N
 
     assert "failed" == simulate(app, scenario)
     assert 1 == len(starts)
+
+
+def test_a_member_pauses_before_it_reads_a_shard_again_whose_token_has_changed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The keeper may list the old token until its next poll."""
+    app, read, instants = App("local://"), MemoryStore.read, list[float]()
+
+    async def read_outdated(store: MemoryStore, tokens: Mapping[int, int]) -> Contents:
+        instants.append(elapsed())
+        return await read(store, tokens if len(instants) > 3 else {})
+
+    async def scenario() -> None:
+        monkeypatch.setattr(MemoryStore, "read", read_outdated)
+        await crash(app)
+        await wait(1)
+
+    simulate(app, scenario)
+
+    assert 4 == len(instants) == len(set(instants))
