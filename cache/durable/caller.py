@@ -101,7 +101,7 @@ class Caller:
 
         This encloses the whole step, because the replay of a cancelled run stops before the step's work.
         """
-        execution, place = branch.execution, branch.next_place
+        execution, place, mode = branch.execution, branch.next_place, branch.execution.mode
         try:
             return await call(partial(self._submit_and_wait, branch, make))
         except asyncio.CancelledError:
@@ -109,8 +109,16 @@ class Caller:
             step = execution.run.steps.get(place)
             # `App.check` only replays, and must cancel nothing.
             if step is not None and step.run and execution.mode is not Mode.REPLAY:
+                step.is_abandoned = True
+                execution.run.save_step(place, step)
+                await execution.commit()  # A crash may lose the timeout, but not its effect.
+                cancel = Cancel(step.run, self.new_id(), is_keyed=False)
+                # A retry discards the record. The owner of a cancelled run repeats the request itself.
                 with suppress(CacheError):
-                    await self.running().ask(Cancel(step.run, self.new_id(), is_keyed=False))
+                    await FOREGROUND.run(
+                        lambda: self.running().ask(cancel),
+                        may_repeat=lambda: execution.mode is mode,
+                    )
             raise
 
     async def _submit_and_wait(
@@ -118,6 +126,9 @@ class Caller:
     ) -> bytes | Failure:
         """Record the step's run first, so that a replay finds it. A retry discards the record."""
         execution, request = branch.execution, make(arguments, self.new_id())
+        if step.record.is_abandoned:
+            await self._insist(branch, Cancel(step.record.run, self.new_id(), is_keyed=False))
+            step.record.run, step.record.is_abandoned = "", False
         run_id = step.record.run = step.record.run or request.target
         step.save()
         await execution.commit()

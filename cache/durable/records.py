@@ -153,6 +153,8 @@ class StepRecord(msgspec.Struct, array_like=True):
     """The id of the run that does the step's work, if its task had `on=` when the step began."""
     is_followed: bool = False
     """Whether its branch has begun a later step. Set only if this step, or one of its branches, failed."""
+    is_abandoned: bool = False
+    """Whether the workflow has decided to cancel `run`. A replay then needs another run."""
 
     @property
     def has_ended(self) -> bool:

@@ -19,6 +19,7 @@ from cache.durable import (
     Fatal,
     Run,
     RunState,
+    Task,
     TaskFailedError,
     UsageError,
     Why,
@@ -31,11 +32,12 @@ from cache.durable import (
     version,
 )
 from cache.durable.host.files import LogFile
+from cache.durable.member import Member
 from cache.durable.messages import Answer, Cancel, Request, Reserve, Stage
 from cache.durable.owner.dispatch import Dispatcher
 from cache.durable.owner.owner import Owner
 from cache.durable.store import shard_of
-from cache.errors import ConfigError, NoQuorumError, RemoteProtocolError
+from cache.errors import ConfigError, NoQuorumError, RemoteProtocolError, UnavailableError
 from tests.simulations.placement import run_seed
 from tests.unit.durable.worlds import (
     Cluster,
@@ -1127,3 +1129,58 @@ def test_a_worker_refuses_a_reservation_for_its_predecessor() -> None:
         return [(await member._computations.serve(one)).stage for one in requests]
 
     assert [Stage.GONE, Stage.RESERVED] == simulate(app, scenario)
+
+
+def timed_render(*, retries: int) -> tuple[App, Task[[], str]]:
+    """Return a workflow whose step times out while it waits for a placed task."""
+    app = App("local://")
+
+    @app.task(on=ANY)
+    async def render() -> None:
+        await wait(1000)
+
+    @app.task(timeout=5, retries=retries)
+    async def prepare() -> None:
+        await render()
+
+    @app.task(retries=0)
+    async def flow() -> str:
+        try:
+            await prepare()
+        except TimeoutError:
+            return "late"
+        return "ready"
+
+    return app, flow
+
+
+def test_a_placed_step_that_a_timeout_has_cancelled_begins_again_in_a_replay() -> None:
+    """A crash may come between the cancellation of the step's run and the record of the timeout."""
+    app, flow = timed_render(retries=0)
+
+    async def scenario() -> tuple[str, set[RunState]]:
+        result = await (await flow.submit()).result()
+        await wait(1)
+        return result, {one.state for one in (await app.report()).runs(task="render")}
+
+    assert all(("late", {RunState.CANCELLED}) == one for one in simulate_crashes(app, scenario))
+
+
+def test_a_timeout_cancels_a_placed_step_after_an_outage(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The retry discards the step's record, so nobody could cancel its run later."""
+    (app, flow), ask = timed_render(retries=1), Member.ask
+
+    async def ask_with_outage(member: Member, request: Request) -> Answer:
+        if isinstance(request, Cancel) and elapsed() < 30:
+            await wait(10)
+            raise UnavailableError("no worker served it in time")
+        return await ask(member, request)
+
+    async def scenario() -> list[RunState]:
+        await (await flow.submit()).result()
+        await wait(60)
+        return [one.state for one in (await app.report()).runs(task="render")]
+
+    monkeypatch.setattr(Member, "ask", ask_with_outage)
+
+    assert [RunState.CANCELLED] * 2 == simulate(app, scenario)
