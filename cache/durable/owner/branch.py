@@ -116,7 +116,7 @@ class Branch(Frame):
         origin: str = "",
         *,
         enclosing: Step | None = None,
-        limits: tuple[asyncio.Timeout, ...] = (),
+        limits: tuple[tuple[asyncio.Timeout, Mode], ...] = (),
         tasks: Iterable[asyncio.Task[Any]] = (),
     ) -> None:
         self.execution = execution
@@ -137,7 +137,7 @@ class Branch(Frame):
         self._is_interrupted = False
         """Whether a cancellation has left a step without an outcome."""
         self._limits = limits
-        """The timeouts of the enclosing bodies, and of this one."""
+        """The timeouts of the enclosing bodies, and of this one, each with the mode in which it began."""
         execution.next_places.add(self.next_place)
 
     @property
@@ -198,12 +198,12 @@ class Branch(Frame):
     @contextmanager
     def _track(self, limit: asyncio.Timeout, seconds: float) -> Iterator[None]:
         """Let the steps and the next owner know the timeout of this branch's body."""
-        self._limits += (limit,)
-        self.execution.deadlines.append(deadline := self.execution.workplace.clock.wall() + seconds)
+        self._limits += ((limit, self.execution.mode),)
+        self.execution.deadlines[limit] = self.execution.workplace.clock.wall() + seconds
         try:
             yield
         finally:
-            self.execution.deadlines.remove(deadline)
+            del self.execution.deadlines[limit]
 
     async def step(self, kind: StepKind, name: str, digest: int, work: Work) -> bytes:
         """Return the recorded result of the next step, or raise its error. Run it first if it has neither."""
@@ -276,8 +276,7 @@ class Branch(Frame):
                 " and make steps outside to_thread"
             )
         execution.check()
-        if execution.mode is not Mode.CLEANUP:
-            self._check_not_interrupted(name)
+        self._check_not_interrupted(name)
         place, self._count = self.next_place, self._next_number
         execution.next_places.discard(place)
         execution.next_places.add(self.next_place)
@@ -300,7 +299,7 @@ class Branch(Frame):
     def _check_not_interrupted(self, name: str) -> None:
         """Refuse steps that depend on a timeout, because a replay would not take the same path."""
         self._check_in_time()
-        if self._is_interrupted:
+        if self._is_interrupted and self.execution.mode is not Mode.CLEANUP:
             assert self._task is not None
             if self._task.cancelling():
                 raise asyncio.CancelledError
@@ -310,7 +309,8 @@ class Branch(Frame):
             )
 
     def _check_in_time(self) -> None:
-        if any(limit.expired() for limit in self._limits):
+        """Raise if a timeout has expired. One that began before the cancellation stops no clean-up."""
+        if any(limit.expired() and mode is self.execution.mode for limit, mode in self._limits):
             raise asyncio.CancelledError
 
     def _check_count_and_depth(self) -> None:
@@ -397,8 +397,7 @@ class Branch(Frame):
         # A branch is cancelled one turn of the event loop after its run, and must not be cancelled twice.
         if execution.mode is not mode and self._task.cancelling() > requests:
             raise asyncio.CancelledError
-        if execution.mode is not Mode.CLEANUP:
-            self._check_in_time()
+        self._check_in_time()
         return outcome
 
     async def gather(self, coroutines: Sequence[Coroutine[Any, Any, T]]) -> list[T]:

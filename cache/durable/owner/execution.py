@@ -139,7 +139,7 @@ class Execution:
         """Whether the body has begun a step, which may have no record yet."""
         self.next_places: set[str] = set()
         """The place of the step that each branch would make next."""
-        self.deadlines: list[float] = []
+        self.deadlines: dict[asyncio.Timeout, float] = {}
         """The wall times at which the open attempts time out. A new owner replays the run by then."""
         self.seat = seat
         self._task: asyncio.Task[Any] | None = None
@@ -201,6 +201,9 @@ class Execution:
             self.halt()
         else:
             self.mode = Mode.CLEANUP
+            for limit in self.deadlines:  # A replay could not repeat their effect on the clean-up.
+                if not limit.expired():
+                    limit.reschedule(None)
             self._task.cancel()
 
     def check(self) -> None:
@@ -234,7 +237,7 @@ class Execution:
         self._active_count += count
         if not (self._active_count or self._is_halted):
             self._is_parked = self.mode is not Mode.REPLAY
-            self.seat.park(self._waits, min(self.deadlines, default=math.inf))
+            self.seat.park(self._waits, min(self.deadlines.values(), default=math.inf))
 
     async def wait(self, wait: Wait, event: Awaitable[T]) -> T:
         """Await something that may take long, without holding a slot.

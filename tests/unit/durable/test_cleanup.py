@@ -198,3 +198,69 @@ def test_the_wait_for_a_thread_does_not_count_toward_the_time_of_a_clean_up(
 
     assert ["refund", *["end"] * is_complete] == calls
     assert is_complete == ("durable.cleanup_incomplete" not in caplog.text)
+
+
+def test_a_timeout_inside_a_clean_up_makes_no_steps() -> None:
+    """Otherwise the retry of that task would continue the work that they have undone."""
+    app, calls = App("local://"), list[str]()
+
+    @app.task
+    async def do(name: str) -> None:
+        calls.append(name)
+        await wait(2 if len(calls) == 1 else 0)
+
+    @app.task(timeout=1, retries=1)
+    async def refund() -> None:
+        try:
+            await do("pay")
+        except asyncio.CancelledError:
+            await do("take back")
+            raise
+
+    @app.task
+    async def flow() -> None:
+        try:
+            await signal("go")
+        finally:
+            await refund()
+
+    async def scenario() -> None:
+        run = await flow.submit()
+        await wait(1)
+        await run.cancel()
+        await wait(60)
+
+    simulate(app, scenario)
+
+    assert ["pay", "pay"] == calls
+
+
+def test_the_timeout_of_a_cancelled_step_does_not_interrupt_its_clean_up() -> None:
+    """A replay has a new timeout, so it would request other steps and skip the rest."""
+    app, calls = App("local://"), list[str]()
+
+    @app.task
+    async def refund() -> None:
+        await wait(5)
+        calls.append("refund")
+
+    @app.task(timeout=2)
+    async def pay() -> None:
+        try:
+            await signal("go")
+        finally:
+            await refund()
+
+    @app.task
+    async def flow() -> None:
+        await pay()
+
+    async def scenario() -> None:
+        run = await flow.submit()
+        await wait(1)
+        await run.cancel()
+        await wait(60)
+
+    simulate(app, scenario)
+
+    assert ["refund"] == calls
