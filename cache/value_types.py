@@ -213,6 +213,10 @@ def _difference(given: Any, rebuilt: Any, path: str) -> str | None:
         any(hasattr(kind, mark) for mark in CLASS_MARKS) or _fields(rebuilt) is not None
     ):
         return f"{path}: {kind.__name__} would come back as {other.__name__}"
+    if isinstance(given, (set, frozenset)) and given == rebuilt:
+        twins = {item: item for item in rebuilt}  # Equal items may differ in type or in a field.
+        problems = (_difference(item, twins[item], f"{path}.*") for item in given)
+        return next(filter(None, problems), None)
     parts, others = _parts(given), _parts(rebuilt)
     if parts is None or others is None:
         # NaN differs from itself, and so does a time in a repeated hour from its fixed offset.

@@ -9,7 +9,7 @@ import sys
 import zoneinfo
 from collections import OrderedDict
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from decimal import Decimal
 from pathlib import Path, PurePosixPath, PureWindowsPath
 from typing import Any, NamedTuple, TypedDict
@@ -64,6 +64,12 @@ class User:
 @dataclass(frozen=True)
 class Admin(User):
     level: int = 1
+
+
+@dataclass(frozen=True)
+class Label:
+    text: str
+    author: Any = field(compare=False)
 
 
 @attrs.define
@@ -150,6 +156,8 @@ def test_declared_types_come_back_the_same(kind: Any, value: object) -> None:
     [
         (User, Admin("Ada"), "Admin would come back as User"),
         (list[Any], [ADA], "User would come back as dict"),
+        (set[Label], {Label("new", ADA)}, "author: User would come back as dict"),
+        (set[Any], {Level.LOW}, "Level would come back as int"),
         (Page, {"users": [], "next": 2}, r"\$.next would be lost"),
         (Doubling, Doubling(1), r"\$.number: int would come back changed"),
         (User, 5, "does not fit the type User"),
