@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator
+from types import SimpleNamespace
 from typing import Final
 from uuid import UUID
 
@@ -12,7 +13,7 @@ from dogpile.cache import make_region, register_backend
 
 from cache import SyncCache
 from cache.errors import WrongTypeError
-from cache.integrations import cachelib, django, stored
+from cache.integrations import cachelib, django, limits, stored
 
 URL: Final = "local://?max_entries=78"
 
@@ -100,3 +101,23 @@ def test_an_increment_of_a_pickled_value_does_not_blame_bytes() -> None:
     for increment in (pages.incr, sessions.inc):
         with pytest.raises(WrongTypeError, match="not a float"):
             increment("price")
+
+
+def test_a_sliding_window_of_limits_denies_the_loser_of_a_race(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Half of the previous window's two hits still count, so a limit of two leaves one hit."""
+    monkeypatch.setattr(limits, "time", SimpleNamespace(time=lambda: 90.0))
+    storage, rival = limits.Storage(f"cachegrid+{URL}"), limits.Storage(f"cachegrid+{URL}")
+    previous, current = storage.sliding_window_keys("ada", 60, 90.0)
+    storage.incr(previous, 120, 2)
+
+    def incr_after_rival(key: str, expiry: int, amount: int) -> int:
+        if amount > 0:
+            assert rival.acquire_sliding_window_entry("ada", 2, 60)
+        return rival.incr(key, expiry, amount)
+
+    monkeypatch.setattr(storage, "incr", incr_after_rival)
+
+    assert not storage.acquire_sliding_window_entry("ada", 2, 60)
+    assert 1 == storage.get(current)
