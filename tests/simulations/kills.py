@@ -8,14 +8,17 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import itertools
 import os
 import sys
 import tempfile
+import time
 from collections import defaultdict
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import ExitStack, asynccontextmanager, suppress
 from pathlib import Path
 from random import Random
+from typing import NamedTuple
 
 from cache.errors import IndeterminateError, RejectedError
 from tests.integration.durable.shop import Shop
@@ -24,6 +27,14 @@ from tests.ports import free_port
 
 ROOT = Path(__file__).resolve().parents[2]
 CALLERS = WORKERS = 4
+
+
+class Tally(NamedTuple):
+    """The counts of a run whose ledger is clean."""
+
+    kills: int
+    orders: int
+    repeated_effects: int
 
 
 class Workers:
@@ -82,10 +93,14 @@ async def running(
 
 
 async def run_kills(
-    folder: Path, *, kills: int, interval: float = 2.0, urls: Sequence[str] = ("",) * WORKERS
-) -> tuple[int, int]:
-    """Return the number of orders, and that of repeated effects."""
-    rng, done = Random(0), asyncio.Event()
+    folder: Path,
+    *,
+    kills: Iterable[int],
+    interval: float = 2.0,
+    urls: Sequence[str] = ("",) * WORKERS,
+) -> Tally:
+    """Make one kill for each number in `kills`, `interval` seconds apart if the workers start that fast."""
+    rng, done, kill_count = Random(0), asyncio.Event(), 0
     results: dict[str, list[str]] = {}
 
     async def place_orders(caller: int) -> None:
@@ -101,7 +116,8 @@ async def run_kills(
         async with asyncio.TaskGroup() as group:
             for caller in range(CALLERS):
                 group.create_task(place_orders(caller))
-            for number in range(kills):
+            for number in kills:
+                kill_count += 1
                 kill_at = asyncio.get_running_loop().time() + interval
                 while len(workers.processes) < WORKERS:
                     await workers.start()
@@ -111,7 +127,7 @@ async def run_kills(
             while len(workers.processes) < WORKERS:
                 await workers.start()
         assert 2 * len(results) == await shop.stock.take(0)
-    return len(results), check_ledger(folder, results)
+    return Tally(kill_count, len(results), check_ledger(folder, results))
 
 
 def check_ledger(folder: Path, results: dict[str, list[str]]) -> int:
@@ -135,14 +151,15 @@ def main() -> None:
     parser.add_argument("--seconds", type=int, default=600)
     parser.add_argument("--store", choices=("folder", "raft", "postgresql"), default="folder")
     arguments = parser.parse_args()
-    kills, urls = arguments.seconds // 2, [""] * WORKERS
+    end, urls = time.monotonic() + arguments.seconds, [""] * WORKERS
+    numbers = itertools.takewhile(lambda _: time.monotonic() < end, itertools.count())
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         if arguments.store == "raft":
             urls = raft_urls(folder)
         elif arguments.store == "postgresql":
             urls = [stack.enter_context(postgres_server()).url] * WORKERS
-        orders, repeats = asyncio.run(run_kills(folder, kills=kills, urls=urls))
+        kills, orders, repeats = asyncio.run(run_kills(folder, kills=numbers, urls=urls))
     print(f"{kills} kills, {orders} orders, {repeats} repeated effects: the ledger is clean")
 
 

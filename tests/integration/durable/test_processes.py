@@ -28,9 +28,9 @@ pytestmark = pytest.mark.processes
 
 
 async def test_orders_survive_kills_of_one_and_of_all_workers(tmp_path: Path) -> None:
-    orders, _ = await run_kills(tmp_path, kills=5, interval=0.5)
+    tally = await run_kills(tmp_path, kills=range(5), interval=0.5)
 
-    assert orders >= 4
+    assert tally.orders >= 4
 
 
 @pytest.mark.slow
@@ -41,9 +41,9 @@ async def test_orders_survive_kills_on_a_shared_store(
     is_raft = store == "raft"
     urls = raft_urls(tmp_path) if is_raft else [request.getfixturevalue("postgres").url] * WORKERS
 
-    orders, _ = await run_kills(tmp_path, kills=5, interval=0.5, urls=urls)
+    tally = await run_kills(tmp_path, kills=range(5), interval=0.5, urls=urls)
 
-    assert orders >= 4
+    assert tally.orders >= 4
 
 
 async def test_a_stopped_worker_blocks_nobody(tmp_path: Path) -> None:
