@@ -227,7 +227,7 @@ def _build_upper_layers(
     clock, metrics, scope = context.environment.clock, context.metrics, context.scope
     replication, commits, handover, upkeep, repair = replicating
     agreed = replace(context.environment, clock=replication.clock)
-    map_owner = _build_map_owner(context, replication, commits)
+    map_owner = _build_map_owner(context, replication, commits, upkeep)
     dumps = _dumps(context, membership, replication, repair)
     leaving = Leaving(membership, replication, repair, context.finder, map_owner, consensus, dumps)
     router = Router(
@@ -278,10 +278,11 @@ def _build_upper_layers(
 
 
 def _build_map_owner(
-    context: NodeContext, replication: ReplicationService, commits: Commits
+    context: NodeContext, replication: ReplicationService, commits: Commits, upkeep: Upkeep
 ) -> MapOwner:
     metrics, rng = context.metrics, context.environment.seed("journal")
     loads = LoadService(replication, commits, metrics)
+    upkeep.on_sweep(loads.sweep)
     changes = ChangeFeed(replication)
     near = NearOwner(replication, changes, metrics, rng)
     events = EventOwner(replication, changes, metrics, rng)

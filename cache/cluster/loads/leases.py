@@ -20,6 +20,9 @@ from cache.cluster.wire.messages import NEVER
 LEASE_SECONDS: Final = 10.0
 """Seconds without a renewal after which a lease expires. A loader that blocks its loop cannot renew."""
 
+ABANDONED_SECONDS: Final = 600.0
+"""Seconds without a renewal after which a lease is discarded, although its holder may still send a value."""
+
 LeaseKey = tuple[int, str, bytes]
 """(partition, map, key)."""
 
@@ -79,6 +82,17 @@ class Leases:
             return lease
         self.finish(key)
         return None
+
+    def sweep(self, now: float, may_store: Callable[[LeaseKey, Lease], bool]) -> None:
+        """End the expired leases whose keys nobody requests again.
+
+        A lease stays for `ABANDONED_SECONDS` if its holder `may_store` a value, because a factory that
+        blocks its loop cannot renew.
+        """
+        for key, lease in list(self.granted.items()):
+            idle = now - lease.renewed_at
+            if idle >= LEASE_SECONDS and (idle >= ABANDONED_SECONDS or not may_store(key, lease)):
+                self.finish(key)
 
     def grant(self, key: LeaseKey, lease: Lease) -> None:
         """Grant a lease on a key that has none."""

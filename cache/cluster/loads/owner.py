@@ -51,6 +51,14 @@ class LoadService:
             EndLoad: self._on_end,
         }
 
+    def sweep(self, now: float) -> None:
+        """End the leases that a dead holder or a moved partition has left behind."""
+        self.leases.sweep(now, self._may_store)
+
+    def _may_store(self, key: LeaseKey, lease: Lease) -> bool:
+        is_owner = self._replication.owned.get(key[0]) is lease.ownership
+        return is_owner and self._replication.is_alive(lease.holder)
+
     def _on_begin(self, message: BeginLoad, peer: Peer | None) -> Answer:
         ownership = self._replication.serve(message.partition)
         now = self._clock.monotonic()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+from collections.abc import Callable
 from typing import Final
 
 from cache.cluster.replication.commits import Commits
@@ -31,6 +32,11 @@ class Upkeep:
         self._commits = commits
         self._stalls = metrics.counter("replication.stalls")
         self._expired = metrics.counter("replication.expired")
+        self._sweeps: list[Callable[[float], None]] = []
+
+    def on_sweep(self, sweep: Callable[[float], None]) -> None:
+        """Call `sweep` with the current instant every `SWEEP_INTERVAL`."""
+        self._sweeps.append(sweep)
 
     def start(self) -> None:
         """Start expiring entries and watching for stalls."""
@@ -59,6 +65,8 @@ class Upkeep:
             await asyncio.sleep(SWEEP_INTERVAL)
             now = replication.clock.monotonic()
             self._commits.end_overdue(now)
+            for sweep in self._sweeps:
+                sweep(now)
             is_turn = number % generation == 0
             if is_turn:
                 replication.unsorted.sort()

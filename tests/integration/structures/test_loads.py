@@ -66,6 +66,11 @@ def _get(cluster: TestCluster, index: int, loads: Loads, **options: Any) -> asyn
     return asyncio.ensure_future(run_on(cluster, index, call))
 
 
+async def _running_count(cluster: TestCluster, index: int) -> int:
+    count: int = (await cluster.member(index).inspect("stats"))["loads.running"]
+    return count
+
+
 async def _begun(cluster: TestCluster, loads: Loads, count: int = 1) -> None:
     async def begun() -> bool:
         return len(loads.started) == count
@@ -108,6 +113,44 @@ async def test_when_the_loaders_member_dies_one_other_takes_over(cluster: TestCl
         cluster.now() - killed_at < LEASE_SECONDS / 2
     )  # The lease itself would have lasted longer.
     lost.cancel()
+
+
+@pytest.mark.slow
+@cluster_test("simulated", size=3, partition_count=8)
+async def test_the_lease_of_a_dead_loader_ends_without_another_request(
+    cluster: TestCluster,
+) -> None:
+    """A lease that stayed would record every invalidated tag of its map."""
+    _, owner, (first, _) = await _placed(cluster)
+    dying = Loads(released=False)
+    lost = _get(cluster, first, dying)
+    await _begun(cluster, dying)
+    assert 1 == await _running_count(cluster, owner)
+
+    await cluster.kill(first)
+    await cluster.sleep(LEASE_SECONDS + 1)
+
+    assert 0 == await _running_count(cluster, owner)
+    lost.cancel()
+
+
+@pytest.mark.slow
+@cluster_test("simulated", size=1, partition_count=8)
+async def test_a_previous_owner_keeps_no_lease(cluster: TestCluster) -> None:
+    """The holder sends the end of its load to the next owner."""
+    users, loads = node_of(cluster, 0).map("users"), Loads(released=False)
+    calls = [partial(users.get_or_set, key, loads.on(0)) for key in range(20)]
+    callers = [asyncio.ensure_future(run_on(cluster, 0, call)) for call in calls]
+    await _begun(cluster, loads, 20)
+
+    await cluster.add_member()
+    await cluster.wait_for_convergence()
+    loads.released.set()
+    await asyncio.gather(*callers)
+    await cluster.sleep(LEASE_SECONDS + 1)
+
+    assert len(loads.started) > 20  # Some keys have moved.
+    assert 0 == await _running_count(cluster, 0)
 
 
 @cluster_test("simulated", size=3, partition_count=8)

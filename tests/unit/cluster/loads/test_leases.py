@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from cache.cluster.loads.leases import LEASE_SECONDS, Lease, LeaseKey, Leases
+from cache.cluster.loads.leases import ABANDONED_SECONDS, LEASE_SECONDS, Lease, LeaseKey, Leases
 from cache.cluster.loads.messages import LOAD_BUSY, LOAD_PRESENT
 
 KEY: LeaseKey = (3, "users", b"sann")
@@ -46,6 +46,21 @@ def test_a_lease_that_is_not_renewed_ends(leases: Leases) -> None:
 
     assert [(LOAD_BUSY, b"")] == told
     assert len(leases.granted) == 0
+
+
+@pytest.mark.parametrize(
+    ("may_store", "seconds"), [(False, LEASE_SECONDS), (True, ABANDONED_SECONDS)]
+)
+def test_a_sweep_ends_a_lease_that_nobody_requests(
+    leases: Leases, may_store: bool, seconds: float
+) -> None:
+    """A holder that may still store its value gets more time, because it may block its loop."""
+    leases.sweep(seconds - 0.1, lambda key, lease: may_store)
+    assert [KEY] == list(leases.granted)
+
+    leases.sweep(seconds, lambda key, lease: may_store)
+
+    assert not leases.granted
 
 
 def test_a_renewed_lease_goes_on(leases: Leases) -> None:
