@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pickle
 from datetime import timedelta
 from typing import Any  # cachelib stores values of every type.
 
@@ -14,6 +15,12 @@ from cache.sync import SyncCache
 Timeout = int | timedelta | None
 
 
+class _Serializer(BaseSerializer):
+    def loads(self, bvalue: bytes) -> Any:
+        """Raise for a damaged pickle. The base class returns None, which would be a hit."""
+        return pickle.loads(bvalue)  # noqa: S301  # The base class does the same.
+
+
 class Cache(BaseCache):
     """Stores pickled values in the namespace `key_prefix` of the cache at `url`.
 
@@ -21,7 +28,7 @@ class Cache(BaseCache):
     `cachelib.BaseCache`.
     """
 
-    serializer = BaseSerializer()
+    serializer: BaseSerializer = _Serializer()
 
     def __init__(self, url: str, *, key_prefix: str | None = None, **options: Any) -> None:
         super().__init__(**options)

@@ -58,6 +58,15 @@ def test_cachelib_misses_a_pickle_whose_class_is_gone(
     assert 1 == caplog.text.count("cache.value_unreadable")
 
 
+def test_cachelib_misses_a_damaged_pickle() -> None:
+    """The serializer of cachelib returns None for it, which would be a hit."""
+    SyncCache.shared(URL).set("cachelib:a", b"damaged")
+    backend = cachelib.Cache(URL)
+
+    assert (None, False) == (backend.get("a"), backend.has("a"))
+    assert 1 == stored.unusable_pickles().unreadable
+
+
 def test_a_write_during_a_failed_unpickling_stays() -> None:
     """Unpickling may import modules, which leaves other workers time to replace the value."""
     shared = SyncCache.shared(URL)
