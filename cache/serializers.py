@@ -65,7 +65,7 @@ class SignedPickle:
         return f"<SignedPickle with {len(self._keys)} keys>"
 
     def encode(self, value: object, context: str) -> bytes:
-        """Return the bytes of a value.
+        """Pickle and sign a value.
 
         Raises:
             CodecError: the value cannot be pickled.

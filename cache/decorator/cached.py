@@ -229,7 +229,7 @@ class BlockingCached(Decorated[BlockingCalls], Generic[P, R]):
         return self._function()
 
     def invalidate(self, /, *args: P.args, **kwargs: P.kwargs) -> bool:
-        """Remove the value for these arguments; return whether it was there."""
+        """Remove the value for these arguments; return whether it was present."""
         return self._calls.invalidate(self._bound + args, kwargs)
 
     def invalidate_all(self) -> int:

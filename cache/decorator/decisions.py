@@ -161,6 +161,8 @@ class Plan:
     def for_cache(self, call: Call, made: Any) -> Loaded[Any]:
         """Copy the function's result, and convert it to the form that the cache stores.
 
+        The result is not stored if the key no longer describes the arguments.
+
         Raises:
             CodecError: the result can be used only once, or is nested too deeply to copy.
         """
