@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Final
 
 from cache.cluster.partitions.table import Table
@@ -16,6 +17,9 @@ from cache.cluster.replication.service import ReplicationService
 
 DRAIN_TIMEOUT: Final = 1.0
 """Seconds beyond the round trip for pending writes to finish. After that, the handover is postponed."""
+
+DRAIN_INTERVAL: Final = 0.005
+"""Seconds between two checks whether the holders beyond the write quorum have confirmed."""
 
 STORE_PAUSE: Final = 0.5
 """Seconds without new writes to stores after one has postponed a handover. The coordinator retries sooner."""
@@ -54,12 +58,7 @@ class Handover:
                 ownership.frozen = True
                 self._replication.refresh_serving(partition)
                 frozen.append(ownership)
-        writes = [p.future for owned in frozen for p in owned.writes() if not p.is_over]
-        if writes:
-            round_trips = self._replication.round_trips
-            holders = dict.fromkeys(holder for owned in frozen for holder in owned.holders)
-            slowest = max(round_trips.to(table.addresses.get(holder)) for holder in holders)
-            await asyncio.wait(writes, timeout=DRAIN_TIMEOUT + slowest)
+        await self._drain(frozen, table)
         if not self._is_current(table):
             return []
         released = []
@@ -71,6 +70,21 @@ class Handover:
         if released:
             self._replication.scope.spawn(self._thaw_later(released, table), name="thaw")
         return [ownership.partition for ownership in released]
+
+    async def _drain(self, frozen: Sequence[Ownership], table: Table) -> None:
+        """Wait for a limited time until every holder has the pending writes."""
+        writes = [write for owned in frozen for write in owned.writes() if write.waiting]
+        if not writes:
+            return
+        round_trips = self._replication.round_trips
+        holders = dict.fromkeys(holder for owned in frozen for holder in owned.holders)
+        slowest = max(round_trips.to(table.addresses.get(holder)) for holder in holders)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(DRAIN_TIMEOUT + slowest):
+                await asyncio.wait([write.future for write in writes])
+                # A lower `write_quorum` ends a write earlier, and no event reports the other holders.
+                while self._is_current(table) and any(write.waiting for write in writes):  # noqa: ASYNC110
+                    await asyncio.sleep(DRAIN_INTERVAL)
 
     def _is_current(self, table: Table) -> bool:
         return self._replication.partitions.table.id == table.id

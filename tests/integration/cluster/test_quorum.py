@@ -251,6 +251,30 @@ async def test_a_migration_drops_no_replica_that_a_quorum_relies_on(cluster: Tes
     assert list(range(1, len(sums) + 1)) == sums
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("size", [2, 3])
+def test_a_backup_that_always_lags_prevents_no_handover(size: int) -> None:
+    """Under steady writes, the slowest backup lacks one at every instant. The owner has to wait for it."""
+
+    async def scene(cluster: TestCluster) -> None:
+        counts, node = (await cluster.client()).map("counts"), node_of(cluster, 1)
+        key = next(key for key in range(100) if node.map("counts").owner_of(key) == node.id)
+        cluster.link(1, 0, latency=0.03)
+        sums = [await counts.incr(key)]
+
+        async with asyncio.TaskGroup() as group:
+            leaving = group.create_task(cluster.remove_member(1))
+            while not leaving.done():
+                sums.append(await counts.incr(key))
+                await cluster.sleep(0.01)
+
+        sums.append(await counts.incr(key))
+        assert leaving.result()["complete"]
+        assert list(range(1, len(sums) + 1)) == sums
+
+    run_cluster(scene, size=size, replica_count=size, write_quorum=size - 1, partition_count=8)
+
+
 async def strike(cluster: TestCluster, index: int, by: int) -> None:
     """Let an owner report that it cannot reach a member, and wait until all follow."""
     struck, owner = cluster.member(index).id, node_of(cluster, by)
