@@ -7,8 +7,8 @@ from typing import Final
 from tests.mutations.catalogue import Mutation
 from tests.mutations.faults import (
     always,
-    assign,
     condition,
+    never,
     skip,
 )
 
@@ -39,7 +39,7 @@ CALL_MUTATIONS: Final[tuple[Mutation, ...]] = (
     Mutation(
         "loads: what another owner gave a lease for is dropped in silence",
         "LoadService._on_end",
-        assign("is_overtaken", "True"),
+        never("epoch"),
         f"{LOAD_TESTS}::test_a_value_loaded_anew_while_its_owner_changes_replaces_the_old_one[simulated]",
     ),
     Mutation(

@@ -39,7 +39,7 @@ LOAD_PATIENCE: Final = WAIT_SECONDS + READ_PATIENCE
 """Seconds that an owner has to respond, including its long poll while another caller loads."""
 
 LOADS_MAX: Final = 5
-"""Maximum number of times that one call runs its factory, if the key's owner changes during each load."""
+"""Maximum number of times that one call runs its factory, if it loses its lease during each load."""
 
 
 class Loader:
@@ -92,15 +92,16 @@ class Loader:
         min_ttl: float,
         until: float,
     ) -> LoadResult:
-        """Load a key, and reload it if the partition's ownership changed during the load.
+        """Load a key, and reload it if the lease was lost and an old value may be left.
 
         Only the owner that granted a lease knows whether the key was written or invalidated during the load.
         The next owner therefore does not store the result, and without a reload an old value would stay.
+        The same holds if the lease ends without a write of the key, for example because it expires.
         """
         access = self._access
         result: LoadResult | None = None
         needed_ttl = max(0.0, min_ttl)
-        reason: CacheError | str = "the key's owner changed during the load"
+        reason: CacheError | str = "the key's owner changed, or the lease ended, during the load"
         for _ in range(LOADS_MAX):
             with OwnerAttempt(
                 access, self._flights, key=key, factory=factory, ttl=seconds, tags=tags, until=until
@@ -116,7 +117,7 @@ class Loader:
                     self._counts.misses += is_counted(factory)
                     result = await attempt.load(access, self._unusable)
                     self._counts.sets += attempt.is_stored
-                    if not attempt.has_owner_changed:
+                    if not attempt.must_reload:
                         return result
                 elif (value := self._unusable.read(access.decode, raw)) is not ABSENT:
                     self._counts.hits += is_counted(factory)
@@ -158,8 +159,10 @@ class OwnerAttempt(Attempt):
         self._until = until
         self._epoch = 0
         """Epoch in which the owner granted the lease."""
-        self.has_owner_changed = False
-        """Whether the value was not stored because the partition's ownership changed."""
+        self._replaces: tuple[int, int] | None = None
+        """Version of the value that the key had then."""
+        self.must_reload = False
+        """Whether the value was not stored, although the key may still have an older one."""
 
     async def _request(self, min_ttl: float) -> bytes | None:
         limit = _limit_before_lease(self._access, self._factory)
@@ -176,7 +179,7 @@ class OwnerAttempt(Attempt):
             if reply.turn == LOAD_PRESENT:
                 return reply.value
             if reply.turn == LOAD_YOURS:
-                self._epoch = reply.epoch
+                self._epoch, self._replaces = reply.epoch, reply.replaces
                 return None
             current_waits().wait_for_lease(self._token, reply.value)
             until, polls = self._router.clock.monotonic() + LOAD_PATIENCE, True
@@ -189,11 +192,11 @@ class OwnerAttempt(Attempt):
     async def _send(self, loaded: Loaded[bytes]) -> bool:
         outcome = LoadOutcome.STORE if loaded.store else LoadOutcome.PASS
         ttl = wire_ttl(loaded.ttl, self._ttl)
-        request = EndLoad(*self._lease, outcome, loaded.value, ttl, self._epoch)
+        request = EndLoad(*self._lease, outcome, loaded.value, ttl, self._epoch, self._replaces)
         until = _patience_ends(self._access)
         reply = await self._router.call_owner(self._partition, request, until)
-        self.has_owner_changed = loaded.store and not isinstance(reply, Done)
-        return loaded.store and not self.has_owner_changed
+        self.must_reload = loaded.store and not isinstance(reply, Done)
+        return loaded.store and not self.must_reload
 
     def _release(self, packed_error: bytes | None) -> None:
         outcome = LoadOutcome.NOTHING if packed_error is None else LoadOutcome.ERROR

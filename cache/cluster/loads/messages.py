@@ -36,6 +36,8 @@ class LoadTurn(WireMessage, frozen=True, tag=86):
     """The value, for `LOAD_FAILED` the loader's error, or for `LOAD_BUSY` the lease's `RenewLoad.marks`."""
     epoch: int = 0
     """For `LOAD_YOURS`, the partition's epoch in which the lease was granted."""
+    replaces: tuple[int, int] | None = None
+    """For `LOAD_YOURS`, the version of the live value that the load is to replace, if there is one."""
 
 
 LOAD_PRESENT: Final = 0
@@ -62,7 +64,8 @@ class RenewLoad(WireMessage, frozen=True, tag=87):
 class EndLoad(WireMessage, frozen=True, tag=88):
     """Finish a load. Answered by `Done`, even if a write during the load kept the value from being stored.
 
-    Answered by `LOAD_BUSY` if the lease is unknown because it was granted in another epoch.
+    Answered by `LOAD_BUSY` if the caller must reload: the lease was granted in another epoch, or it ended
+    although the old value is still there.
     """
 
     map: str
@@ -76,6 +79,8 @@ class EndLoad(WireMessage, frozen=True, tag=88):
     ttl: SecondsRemaining
     epoch: int = 0
     """The epoch from `LoadTurn`."""
+    replaces: tuple[int, int] | None = None
+    """The version from `LoadTurn`."""
 
 
 class LoadOutcome(IntEnum):

@@ -6,7 +6,7 @@ import math
 from collections.abc import Awaitable
 from typing import Final
 
-from cache.cluster.loads.leases import Lease, LeaseKey, Leases
+from cache.cluster.loads.leases import Lease, LeaseKey, Leases, Version
 from cache.cluster.loads.messages import (
     LOAD_BUSY,
     LOAD_FAILED,
@@ -86,7 +86,18 @@ class LoadService:
             self._given.add()
         elif lease.token != message.token:
             return _wait(lease) if message.polls else LoadTurn(LOAD_BUSY, lease.marks)
-        return LoadTurn(LOAD_YOURS, b"", ownership.epoch)
+        return LoadTurn(LOAD_YOURS, b"", ownership.epoch, self._live_version(message, ownership))
+
+    def _live_version(self, message: BeginLoad | EndLoad, ownership: Ownership) -> Version:
+        entry = ownership.replica.entry(message.map, message.key)
+        if entry is None or entry.value is None or entry.expires_at <= self._clock.monotonic():
+            return None
+        return entry.version
+
+    def _is_old_value_left(self, message: EndLoad, ownership: Ownership) -> bool:
+        """Return whether the key still has the value that the load was to replace."""
+        version = self._live_version(message, ownership)
+        return version is not None and version == message.replaces
 
     def _held(self, message: RenewLoad | EndLoad, ownership: Ownership) -> Lease | None:
         key = (message.partition, message.map, message.key)
@@ -107,9 +118,9 @@ class LoadService:
         if lease is None:
             if message.outcome != LoadOutcome.NOTHING:  # A caller that only waited releases, too.
                 self._outdated.add()
-            # Either the key was written here, or another owner granted the lease and the caller must reload.
-            is_overtaken = message.epoch == ownership.epoch
-            return self._confirm(message) if is_overtaken else LoadTurn(LOAD_BUSY, b"")
+            if message.epoch != ownership.epoch or self._is_old_value_left(message, ownership):
+                return LoadTurn(LOAD_BUSY, b"")
+            return self._confirm(message)
         match message.outcome:
             case LoadOutcome.NOTHING:
                 self.leases.finish(key)
@@ -139,7 +150,8 @@ class LoadService:
         if is_overtaken or any(tag in lease.invalidated for tag in tags_of(message.value)):
             self._outdated.add()
             self.leases.finish(key)
-            return Done()
+            is_left = self._is_old_value_left(message, ownership)
+            return LoadTurn(LOAD_BUSY, b"") if is_left else Done()
         stamper = self._replication.stamper(message.map)
         has_store = message.map in self._replication.config.stores
         if has_store:  # A write that waits for the store on the other side of a split must win.

@@ -22,7 +22,7 @@ from cache.cluster.wire.messages import NEVER
 from cache.codec import encode_key, encode_value
 from cache.errors import CacheError, LoaderError
 from cache.flights import Loaded
-from cache.testing import TestCluster, cluster_test
+from cache.testing import TestCluster, cluster_test, run_cluster
 from tests.integration.inside import halfway, node_of, run_on
 
 KEY = "ada"
@@ -195,6 +195,59 @@ async def test_a_value_loaded_anew_while_its_owner_changes_replaces_the_old_one(
         assert "new" == await caller
         assert {"new"} == {await m.map("users").get(KEY) for m in cluster.members}
         assert 2 == len(loads.started)
+
+
+@cluster_test("simulated", size=2, partition_count=1)
+async def test_a_reload_whose_lease_expired_replaces_the_old_value(cluster: TestCluster) -> None:
+    """Another caller took the lease over, and its loader failed. Nobody wrote the key."""
+    users, client = cluster.member(0).map("users"), await cluster.client()
+    await users.set(KEY, "old")
+    loads = Loads("new", released=False)
+    caller = asyncio.ensure_future(
+        client.run(lambda one: one.map("users").get_or_set(KEY, loads.on(0), min_ttl=math.inf))
+    )
+    await _begun(cluster, loads)
+    cluster.partition([client.index], [0, 1])
+    await cluster.sleep(LEASE_SECONDS)
+    with pytest.raises(ZeroDivisionError):
+        await run_on(
+            cluster,
+            0,
+            lambda: node_of(cluster, 0).map("users").get_or_set(KEY, _fail, min_ttl=math.inf),
+        )
+    cluster.heal()
+    await cluster.sleep(3.0)
+
+    loads.released.set()
+
+    assert ["new", "new"] == [await caller, await users.get(KEY)]
+
+
+async def _fail() -> object:
+    raise ZeroDivisionError
+
+
+@pytest.mark.parametrize("is_known", [True, False])
+def test_a_reload_is_repeated_if_an_invalidation_spares_the_old_value(is_known: bool) -> None:
+    """Only the new value has the tag, which the call or only the loader's result names."""
+
+    async def scene(cluster: TestCluster) -> None:
+        users = node_of(cluster, 0).map("users")
+        values = ["new", "invalidated"]
+
+        async def load() -> Loaded[str]:
+            if len(values) == 2:
+                await users.invalidate_tags("admins")
+            return Loaded(values.pop(), tags=("admins",))
+
+        async def reload() -> object:
+            await users.set(KEY, "old")
+            await users.get_or_set(KEY, load, tags=["admins"] if is_known else [], min_ttl=math.inf)
+            return await users.get(KEY)
+
+        assert "new" == await run_on(cluster, 0, reload)
+
+    run_cluster(scene, size=2, partition_count=1)
 
 
 @cluster_test("simulated", size=2, partition_count=1)
