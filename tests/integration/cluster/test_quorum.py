@@ -102,6 +102,8 @@ async def test_a_write_quorum_that_cannot_be_met_is_refused(cluster: TestCluster
 
     with pytest.raises(NoQuorumError, match="write_quorum=2"):
         await users.set("ada", 1)
+    with pytest.raises(NoQuorumError, match="write_quorum=2"):
+        await users.set_many({"ada": 1, "bob": 1})
     assert await users.get("ada") is None
 
     await cluster.add_member()

@@ -59,6 +59,20 @@ async def test_a_write_is_acknowledged_when_every_holder_confirmed() -> None:
     assert pending.is_over
 
 
+async def test_no_backup_is_spared_while_a_merge_is_unconfirmed() -> None:
+    """A merge can carry an acknowledged write, which so far only the spared backup has confirmed."""
+    ownership = owning(B, C)
+    ownership.joined[D] = None
+    pending = write(ownership, needed=1)
+    pending.merging = True
+
+    pending.confirm(B)
+    assert not ownership.can_spare_a_backup
+
+    pending.confirm(C)
+    assert ownership.can_spare_a_backup
+
+
 async def test_whoever_watches_a_write_is_told_once_also_if_it_is_over() -> None:
     """With None for a write that stands, with the error for one that may not."""
     told: list[object] = []
