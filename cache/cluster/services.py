@@ -273,7 +273,7 @@ def _build_upper_layers(
             metrics,
             pid=context.environment.pid(),
         ),
-        work_link=WorkLink(agreed, ShardCalls(context.rpc), membership, consistent),
+        work_link=WorkLink(agreed, ShardCalls(context.rpc), membership, consistent, timekeeping),
     )
 
 

@@ -14,14 +14,16 @@ from typing import Final
 
 from cache.cluster.agreed_time import AgreedClock, Readings, distance
 from cache.cluster.hlc import HybridClock
-from cache.cluster.ids import MemberId
+from cache.cluster.ids import MemberId, parse_address
+from cache.cluster.membership.members import Member
 from cache.cluster.membership.messages import ClocksCompared, CompareClocks
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.partitions.service import PartitionService
+from cache.cluster.raft.founding import CLOCK_TOLERANCE
 from cache.cluster.scope import Scope
 from cache.cluster.transport.rpc import Peer, RpcEndpoint
 from cache.cluster.wire.registry import Reply
-from cache.errors import CacheError
+from cache.errors import CacheError, NoQuorumError
 from cache.metrics import Metrics
 
 logger = logging.getLogger(__name__)
@@ -68,6 +70,42 @@ class Timekeeping:
         """Learn the cluster's time before this member writes anything, then keep comparing."""
         await self._compare()
         self._scope.spawn(self._keep_comparing(), name="compare_clocks")
+
+    async def confirm(self, *, needs_majority: bool) -> None:
+        """Check that the agreed time is not merely that of one wrong clock.
+
+        It is the coordinator's own time until a majority outvotes it. A member that began alone also keeps
+        its own time until its next comparison.
+
+        Args:
+            needs_majority: whether most hosts must have this time on their own clocks. Processes of one host
+                share a clock, so they count once.
+
+        Raises:
+            NoQuorumError: another member uses another time, or that majority is missing.
+        """
+        members, question = self._membership.members(), CompareClocks(None, self._hlc.last)
+
+        async def is_right(member: Member) -> bool:
+            if member.id == self._me:
+                return abs(self._clock.ahead_of(self._clock.wall())) <= CLOCK_TOLERANCE
+            try:
+                answer = await self._rpc.call(member.address, question, timeout=CALL_TIMEOUT)
+            except CacheError:
+                return False
+            assert isinstance(answer, ClocksCompared)
+            if abs(answer.steady + answer.agreed - self._clock.wall()) > CLOCK_TOLERANCE:
+                raise NoQuorumError(f"{member.id} does not yet use the same time as this member")
+            return abs(answer.wrong_by) <= CLOCK_TOLERANCE
+
+        answers = await asyncio.gather(*map(is_right, members))
+        hosts = (parse_address(member.address)[0] for member in members)
+        votes = set(zip(hosts, answers, strict=True))
+        if needs_majority and 2 * sum(vote for _, vote in votes) <= len(votes):
+            raise NoQuorumError(
+                f"most hosts do not confirm the cluster's time within {CLOCK_TOLERANCE:g} s; set the wrong"
+                " clock, or start a further host to outvote it"
+            )
 
     async def _keep_comparing(self) -> None:
         while True:
@@ -119,7 +157,8 @@ class Timekeeping:
         self._hlc.observe(message.hlc, self._clock.wall())
         agreed = self._agreed()
         wrong = self._readings.wrong(agreed)
-        return ClocksCompared(self._clock.steady(), agreed, wrong, self._hlc.last)
+        wrong_by = self._clock.ahead_of(self._clock.wall())
+        return ClocksCompared(self._clock.steady(), agreed, wrong, self._hlc.last, wrong_by)
 
     def _complain(self, wrong: Mapping[str, float]) -> None:
         """Warn once about each wrong clock."""

@@ -115,6 +115,10 @@ class RaftStore(ClaimingStore):
         session = await self._access.context.group.session(self)
         commands: list[JoinOwners | EvictOwner] = [*await self._evictions(owners)]
         if owners.members.get(self._member) != (session, encoded := msgspec.msgpack.encode(offer)):
+            if self._member not in self.members():
+                # A wrong time would start runs early, or set their timers and schedules days ahead.
+                is_first = len(commands) == len(owners.members)
+                await self._link.confirm_time(needs_majority=is_first)
             commands.append(JoinOwners(self._name, self._member, encoded))
         for command in commands:
             await self._access.apply(command, CommandResult)

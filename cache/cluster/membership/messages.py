@@ -74,3 +74,5 @@ class ClocksCompared(WireMessage, frozen=True, tag=211):
     """Members whose clocks are wrong, and by how many seconds each is ahead."""
     hlc: Stamp
     """The latest timestamp of the coordinator."""
+    wrong_by: Ahead = 0.0
+    """Seconds by which the sender's own wall clock is ahead of the cluster time."""

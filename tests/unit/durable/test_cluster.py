@@ -483,3 +483,28 @@ async def test_a_worker_whose_clock_is_ahead_uses_the_time_of_the_cluster(
     await wait(2)
 
     assert [] == steps(events)
+
+
+@pytest.mark.parametrize("skew", [10 * 86_400, -10 * 86_400])
+def test_a_wrong_clock_that_starts_first_moves_no_delay(skew: int) -> None:
+    """The agreed time is that of the first member, until a majority outvotes it."""
+    events: Events = []
+
+    async def scenario(cluster: Cluster[Code]) -> None:
+        caller = (await cluster.start_all())[0]
+        await caller.run(caller.code.flow.options(delay="20s").submit(0))
+        due_at = cluster.world.now + 20
+        for worker in cluster.running:
+            worker.kill()
+
+        wrong = cluster.create()
+        wrong.process.clock.skew = skew
+        await wrong.start()
+        await cluster.start()
+        await wait(5)
+        await cluster.start()
+        await cluster.until(lambda: steps(events), limit=25)
+
+        assert due_at == pytest.approx(cluster.world.now, abs=1)
+
+    simulate_cluster(partial(Code, events, AppConfig(session_ttl=2)), scenario)
