@@ -60,6 +60,8 @@ class Readings:
     """The last reported offset of each member's wall clock from the coordinator's steady clock."""
 
     def __init__(self) -> None:
+        self.voters: frozenset[MemberId] = frozenset()
+        """The members that the last `agreed` counted. Empty if the missing ones could change its result."""
         self._ahead: dict[MemberId, float] = {}
 
     def note(self, member: MemberId, ahead: float) -> None:
@@ -78,7 +80,9 @@ class Readings:
         ordered = sorted(self._ahead.values())
         median = ordered[len(ordered) // 2]  # If a majority agrees, it includes the median.
         agreeing = sum(abs(ahead - median) <= TOLERANCE for ahead in ordered)
-        return median if 2 * agreeing > len(members) else before
+        has_majority = 2 * agreeing > len(members)
+        self.voters = frozenset(self._ahead if has_majority or len(ordered) == len(members) else ())
+        return median if has_majority else before
 
     def wrong(self, agreed: float) -> dict[str, float]:
         """Return the members whose clocks are wrong, and by how many seconds each is ahead."""

@@ -129,8 +129,10 @@ class Timekeeping:
         assert isinstance(answer, ClocksCompared)
         halfway = (self._clock.monotonic() - asked_at) / 2
         ahead = self._clock.ahead_of(answer.steady + halfway)
+        # After a merge, the new coordinator may still use its own wrong clock.
+        if answer.has_voted or not self._has_had_company:
+            self._wrong_by = self._clock.follow(ahead - answer.agreed, uncertainty=halfway)
         self._found, self._has_had_company = (coordinator.id, ahead), True
-        self._wrong_by = self._clock.follow(ahead - answer.agreed, uncertainty=halfway)
         self._hlc.observe(answer.hlc, self._clock.wall())
         self._complain(answer.wrong)
 
@@ -158,7 +160,10 @@ class Timekeeping:
         agreed = self._agreed()
         wrong = self._readings.wrong(agreed)
         wrong_by = self._clock.ahead_of(self._clock.wall())
-        return ClocksCompared(self._clock.steady(), agreed, wrong, self._hlc.last, wrong_by)
+        has_voted = peer.member in self._readings.voters
+        return ClocksCompared(
+            self._clock.steady(), agreed, wrong, self._hlc.last, wrong_by, has_voted
+        )
 
     def _complain(self, wrong: Mapping[str, float]) -> None:
         """Warn once about each wrong clock."""

@@ -76,3 +76,5 @@ class ClocksCompared(WireMessage, frozen=True, tag=211):
     """The latest timestamp of the coordinator."""
     wrong_by: Ahead = 0.0
     """Seconds by which the sender's own wall clock is ahead of the cluster time."""
+    has_voted: bool = True
+    """Whether the receiver's clock took part in the latest decision on the cluster time."""

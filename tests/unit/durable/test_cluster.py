@@ -508,3 +508,32 @@ def test_a_wrong_clock_that_starts_first_moves_no_delay(skew: int) -> None:
         assert due_at == pytest.approx(cluster.world.now, abs=1)
 
     simulate_cluster(partial(Code, events, AppConfig(session_ttl=2)), scenario)
+
+
+@on_cluster()
+async def test_a_wrong_clock_that_began_alone_starts_no_run_early(
+    cluster: Cluster[Code], events: Events
+) -> None:
+    """Its member can become the coordinator when it finds the others."""
+    first, *others = await cluster.start_all()
+    for number in range(20):
+        await first.run(first.code.flow.options(key=str(number), delay="1d").submit(0))
+    first.kill()
+    await wait(1)
+    wrong = cluster.create()
+    wrong.process.clock.skew = 10 * 86_400
+    cluster.isolate(wrong)
+    await wrong.start()
+    await wait(3)
+
+    def is_settled() -> bool:
+        for one in others:
+            assert one.node is not None
+            used = one.node.work_link.environment.clock.wall()
+            assert one.process.clock.wall() == pytest.approx(used, abs=1)
+        return cluster.is_settled()
+
+    cluster.world.network.heal()
+    await cluster.until(is_settled)
+
+    assert [] == steps(events)
