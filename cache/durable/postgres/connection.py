@@ -36,6 +36,13 @@ IDLE_TIMEOUT_VERSION: Final = 140_000
 HOST_TIMEOUT: Final = 2
 """Default seconds for connecting to each of several addresses. It is the least that psycopg accepts."""
 
+KEEPALIVES: Final = (
+    "SET tcp_keepalives_idle = 30; SET tcp_keepalives_interval = 10; SET tcp_keepalives_count = 3"
+)
+"""Makes the server close a connection whose client has been unreachable for a minute. By default that takes
+two hours, and the connections that were given up in an outage leave no room for their replacements.
+"""
+
 
 def describe(url: str) -> str:
     """Return the host and the database of a URL, without its password.
@@ -157,7 +164,7 @@ class Database:
                 "SELECT set_config('synchronous_commit', 'on', false)"
                 " WHERE current_setting('synchronous_commit') = 'off'"
             )
-            settings = [isolation, patience, flush]
+            settings = [isolation, patience, flush, KEEPALIVES]
             if connection.info.server_version >= IDLE_TIMEOUT_VERSION:
                 # Other members take a closed connection for a crash.
                 settings.append("SET idle_session_timeout = 0")
