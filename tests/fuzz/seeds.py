@@ -64,6 +64,8 @@ def example(kind: Any, rng: Random) -> Any:  # Any: a type expression, and a val
         return {example(arguments[0], rng): example(arguments[1], rng)}
     if isinstance(kind, type) and issubclass(kind, msgspec.Struct):
         return _example_of(kind, rng)
+    if isinstance(kind, type) and issubclass(kind, tuple):  # A named tuple.
+        return tuple(example(field, rng) for field in typing.get_type_hints(kind).values())
     if isinstance(kind, type) and issubclass(kind, Enum):
         return rng.choice(list(kind))
     return _scalar(kind, rng)
