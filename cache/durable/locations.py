@@ -137,6 +137,8 @@ class OnCluster:
 
 def _own_settings(config: ClusterConfig, *, is_worker: bool) -> ClusterConfig:
     """Return the settings of a node that the app starts. It leaves the cache to others where it can."""
+    if not is_worker:
+        config = config.with_changes(tags={VISITOR_TAG: "yes"})
     if isinstance(config.discovery, Siblings):
         return config.with_changes(data=False, resp_bind=None, http_bind=None)
     if is_worker:
@@ -144,7 +146,6 @@ def _own_settings(config: ClusterConfig, *, is_worker: bool) -> ClusterConfig:
     visitor = config if config.bind.endswith(":0") else settings_beside(config)
     return settings_of_door(visitor).with_changes(
         name=VISITOR_NAME if config.admit == "ask" else None,
-        tags={VISITOR_TAG: "yes"},
         consistent=replace(config.consistent, votes=False),
     )
 

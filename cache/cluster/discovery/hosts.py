@@ -19,7 +19,7 @@ from typing import Final
 
 from cache.cluster.config import ClusterConfig, ConsistentConfig
 from cache.cluster.config.checks import is_loopback, port_choices
-from cache.cluster.ids import Address, format_address, parse_address
+from cache.cluster.ids import VISITOR_TAG, Address, format_address, parse_address
 from cache.errors import ConfigError
 from cache.threads import resolve
 
@@ -181,7 +181,11 @@ def settings_of_host(config: ClusterConfig, place: Place, folder: Path) -> Clust
         place: the member's address and name.
         folder: the folder that the processes of this host share.
     """
+    tags = dict(config.tags)
+    if place.is_listed:  # It counts towards the quorum, whichever process runs it.
+        tags.pop(VISITOR_TAG, None)
     return settings_of_door(config).with_changes(
+        tags=tags,
         bind=format_address(place.bind_host, parse_address(place.address)[1]),
         advertise=place.address,
         discovery=None,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +20,7 @@ from cache.cluster.discovery.hosts import (
     settings_of_host,
     settings_of_process,
 )
-from cache.cluster.ids import Address
+from cache.cluster.ids import VISITOR_TAG, Address
 from cache.errors import ConfigError
 
 A, B, C = (Address(f"10.0.0.{number}:7400") for number in (1, 2, 3))
@@ -171,6 +172,16 @@ def test_workers_have_ports_of_their_own_and_the_host_has_the_vote(tmp_path: Pat
     assert (A, A, False, True) == (host.bind, host.advertise, host.data, host.consistent.votes)
     assert str(tmp_path / host.name if host.name else "") == host.data_dir
     assert 2 == worker.consistent.expected_size == host.consistent.expected_size
+
+
+@pytest.mark.parametrize("is_listed", [True, False])
+def test_a_listed_host_counts_towards_the_quorum_even_if_a_visitor_runs_its_member(
+    tmp_path: Path, *, is_listed: bool
+) -> None:
+    place = replace(PLACE, is_listed=is_listed)
+    visitor = settings_of_process(config(tags={VISITOR_TAG: "yes"}), place)
+
+    assert is_listed == (VISITOR_TAG not in settings_of_host(visitor, place, tmp_path).tags)
 
 
 def test_a_configured_size_stays() -> None:
