@@ -231,7 +231,7 @@ class History:
         holders = {one.id for one in self._known.values() if one.holds_data and not one.leaving}
         wanted = min(self._config.replica_count, len(holders))
         placed = {holder for row in table.rows for holder in row.replicas}
-        if placed - holders or len(placed) < min(len(holders), len(table.rows)):
+        if not holders or placed - holders or len(placed) < min(len(holders), len(table.rows)):
             return
         if any(len(row.replicas) < wanted for row in table.rows):
             return
@@ -247,6 +247,8 @@ class History:
             return []
         if not self._membership.standing().has_quorum:
             return ["Nobody takes over while the cluster is below its member_quorum"]
+        if not any(member.holds_data for member in self._known.values()):
+            return ["Nobody takes over until a member with data starts"]
         if event.kind != "died":
             return ["Partitions are being moved"]
         owned, copies = many(event.owned, "partition"), many(event.copies, "copy", "copies")

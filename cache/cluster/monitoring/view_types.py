@@ -60,6 +60,8 @@ class CopyCounts(TypedDict):
     missing: int
     table: str
     missing_at_first: int
+    can_repair: bool
+    """Whether missing copies are replaced without an operator."""
     seconds_left: float | None
     lost: int
 

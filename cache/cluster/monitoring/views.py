@@ -88,7 +88,7 @@ def overview(picture: Picture) -> Overview:
     repairs = [one for one in picture.events if one["kind"] == "died" and not one["ended_at"]]
     at_first = max(missing, sum(one["copies"] for one in repairs))
     left = None
-    if repairs and missing < at_first and _standing(view).has_quorum:
+    if repairs and missing < at_first and _can_repair(view):
         left = (view["now"] - repairs[-1]["at"]) * missing / (at_first - missing)
     troubles = [one for one in picture.events if one["level"] != "note" or one["kind"] == "started"]
     problems = sorted(_problems(picture, rows), key=lambda one: LEVELS.index(one["level"]))
@@ -107,6 +107,7 @@ def overview(picture: Picture) -> Overview:
             "missing": view["missing"],
             "table": _table_text(picture),
             "missing_at_first": at_first,
+            "can_repair": _can_repair(view),
             "seconds_left": left,
             "lost": len(_lost(picture)),
         },
@@ -244,6 +245,15 @@ def _standing(view: ViewReport) -> Standing:
     )
 
 
+def _holder_count(view: ViewReport) -> int:
+    return sum(one["holds_data"] for one in view["members"])
+
+
+def _can_repair(view: ViewReport) -> bool:
+    """Return whether missing copies are replaced without an operator."""
+    return _standing(view).has_quorum and _holder_count(view) > 0
+
+
 def _table_text(picture: Picture) -> str:
     """Return a text that changes whenever the result of `partitions` does."""
     return f"{picture.view['table']}/{len(_lost(picture))}"
@@ -255,6 +265,9 @@ def _problem(level: Level, title: str, detail: str, todo: str) -> Problem:
 
 def _problems(picture: Picture, rows: list[MemberRow]) -> Iterator[Problem]:
     view, (needed, setting) = picture.view, picture.view["replica_quorum"]
+    if not (holder_count := _holder_count(view)):
+        detail = "Only members with data=False run, so every call of a map fails."
+        yield _problem("act", "No member holds data.", detail, "Start a member with data.")
     if lost := _lost(picture):
         title = f"{many(len(lost), 'partition')} lost all copies."
         because = next(one["because"] for one in _recent(picture, "lost") if one["partitions"])
@@ -266,8 +279,9 @@ def _problems(picture: Picture, rows: list[MemberRow]) -> Iterator[Problem]:
     elif not _standing(view).has_quorum:
         detail = f"{view['quorum_count']} are here, and member_quorum is {view['member_quorum']}."
         yield _problem("act", "Too few members to serve.", detail, "Start the missing ones.")
-    elif (count := sum(bool(row["holds_data"]) for row in rows)) < needed and needed > 1:
-        detail = f"{many(count, 'member holds', 'members hold')} data, and {setting} is {needed}."
+    elif 0 < holder_count < needed:
+        holders = many(holder_count, "member holds", "members hold")
+        detail = f"{holders} data, and {setting} is {needed}."
         yield _problem("act", "Too few members to serve.", detail, "Start the missing ones.")
     yield from _problems_of_groups(picture)
     for event in _recent(picture, "healed")[:1]:
@@ -316,8 +330,8 @@ def _problems_of_members(
     def named(state: str) -> str:
         return listed([row["name"] for row in rows if row["state"] == state])
 
-    if named("dead") and not _standing(view).has_quorum:
-        detail = "Nobody takes over below the member_quorum."
+    if named("dead") and not _can_repair(view):
+        detail = "Nobody takes over until more members run."
         if view["unheld"]:
             detail += f" {many(view['unheld'], 'partition has', 'partitions have')} no live copy."
         yield _problem("look", f"{named('dead')} died.", detail, "Start a replacement.")
@@ -333,13 +347,13 @@ def _problems_of_members(
     if named("leaving"):
         detail = "The data is handed over first. Reads and writes go on."
         yield _problem("wait", f"Stopping {named('leaving')}.", detail, "Nothing to do.")
-    elif view["missing"] and not named("dead") and _standing(view).has_quorum:
+    elif view["missing"] and not named("dead") and _can_repair(view):
         detail = f"{many(view['missing'], 'copy is', 'copies are')} still missing."
         yield _problem("wait", "Copies are being made.", detail, "Nothing to do.")
     for row in [row for row in rows if row["slow"]][:3]:
         todo = "Look for a blocking call there, or a busy host."
         yield _problem("look", f"{row['name']} is slow.", row["why"] or "", todo)
-    is_alone = sum(bool(row["holds_data"]) for row in rows) == 1 and not named("dead")
+    is_alone = _holder_count(view) == 1 and not named("dead")
     if is_alone and view["replica_quorum"][0] == 1:
         detail = "One member holds all data. If it dies, the data is gone."
         yield _problem("note", "Yes, but it is alone.", detail, "Start a second one.")

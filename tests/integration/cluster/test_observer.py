@@ -771,6 +771,35 @@ async def test_no_repair_is_promised_below_the_member_quorum(cluster: TestCluste
     assert "wait" not in [one["level"] for one in problems]
 
 
+@pytest.mark.parametrize("stop", ["kill", "remove_member"])
+def test_no_repair_is_promised_while_no_member_holds_data(stop: str) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        await cluster.add_member(data=False)
+        for index in (0, 1):
+            await getattr(cluster, stop)(index)
+
+        for seconds in (30, views.RECENT):
+            await cluster.sleep(seconds)
+            overview = await look(cluster, "overview", at=2)
+            levels = {one["title"]: one["level"] for one in overview["problems"]}
+            assert ("No member holds data.", "act") == next(iter(levels.items()))
+            assert "wait" not in levels.values()
+            assert not overview["copies"]["can_repair"]
+
+        events = await look(cluster, "events", at=2)
+        last = next(one for one in events if one["kind"] in ("died", "left"))
+        assert ["Nobody takes over until a member with data starts"] == last["then"]
+
+        await cluster.add_member()
+        await cluster.sleep(30)
+        assert all(one["ended_at"] for one in await look(cluster, "events", at=2))
+        assert ["note"] == [
+            one["level"] for one in (await look(cluster, "overview", at=2))["problems"]
+        ]
+
+    run_cluster(scenario, world="simulated", size=2, partition_count=16)
+
+
 @cluster_test("simulated")
 async def test_many_maps_share_one_budget_of_size_samples_and_are_counted_rarely(
     cluster: TestCluster,
