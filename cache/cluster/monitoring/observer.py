@@ -50,7 +50,7 @@ Ask = Callable[[Address, str], Awaitable[object]]
 """Returns a report of the member at an address, as `Node.inspect` does, or raises `CacheError`."""
 
 ASK_TIMEOUT: Final = 0.7
-"""Seconds to wait for a member. The page allows three seconds for three questions in a row."""
+"""Seconds to wait for a member. The page waits three seconds, so four questions in a row may time out."""
 
 FRESH: Final = 0.9
 """Seconds for which answers are reused."""
@@ -91,9 +91,8 @@ class Observer:
 
     async def partitions(self) -> PartitionHolders:
         """Return the holders of each partition."""
-        return views.partitions(
-            await self.picture(), await self._report(self.seed, "table", TableReport)
-        )
+        picture = await self.picture()
+        return views.partitions(picture, await self._report(picture.seed, "table", TableReport))
 
     async def events(self) -> list[EventRow]:
         """Return the events that the oldest member has seen, newest first, with causes and consequences."""
@@ -135,13 +134,13 @@ class Observer:
 
     async def _explain(self, map_name: str, key: str | bytes | int) -> ExplainedKey:
         picture, what = await self.picture(), f"explain:{map_name}:{encode_key(key).hex()}"
-        found = await self._report(self.seed, what, KeyReport)
+        found = await self._report(picture.seed, what, KeyReport)
         owner, seed_name = found["owner"], picture.view["seen_by"]
         if owner is None or found["address"] is None or owner == seed_name:
             return {"map": map_name, "key": str(key), "seen_by": seed_name, **found}
         members = picture.view["members"]
         silent = {one["address"] for one in members if one["id"] not in picture.samples}
-        by_id = self._addresses(members)
+        by_id = _addresses(members, picture.seed)
         addresses = {one["name"]: by_id[one["id"]] for one in members}
         addresses[owner] = found["address"]  # It may have joined after the picture.
         for name in (owner, *found["copies"]):
@@ -166,7 +165,7 @@ class Observer:
             members = [one for one in members if _place(one) in map(_place, own)]
         # A member with another `http_bind` answers None, and is omitted like any invalid report.
         what = f"metrics:{http_bind}"
-        reports, _ = await self._ask_all(self._addresses(members), what, MetricsReport)
+        reports, _ = await self._ask_all(_addresses(members, self.seed), what, MetricsReport)
         return exposition(reports.values())
 
     async def picture(self) -> Picture:
@@ -191,7 +190,8 @@ class Observer:
 
     async def _ask_picture(self) -> Picture:
         view = await self.view()
-        addresses = self._addresses(view["members"])
+        seed = self.seed  # Another reader may change it during the questions below.
+        addresses = _addresses(view["members"], seed)
         samples, unreadable = await self._ask_all(addresses, "sample", SampleReport)
         holders = [one["id"] for one in view["members"] if one["holds_data"]]
         witness = [one for one in (*holders, *samples) if one in samples][:1]
@@ -209,6 +209,7 @@ class Observer:
         self._known = [one["address"] for one in view["members"]]
         return Picture(
             view=view,
+            seed=seed,
             addresses=answering,
             samples=samples,
             unreadable=unreadable | bad_history | bad_dropped,
@@ -218,10 +219,6 @@ class Observer:
     async def _ask_trends(self) -> list[TrendStep]:
         steps, _ = await self._ask_all((await self.picture()).addresses, "trends", list[TrendStep])
         return list(chain(*steps.values()))
-
-    def _addresses(self, members: list[ViewedMember]) -> dict[str, Address]:
-        """Return where to ask each member, by id. Call it right after `view`, which may change the seed."""
-        return {one["id"]: self.seed if one["is_self"] else one["address"] for one in members}
 
     async def _ask_all(
         self, addresses: Mapping[str, Address], what: str, kind: type[R]
@@ -242,6 +239,11 @@ class Observer:
 
     async def _report(self, address: Address, what: str, kind: type[R]) -> R:
         return validated(await self._ask(address, what), kind)
+
+
+def _addresses(members: list[ViewedMember], seed: Address) -> dict[str, Address]:
+    """Return where to ask each member, by id. The member that listed them was reached at `seed`."""
+    return {one["id"]: seed if one["is_self"] else one["address"] for one in members}
 
 
 def _keys_written_as(text: str) -> Iterator[int | bytes]:

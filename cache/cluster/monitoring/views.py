@@ -73,6 +73,8 @@ class Picture:
     """The reports that one round of questions has collected."""
 
     view: ViewReport
+    seed: Address
+    """The address from which the view came."""
     addresses: Mapping[str, Address]
     """The address from which each sample came, by id."""
     samples: Mapping[str, SampleReport]
@@ -145,13 +147,14 @@ def _slower_than_others(picture: Picture) -> dict[str, str]:
 
 
 def _is_replaced(picture: Picture, dead: MemberIdentity, death: EventRow) -> bool:
-    """Return whether a dead member came back, or a later one has started on its host."""
+    """Return whether a dead member came back, or a later one with data has started on its host."""
     live, since = picture.view["members"], picture.view["now"] - death["at"]
     stops = [event for event in _recent(picture, "left") if event["id"] > death["id"]]
     others: list[MemberIdentity] = [*live, *(one for event in stops for one in event["members"])]
     if any(dead["name"] == one["name"] or dead["address"] == one["address"] for one in others):
         return True
-    neighbours = [one["id"] for one in live if dead["host"] and dead["host"] == one["host"]]
+    holders = (one for one in live if one["holds_data"])
+    neighbours = [one["id"] for one in holders if dead["host"] and dead["host"] == one["host"]]
     samples = filter(None, map(picture.samples.get, neighbours))
     return any(sample["uptime"] < since for sample in samples)
 

@@ -374,6 +374,32 @@ async def test_a_member_is_not_asked_in_place_of_a_seed_that_fell_silent(
     assert 1 == asked.count((second, "trends"))
 
 
+@cluster_test("simulated", size=2, partition_count=16, replica_count=1)
+async def test_a_new_seed_does_not_explain_a_key_in_the_name_of_the_old_one(
+    cluster: TestCluster,
+) -> None:
+    """It would report the old one's keys as absent."""
+    nodes = {node.address: node for node in (node_of(cluster, 0), node_of(cluster, 1))}
+    first, second = nodes
+    await cluster.member(0).map("m").set_many(dict.fromkeys(range(30), 1))
+    key = next(key for key in range(30) if nodes[first].map("m").owner_of(key) == nodes[first].id)
+
+    async def ask(address: Address, what: str) -> Any:
+        if address not in nodes:
+            raise UnavailableError("frozen")
+        return await run_on(
+            cluster, [first, second].index(address), partial(nodes[address].inspect, what)
+        )
+
+    observer = Observer(ask, lambda: [first])
+    await observer.picture()
+    del nodes[first]
+    await observer.view()
+
+    with pytest.raises(UnavailableError):
+        await observer.explain("m", key)
+
+
 def test_a_death_is_a_warning_with_its_cause_and_consequences(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
@@ -408,6 +434,19 @@ async def test_an_earlier_death_does_not_return_after_a_planned_stop(cluster: Te
     await cluster.wait_for_convergence()
 
     assert [] == (await look(cluster, "overview"))["problems"]
+
+
+@cluster_test("simulated", size=2, partition_count=16)
+async def test_a_member_without_data_does_not_replace_a_dead_one(cluster: TestCluster) -> None:
+    await cluster.add_member(host="h")
+    await cluster.sleep(5)
+    await cluster.kill(2)
+    await cluster.sleep(30)
+
+    await cluster.add_member(host="h", data=False)
+    await cluster.sleep(5)
+
+    assert ["m2 died."] == [one["title"] for one in (await look(cluster, "overview"))["problems"]]
 
 
 def test_a_planned_stop_is_no_warning(caplog: pytest.LogCaptureFixture) -> None:
