@@ -17,7 +17,7 @@ from cache.durable.owner.runs import Runs
 from cache.durable.owner.shard import Shard
 from cache.durable.records import ENTITY, key_of
 from cache.durable.values import Failure, digest_of
-from cache.errors import UnavailableError
+from cache.errors import OverloadedError, UnavailableError
 
 
 class Turns:
@@ -49,7 +49,8 @@ class Turns:
                 " declare it with app.entity"
             )
         digest = digest_of(request.method, request.arguments)
-        async with self._locks.setdefault(request.target, asyncio.Lock()):
+        lock = await self._acquire(request.target)
+        try:
             self._shard.check()
             if (value := self._replies.find(request, digest)) is not None:
                 return Answer(value)
@@ -65,6 +66,21 @@ class Turns:
             if has_changed or request.is_reply_pinned:
                 self._replies.add(request, outcome[1], digest)
             return Answer(outcome[1])
+        finally:
+            lock.release()
+
+    async def _acquire(self, entity: str) -> asyncio.Lock:
+        """Take an entity's lock within half of `operation_timeout`, which leaves the other half to the turn.
+
+        Otherwise a long queue would begin each turn just before its deadline, and none would finish.
+        """
+        lock = self._locks.setdefault(entity, asyncio.Lock())
+        try:
+            async with asyncio.timeout(self._shard.workplace.config.operation_timeout / 2):
+                await lock.acquire()
+        except TimeoutError:
+            raise OverloadedError(f"{entity} is busy with other calls; call it later") from None
+        return lock
 
     async def _in_own_task(
         self, spec: EntitySpec, request: CallEntity, turn: Turn

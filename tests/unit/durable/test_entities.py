@@ -66,6 +66,38 @@ def test_turns_of_one_entity_never_overlap_and_others_do_not_wait() -> None:
     assert ([*range(1, 21)] * 2, 0.2, 20) == simulate(app, scenario)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("changes", [True, False])
+def test_workflows_that_queue_at_a_slow_entity_all_finish(changes: bool) -> None:
+    """A turn that began just before its deadline would be cancelled, and so would each next one."""
+    app = App("local://")
+
+    class Stock(Entity):
+        taken: int = 0
+
+        async def take(self) -> None:
+            await wait(4)
+            self.taken += changes
+
+        async def count(self) -> int:
+            return self.taken
+
+    stocks = app.entity(Stock)
+
+    @app.task
+    async def order() -> None:
+        await stocks["book"].take()
+
+    async def scenario() -> int:
+        runs = [await order.options(delay=number / 2).submit() for number in range(20)]
+        async with asyncio.timeout(3 * 20 * 4):
+            for run in runs:
+                await run.result()
+        return await stocks["book"].count()
+
+    assert 20 * changes == simulate(app, scenario)
+
+
 def test_a_crash_at_any_write_counts_each_call_once() -> None:
     app = App("local://")
     counters = app.entity(Counter)
