@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
-import tempfile
-from contextlib import ExitStack, suppress
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from io import FileIO
-from typing import IO, Any, Final
+from typing import Any, Final
 
 from cache.durable.config import Duration, seconds
 from cache.durable.errors import Fatal, TooLargeError
@@ -18,6 +18,9 @@ from cache.forks import watch
 
 OUTPUT_BYTES_MAX: Final = 256 * 1024
 """Bytes that are kept of the end of a command's stdout, and of its stderr."""
+
+PIPE_BYTES_MAX: Final = 1024 * 1024
+"""The most that a pipe holds, so one read of this size empties it."""
 
 KILL_DELAY: Final = 5.0
 """Seconds between SIGTERM and SIGKILL for a command that is stopped."""
@@ -78,8 +81,9 @@ async def shell(
     arguments = ["sh", "-c", command] if isinstance(command, str) else command
     limit = None if timeout is None else seconds("timeout", timeout)
     own = {} if (key := own_call_id()) is None else {"CACHE_CALL_ID": key}
+    tails = bytearray(), bytearray()
     with ExitStack() as files:
-        stdout, stderr = (files.enter_context(tempfile.TemporaryFile()) for _ in range(2))
+        stdout, stderr = (files.enter_context(_capture(tail)) for tail in tails)
         watched, held = os.pipe()
         files.callback(os.close, watched)
         # A forked child, such as that of a process pool, may outlive the worker.
@@ -100,7 +104,7 @@ async def shell(
             raise TimeoutError(f"the command took over timeout={limit:g} s") from None
         finally:
             await _stop(process)
-        result = CommandResult(code, _tail(stdout), _tail(stderr))
+    result = CommandResult(code, *(tail.decode(errors="replace") for tail in tails))
     if check and code:
         raise CommandError(code, result.stderr)
     return result
@@ -118,9 +122,28 @@ async def _stop(process: asyncio.subprocess.Process) -> None:
         await process.wait()
 
 
-def _tail(file: IO[bytes]) -> str:
-    file.seek(max(0, file.seek(0, os.SEEK_END) - OUTPUT_BYTES_MAX))
-    return file.read().decode(errors="replace")
+@contextmanager
+def _capture(tail: bytearray) -> Iterator[int]:
+    """Yield a pipe, and keep the end of its data in `tail`.
+
+    A file would be truncated by `>/dev/stderr`. With asyncio's pipes, `wait` would also wait for the
+    command's background processes.
+    """
+    loop, (source, sink) = asyncio.get_running_loop(), os.pipe()
+
+    def read() -> None:
+        with suppress(BlockingIOError):
+            tail.extend(os.read(source, PIPE_BYTES_MAX))
+            del tail[:-OUTPUT_BYTES_MAX]
+
+    with FileIO(source), FileIO(sink, "w"):
+        os.set_blocking(source, False)
+        loop.add_reader(source, read)
+        try:
+            yield sink
+        finally:
+            loop.remove_reader(source)
+        read()
 
 
 @dataclass(frozen=True, slots=True)

@@ -21,6 +21,7 @@ from cache.cli.commands import cli
 from cache.cluster import ClusterConfig, ConsistentConfig, JoinRequested, Node
 from cache.durable import App, SyncApp, TaskFailedError, http, shell
 from cache.durable import signal as wait_for_signal
+from cache.durable.ready import OUTPUT_BYTES_MAX
 from cache.errors import ConfigError, CorruptStorageError
 from tests.simulations.kills import ROOT, WORKERS, raft_urls, run_kills, running
 
@@ -343,6 +344,18 @@ async def test_a_command_reports_its_outcome_and_leaves_no_process(tmp_path: Pat
             assert b"" == await asyncio.to_thread(held_by_grandchild.read)
     with pytest.raises(TimeoutError, match="the command took over"):
         await shell("sleep 600", timeout=0.01)
+
+
+async def test_a_command_may_open_its_output_by_name() -> None:
+    done = await shell("echo a; echo b >/dev/stdout; echo c; echo d >&2; echo e >/dev/stderr")
+
+    assert ("a\nb\nc\n", "d\ne\n") == (done.stdout, done.stderr)
+
+
+async def test_only_the_end_of_a_long_output_is_kept() -> None:
+    done = await shell("head -c 3000000 /dev/zero; echo end")
+
+    assert "end\n".rjust(OUTPUT_BYTES_MAX, "\0") == done.stdout
 
 
 @pytest.mark.parametrize("reaction", ["exit", ":"])
