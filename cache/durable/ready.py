@@ -75,10 +75,11 @@ async def shell(
         command: a program with its arguments, or a line for `sh`. Never build a line from a user's input.
         timeout: the time after which `TimeoutError` is raised.
         cwd: the working directory.
-        env: further environment variables. `CACHE_CALL_ID` holds the `call_id()`.
+        env: further environment variables. `CACHE_CALL_ID` holds the `call_id()`. They pass through `sh`,
+            which may drop a name such as "a.b".
         check: whether an exit code other than 0 raises `CommandError`, so that the task is retried.
     """
-    arguments = ["sh", "-c", command] if isinstance(command, str) else command
+    arguments = ["/bin/sh", "-c", command] if isinstance(command, str) else command
     limit = None if timeout is None else seconds("timeout", timeout)
     own = {} if (key := own_call_id()) is None else {"CACHE_CALL_ID": key}
     tails = bytearray(), bytearray()
@@ -89,7 +90,7 @@ async def shell(
         # A forked child, such as that of a process pool, may outlive the worker.
         watch(files.enter_context(FileIO(held, "w")), FileIO.close)
         process = await asyncio.create_subprocess_exec(
-            *("sh", "-c", _WATCHED, "sh", *arguments),
+            *("/bin/sh", "-c", _WATCHED, "sh", *arguments),
             stdin=watched,
             stdout=stdout,
             stderr=stderr,

@@ -352,6 +352,10 @@ async def test_a_command_may_open_its_output_by_name() -> None:
     assert ("a\nb\nc\n", "d\ne\n") == (done.stdout, done.stderr)
 
 
+async def test_a_command_may_have_a_path_without_a_shell() -> None:
+    assert "/none\n" == (await shell("echo $PATH", env={"PATH": "/none"})).stdout
+
+
 async def test_only_the_end_of_a_long_output_is_kept() -> None:
     done = await shell("head -c 3000000 /dev/zero; echo end")
 
