@@ -261,7 +261,11 @@ class Failure(msgspec.Struct, frozen=True, array_like=True, gc=False):
             and not any("__init_subclass__" in vars(base) for base in one.__mro__[:-1])
         ]
         leaves = [one for one in kinds if not any(one in other.__mro__[1:] for other in kinds)]
-        members = {"__module__": plain.__module__, "__str__": lambda _: text}
+        members = {
+            "__module__": plain.__module__,
+            "__init__": Exception.__init__,  # That of a `UnicodeDecodeError` needs the whole input.
+            "__str__": lambda _: text,
+        }
         if leaves != [plain]:
             with suppress(TypeError):  # The classes cannot be combined.
                 error = self._instance(type(plain.__name__, tuple(leaves), members))

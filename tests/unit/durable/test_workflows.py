@@ -388,6 +388,24 @@ def test_an_error_that_cannot_be_rebuilt_keeps_its_classes_through_nested_steps(
     assert simulate(app, scenario)
 
 
+def test_a_decoding_error_keeps_its_class_although_its_input_is_too_large_to_keep() -> None:
+    app = App("local://")
+
+    @app.task(retries=0)
+    async def read() -> str:
+        return (bytes(20_000) + b"\xff").decode()
+
+    @app.task(retries=0)
+    async def flow() -> None:
+        with pytest.raises(UnicodeDecodeError, match="0xff in position 20000"):
+            await read()
+
+    async def scenario() -> None:
+        await (await flow.submit()).result()
+
+    simulate(app, scenario)
+
+
 def test_a_fatal_step_ends_its_run_even_if_its_class_is_local() -> None:
     app, calls = App("local://"), list[int]()
 
