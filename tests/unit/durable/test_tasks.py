@@ -6,7 +6,7 @@ import asyncio
 import enum
 import runpy
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import partial
@@ -35,7 +35,7 @@ from cache.durable import (
     task,
     token,
 )
-from cache.durable.store import Contents, MemoryStore, shard_of
+from cache.durable.store import Contents, MemoryStore, ShardWrite, shard_of
 from cache.durable.values import digest_of
 from cache.errors import CacheError, ClosedError, CodecError, ConfigError, OverloadedError
 from tests.unit.durable.worlds import crash, deploy, elapsed, simulate, simulate_crashes, wait
@@ -1013,3 +1013,23 @@ def test_a_member_pauses_before_it_reads_a_shard_again_whose_token_has_changed(
     simulate(app, scenario)
 
     assert 4 == len(instants) == len(set(instants))
+
+
+def test_a_result_is_shown_only_after_it_is_stored(monkeypatch: pytest.MonkeyPatch) -> None:
+    app, write = App("local://"), MemoryStore.write
+
+    async def write_slowly(store: MemoryStore, writes: Sequence[ShardWrite]) -> None:
+        await wait(1)
+        await write(store, writes)
+
+    @app.task
+    async def job() -> None:
+        await wait(0.5)
+
+    async def scenario() -> list[str]:
+        await (await job.submit()).result()
+        return [one.state for one in (await app.report()).runs()]
+
+    monkeypatch.setattr(MemoryStore, "write", write_slowly)
+
+    assert ["done"] == simulate(app, scenario)
