@@ -28,6 +28,7 @@ from cache.durable.messages import (
     PROGRESS,
     REQUESTS,
     Answer,
+    CallEntity,
     Progress,
     Request,
     Watch,
@@ -312,8 +313,11 @@ class Member:
         may_be_applied = False
 
         async def attempt() -> Answer:
+            # A step repeats for ever, so a turn that it begins must have the time to finish.
+            is_patient = isinstance(request, CallEntity) and request.is_step
+            own = self.loop.time() + self.config.operation_timeout if is_patient else deadline
             try:
-                return await self._ask_once(number, request, deadline)
+                return await self._ask_once(number, request, own)
             except ClosedError as error:  # Either member may have stopped during the call.
                 raise IndeterminateError(str(error)) from error
 

@@ -94,6 +94,44 @@ async def test_workers_share_the_shards_and_a_caller_gets_none(
     assert {} == caller.store.owned()
 
 
+class Stock(Entity):
+    async def look(self) -> None:
+        """Change nothing, so that no stored reply helps a caller that has stopped waiting."""
+        await wait(2)
+
+
+class Shop:
+    def __init__(self, ended: list[int]) -> None:
+        self.app = App("local://")
+        stock = self.app.entity(Stock)["x"]
+
+        @self.app.task
+        async def order(number: int) -> None:
+            await stock.look()
+            ended.append(number)
+
+        self.order = order
+
+
+@pytest.mark.slow
+def test_workflows_of_several_workers_that_queue_at_a_slow_entity_all_finish(
+    tmp_path: Path,
+) -> None:
+    ended: list[int] = []
+
+    async def scenario(host: Host[Shop]) -> None:
+        first, *_ = [await host.start() for _ in range(3)]
+        await wait(2)
+        for number in range(40):
+            await first.run(first.code.order.submit(number))
+            await wait(0.25)
+        await wait(40 * 2)
+
+    simulate_host(tmp_path, partial(Shop, ended), scenario)
+
+    assert list(range(40)) == sorted(ended)
+
+
 @on_host
 async def test_a_killed_owner_is_replaced_within_half_a_second(
     host: Host[Code], starts: Starts
