@@ -27,6 +27,7 @@ from cache.background import IS_INSPECTED
 from cache.durations import DEFAULT
 from cache.engines import MISSING, Engine, LoopEngine, Method, SyncFactory, engine_for
 from cache.errors import CacheError, ConfigError, LockLostError, SessionLostError
+from cache.flights import Loaded
 from cache.interface import Cache, CacheEntry, CacheStats, ConnectedCache, V
 from cache.keys import K, Key, Ttl, check_keys, check_tags
 from cache.opening import open_cache
@@ -536,13 +537,18 @@ class CacheMapping(MutableMapping[Key, V]):
         return value
 
     def setdefault(self, key: Key, default: Any = None) -> Any:  # Any: V, as the mapping holds
-        """Return the value of `key`. If it is absent, store `default` atomically and return that."""
-        while True:
-            value = self._cache.get(key, MISSING)
-            if value is not MISSING:
-                return value
-            if self._cache.add(key, default):
-                return default
+        """Return the value of `key`. If it is absent, store `default` atomically and return that.
+
+        `default` also replaces an unreadable value. Concurrent callers may then each get their own.
+        """
+        value = self._cache.get(key, MISSING)
+        if value is not MISSING:
+            return value
+        if self._cache.add(key, default):
+            return default
+        # Another caller was faster, or the value is unreadable. A load replaces only the latter.
+        value = self._cache.get_or_set(key, lambda: Loaded(default))
+        return self._cache.get(key, value)  # A write during the load wins.
 
     def update(self, other: Any = (), /, **more: Any) -> None:  # Any: mapping or pairs, as dict
         """Store the items of a mapping or of an iterable of pairs, and the keyword arguments."""

@@ -7,7 +7,7 @@ import json
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import DEFAULT, Mock
 
 import pytest
 
@@ -243,3 +243,12 @@ async def test_a_result_has_the_decoded_type_while_the_cache_fails(
     result: object = await away.cached(key="k")(lambda: (1, 2))()
 
     assert [1, 2] == result
+
+
+def test_setdefault_replaces_an_unreadable_value(monkeypatch: pytest.MonkeyPatch) -> None:
+    """`get` misses the key and `add` finds it, so repeating both would never end."""
+    with SyncCache.open(URL, serializer=Versioned()) as blocking:
+        blocking.set("k", "old")
+        monkeypatch.setattr(blocking, "add", Mock(wraps=blocking.add, side_effect=[DEFAULT]))
+
+        assert "new" == blocking.as_mapping().setdefault("k", "new") == blocking.get("k")

@@ -791,6 +791,15 @@ def test_a_mapping_of_it(cache: SyncCache[Any]) -> None:
     assert repr(mapping).startswith("<mapping of <SyncCache of <")
 
 
+def test_setdefault_returns_the_value_of_a_faster_caller(
+    cache: SyncCache[Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Another caller writes the key between the read and the `add`."""
+    monkeypatch.setattr(cache, "add", lambda key, value: not cache.set(key, "faster"))
+
+    assert "faster" == cache.as_mapping().setdefault("k", "own") == cache.get("k")
+
+
 def test_two_of_one_cache_share_a_lock() -> None:
     """Both are safe together."""
     local: LocalCache[int] = LocalCache()
