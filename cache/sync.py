@@ -241,9 +241,9 @@ class SyncCache(Generic[V]):
         """Return the value of `key`. If it is absent, call `factory` and store the result.
 
         One calling thread in the whole cluster runs `factory`, and the others wait. An error reaches every
-        waiting caller and is not stored. If the loading thread is interrupted, a `LocalCache` lets the next
-        thread load; in a cluster, the waiting callers get a `CacheError`. If the key is written or one of its
-        tags is invalidated during the load, the loaded value is not stored.
+        waiting caller and is not stored. If the loading thread is interrupted, a waiting caller loads
+        instead. If the key is written or one of its tags is invalidated during the load, the loaded value is
+        not stored.
 
         Args:
             key: the key to look up.

@@ -96,7 +96,7 @@ class Definition:
         self._module_spec = namespace.get("__spec__")
         """Identifies one import of the function's module."""
         self._file = _script_name(namespace.get("__file__"))
-        """Tells apart modules of one name, such as plugins. Equal code may read other globals."""
+        """Distinguishes modules of one name, such as plugins. Equal code may read other globals."""
         parts: list[object] = [self._file]
         for layer in layers:
             parts += (type(layer), getattr(layer, "__code__", None))

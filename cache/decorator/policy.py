@@ -92,7 +92,7 @@ class Freshness(enum.Enum):
 
 
 class Policy:
-    """Decides freshness, times to live and reload pauses for one function. It does no I/O."""
+    """Decides freshness, times to live and reload pauses for one function, and logs its failures."""
 
     def __init__(self, settings: Settings, function_name: str) -> None:
         self.settings = settings
