@@ -14,6 +14,9 @@ T = TypeVar("T")
 ITEMS_PER_TURN: Final = 500
 """Records or runs in one turn of the event loop. That many runs take approximately 20 ms."""
 
+REPLAYED_STEPS_PER_TURN: Final = 100
+"""Recorded steps of the replays that begin in one turn. A longer replay has its turn alone."""
+
 
 async def for_each(items: Iterable[T], action: Callable[[T], object]) -> None:
     """Call `action` with each item, and let other tasks run after every `ITEMS_PER_TURN`."""

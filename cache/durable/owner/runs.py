@@ -359,6 +359,8 @@ class Runs:
     async def _execute(self, run: _Run, execution: Execution, remote: RemoteSlot | None) -> None:
         with suppress(CacheError):  # The shard is lost, which the execution notices.
             await self._shard.commit()
+        if run.steps:
+            await self._pace_replay(run)
         if remote is None:
             outcome = await execute(execution)
         else:
@@ -366,6 +368,19 @@ class Runs:
         if run.execution is execution and not self._shard.is_lost:
             self._detach(run)
             self._conclude(run, execution.spec, outcome)
+
+    async def _pace_replay(self, run: _Run) -> None:
+        """Wait for a turn of the event loop with room for a replay, because a recorded step never yields."""
+        gate, granted = self._workplace.replays, asyncio.Event()
+
+        def on_granted() -> None:
+            granted.set()
+            asyncio.get_running_loop().call_soon(slot.release)
+
+        amounts = {gate: min(len(run.steps), gate.limit)}
+        slot = Slot([gate], on_granted, self._priority(run.record), amounts)
+        slot.request()
+        await granted.wait()
 
     def _abort_cleanup(self, run: _Run) -> None:
         warn_of_cleanup(run, "it took longer than cleanup_timeout")

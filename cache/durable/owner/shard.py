@@ -20,6 +20,7 @@ from cache.durable.owner.committer import Committer
 from cache.durable.owner.gates import Gate
 from cache.durable.owner.stalls import SoftGate
 from cache.durable.owner.threads import Threads
+from cache.durable.pacing import REPLAYED_STEPS_PER_TURN
 from cache.errors import CacheError, NotOwnerError
 
 
@@ -41,6 +42,8 @@ class Workplace:
     """Admits one of the runs that another crash would fail, so that such a crash fails only one."""
     spares: defaultdict[str, Gate] = field(default_factory=lambda: defaultdict(lambda: Gate(1)))
     """Admits, for each task, one step of a run that has no slot."""
+    replays: Gate = field(default_factory=lambda: Gate(REPLAYED_STEPS_PER_TURN))
+    """Has a unit for each recorded step that may be replayed in one turn of the event loop."""
     unfinished: Counter[str] = field(default_factory=Counter)
     """Number of runs, by queue or else by task."""
     attention: asyncio.Event = field(default_factory=asyncio.Event)

@@ -17,6 +17,7 @@ from cache.durable.locations import InMemory
 from cache.durable.member import Member
 from cache.durable.owner.shard import Shard
 from cache.durable.owner.stored_run import StoredRun
+from cache.durable.pacing import REPLAYED_STEPS_PER_TURN
 from cache.durable.records import ShardRecords
 from cache.durable.store import SHARD_COUNT, MemoryStore, shard_of
 from cache.errors import IndeterminateError
@@ -218,3 +219,37 @@ def test_a_retry_takes_effect_once_although_the_next_owners_clock_is_ahead(is_en
         return len(calls) + await tally.add() - 1
 
     assert 1 == simulate(app, scenario)
+
+
+def test_a_takeover_lets_heartbeats_pass_between_its_replays() -> None:
+    """A recorded step never yields, so the replays that begin together would block the loop together."""
+    app, turn, per_turn = App("local://"), [0], Counter[int]()
+
+    @app.task
+    async def save() -> None: ...
+
+    @app.task(queue="q")
+    async def load() -> None:
+        for _ in range(REPLAYED_STEPS_PER_TURN // 2):
+            await save()
+            per_turn[turn[0]] += 1
+        await wait(100)
+
+    def count_turn() -> None:
+        turn[0] += 1
+        if turn[0] < 100:
+            asyncio.get_running_loop().call_soon(count_turn)
+
+    async def scenario() -> None:
+        for _ in range(6):
+            await load.submit()
+        await wait(1)
+        per_turn.clear()
+        assert isinstance(app._location, InMemory)
+        app._location.store.renew()
+        count_turn()
+        await wait(1)
+
+    simulate(app, scenario)
+
+    assert [REPLAYED_STEPS_PER_TURN] * 3 == list(per_turn.values())
