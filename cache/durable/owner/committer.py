@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
@@ -28,6 +29,9 @@ logger = logging.getLogger(__name__)
 
 PENDING_BYTES_MAX: Final = 64 * 1024 * 1024
 """Bytes of unwritten changes above which new requests are rejected."""
+
+STALLED_WRITE: Final = 1.0
+"""Seconds after which a write, including its repetitions, counts as a stall of the store."""
 
 
 @dataclass(slots=True)
@@ -60,11 +64,19 @@ class Committer:
         self._task: asyncio.Task[None] | None = None
         self._problem = ""
         """The error of the store; empty while it works."""
+        self._write_began_at = math.inf
+        """The loop's time at the start of the current write; infinite between writes."""
+        self._stall_ended_at = -math.inf
 
     @property
     def has_stopped(self) -> bool:
         """Whether `run` was cancelled. That is also the first sign of an event loop that shuts down."""
         return self._task is not None and self._task.cancelling() > 0
+
+    def has_stalled(self, *, within: float) -> bool:
+        """Return whether the store stalls now, or has done so in the last `within` seconds."""
+        now = asyncio.get_running_loop().time()
+        return now - self._write_began_at > STALLED_WRITE or now - self._stall_ended_at < within
 
     def check_writable(self) -> None:
         """Raise a `RejectedError` if the store fails or is far behind."""
@@ -99,14 +111,18 @@ class Committer:
 
     async def run(self) -> None:
         """Write until cancelled."""
-        self._task = asyncio.current_task()
+        self._task, loop = asyncio.current_task(), asyncio.get_running_loop()
         writing: dict[Ownership, _Batch] = {}
         try:
             while True:
                 await self._wake.wait()
                 self._wake.clear()
                 writing, self._pending, self._pending_bytes = self._pending, {}, 0
+                self._write_began_at = loop.time()
                 await BACKGROUND.run(partial(self._write, writing), on_error=self._note_problem)
+                if loop.time() - self._write_began_at > STALLED_WRITE:
+                    self._stall_ended_at = loop.time()
+                self._write_began_at = math.inf
         finally:
             for batch in (*writing.values(), *self._pending.values()):
                 batch.finish(IndeterminateError("the worker stopped during the write"))

@@ -232,8 +232,17 @@ class RunSeat:
         shard, self._on_timeout = self._run.shard, on_timeout
         shard.cancel_timer(self)
         if on_timeout is not None:
-            workplace = shard.workplace
-            shard.at(self, workplace.clock.wall() + workplace.config.cleanup_timeout, on_timeout)
+            ends_at = shard.workplace.clock.wall() + shard.workplace.config.cleanup_timeout
+            shard.at(self, ends_at, partial(self._expire, on_timeout))
+
+    def _expire(self, on_timeout: Callable[[], None]) -> None:
+        """Call `on_timeout`, or restart the limit if the body has not had the whole time for itself."""
+        workplace = self._run.shard.workplace
+        has_stalled = workplace.committer.has_stalled(within=workplace.config.cleanup_timeout)
+        if has_stalled or (self.execution is not None and not self.execution.is_under_way):
+            self._limit(on_timeout)
+        else:
+            on_timeout()
 
     def _check_replay(self, left: float) -> None:
         """Give the slow replay of a cancelled run more time, or interrupt it where it is."""

@@ -264,3 +264,54 @@ def test_the_timeout_of_a_cancelled_step_does_not_interrupt_its_clean_up() -> No
     simulate(app, scenario)
 
     assert ["refund"] == calls
+
+
+@pytest.mark.parametrize("has_moved", [False, True])
+@pytest.mark.parametrize("outage", [8, 15, 59])
+@pytest.mark.parametrize("is_full", [False, True])
+def test_a_clean_up_waits_for_a_store_that_is_full_or_slow(
+    has_moved: bool, outage: int, is_full: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The clean-up then has its whole time, and still ends if it hangs."""
+    app, calls = App("local://"), list[str]()
+
+    @app.task
+    async def refund() -> None:
+        await wait(9)
+        calls.append("refund")
+
+    @app.task
+    async def flow() -> None:
+        try:
+            await signal("go")
+        except asyncio.CancelledError:
+            await refund()
+            await wait(12)
+            calls.append("late")
+            raise
+
+    async def scenario() -> None:
+        run = await flow.submit()
+        await wait(1)
+        if has_moved:
+            await crash(app)
+        assert isinstance(app._location, InMemory)
+        write, ends_at = app._location.store.write, elapsed() + outage
+
+        async def write_later(writes: Sequence[ShardWrite]) -> None:
+            if (left := ends_at - elapsed()) > 0:
+                if is_full:
+                    raise OSError("the disk is full")
+                await wait(left)
+            await write(writes)
+
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(app._location.store, "write", write_later)
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(run.cancel(), 3)
+            await wait(100)
+
+    simulate(app, scenario)
+
+    assert ["refund"] == calls
+    assert "it took longer than cleanup_timeout" in caplog.text
