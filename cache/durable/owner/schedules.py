@@ -35,6 +35,7 @@ class Schedules:
         self._workplace = shard.workplace
         self._runs = runs
         self._tasks: list[asyncio.Task[None]] = []
+        self._has_stopped = False
 
     def start_schedule(
         self, spec: TaskSpec, schedule: Schedule, stored: ScheduleRecord | None
@@ -55,7 +56,7 @@ class Schedules:
 
     def stop(self) -> None:
         """Cancel all schedules and singletons."""
-        tasks, self._tasks = self._tasks, []
+        tasks, self._tasks, self._has_stopped = self._tasks, [], True
         for task in tasks:
             task.cancel()
 
@@ -86,10 +87,10 @@ class Schedules:
             self._shard.put(key_of(SCHEDULE, spec.name), record)
 
     async def _keep_running(self, spec: TaskSpec) -> None:
-        workplace, task = self._workplace, asyncio.current_task()
+        workplace = self._workplace
         CURRENT.set(Frame(spec.name, self._shard.token, spec.version))
         error, failures = None, 0
-        while task in self._tasks:  # The function may have swallowed the cancellation.
+        while not self._has_stopped:  # The function may have swallowed the cancellation.
             record = SingletonRecord(workplace.member, workplace.clock.wall(), error)
             self._shard.put(key_of(SINGLETON, spec.name), record)
             with suppress(CacheError):
@@ -103,7 +104,7 @@ class Schedules:
             error = str(Failure.of(spec.cancelled_error())) if call.cancelled() else call.result()
             has_lasted = workplace.clock.monotonic() - started_at > BACKOFF_MAX
             failures = 1 if error is None or has_lasted else failures + 1
-            if task in self._tasks:
+            if not self._has_stopped:
                 await asyncio.sleep(backoff(spec.backoff, failures, workplace.rng))
 
     async def _call(self, spec: TaskSpec) -> str | None:

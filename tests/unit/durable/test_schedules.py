@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from datetime import UTC, datetime
 from typing import Any
 from zoneinfo import ZoneInfo
@@ -193,3 +194,20 @@ def test_a_task_cannot_be_declared_again_as_a_schedule() -> None:
 
     with pytest.raises(ConfigError, match="report is a task already"):
         app.cron("0 15 * * *", name="afternoon")(report)
+
+
+@pytest.mark.skipif(sys.version_info < (3, 12), reason="Python 3.11 has no eager tasks")
+def test_a_singleton_runs_on_a_loop_with_eager_tasks() -> None:
+    """An eager task begins before the call that creates it has returned."""
+    app, started = App("local://"), asyncio.Event()
+
+    @app.singleton
+    async def relay() -> None:
+        started.set()
+
+    async def scenario() -> None:
+        asyncio.get_running_loop().set_task_factory(vars(asyncio)["eager_task_factory"])
+        async with app, asyncio.timeout(10):
+            await started.wait()
+
+    asyncio.run(scenario())
