@@ -82,7 +82,10 @@ class Entities(Generic[E]):
         return cast(E, _Reference(own, self._spec.kind.__name__, methods, self._call))
 
     def options(self, *, key: str) -> Entities[E]:
-        """Return these entities with a key for one call. A repetition of that call gets the first result."""
+        """Return these entities with a key for one call. A repetition of that call gets the first result.
+
+        A call that raised has changed nothing, so its repetition runs again.
+        """
         return Entities(self._spec, self._caller, self._tasks, check_name("key", key))
 
     async def _call(self, entity_id: str, method: str, /, *args: object, **kwargs: object) -> Any:

@@ -29,7 +29,7 @@ from cache.errors import CodecError
 T = TypeVar("T")
 
 DEPTH_MAX: Final = 64
-"""Steps inside steps. Each level takes several frames of Python's stack."""
+"""Number of levels to which steps may nest. Each level takes several frames of Python's stack."""
 
 CLEANUP_OFFSET: Final = 1_000_000
 """A cancelled branch numbers its further steps after this one. Their ids must not depend on the place of
@@ -133,7 +133,7 @@ class Branch(Frame):
         """The asyncio tasks of the enclosing branches, and of this one."""
         self._count = 0
         self._cancellations = self._task.cancelling()
-        """Those of the task before this branch began. The body of a clean-up step begins after one."""
+        """Number of the task's cancellations before this branch began. A clean-up step begins after one."""
         self._is_interrupted = False
         """Whether a cancellation has left a step without an outcome."""
         self._limits = limits

@@ -1,6 +1,7 @@
 """`Replies`: the results of calls that changed something, so that a repeated call takes effect once.
 
-A call that failed or changed nothing has no stored reply. A *fence* prevents this race for such a step:
+A call that failed has no stored reply, and neither has a turn without a key that changed nothing. A *fence*
+prevents this race for such a step:
 
 1. A worker hangs just before it sends the step.
 2. Its successor sends the step, and records that it had no effect.
