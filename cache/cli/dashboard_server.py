@@ -114,7 +114,7 @@ async def _require_cluster_or_work(
 ) -> None:
     try:
         await observer.view()
-    except CacheError as error:
+    except UnavailableError as error:
         if work is not None:
             with suppress(ConfigError):
                 await work.read("work", {})

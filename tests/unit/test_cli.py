@@ -100,6 +100,12 @@ def run(*arguments: str) -> Result:
 # -- usage ---------------------------------------------------------------------------------------
 
 
+@pytest.mark.parametrize("command", ["members", "events", "pending", "dashboard"])
+@pytest.mark.parametrize("option", ["--at", "--secret"])
+def test_a_bad_address_or_secret_is_wrong_usage(command: str, option: str) -> None:
+    assert 2 == run(command, option, "x:y").exit_code
+
+
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [

@@ -181,6 +181,8 @@ class Observer:
         for seed in dict.fromkeys((*seeds, *known)):
             try:
                 view = await self._report(seed, "view", ViewReport)
+            except ConfigError:
+                raise  # The caller's own address or secret is invalid, so nobody was asked.
             except CacheError as error:
                 problem = str(error)
             else:
