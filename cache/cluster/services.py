@@ -245,6 +245,7 @@ def _build_upper_layers(
     consistent = _consistent(consensus, clock, scope)
     maps = OpenMaps(router, NearReader(router, scope, metrics))
     history, meter = History(membership, replication, repair), Meter(replication, map_owner, maps)
+    stores, pid = map_owner.stores, context.environment.pid()
     return Services(
         membership=membership,
         partitions=partitions,
@@ -265,13 +266,7 @@ def _build_upper_layers(
         leaving=leaving,
         inspection=inspection,
         monitoring=Monitoring(
-            inspection,
-            membership,
-            replication,
-            history,
-            meter,
-            metrics,
-            pid=context.environment.pid(),
+            inspection, membership, replication, history, meter, metrics, stores=stores, pid=pid
         ),
         work_link=WorkLink(agreed, ShardCalls(context.rpc), membership, consistent, timekeeping),
     )

@@ -110,7 +110,7 @@ class MapOwner:
         self._commits = commits
         self._processors = processors
         self._leases = leases
-        self._stores = stores
+        self.stores = stores
         self.changes, self.near = changes, near
         self.through, self.behind = through, behind
         self._config = replication.config
@@ -257,7 +257,7 @@ class MapOwner:
     def _on_set(self, message: Set, peer: Peer | None) -> Answer:
         replication, name, key = self._replication, message.map, message.key
         replication.check_size(key, message.value)
-        if name in self._stores.writing:
+        if name in self.stores.writing:
             return self._write(message, self._decide_set)
         # The rest is `_write` for a map without a store. It builds no records, so that it can join a batch.
         ownership = replication.admit(message.partition)
@@ -285,9 +285,9 @@ class MapOwner:
 
         A retry gets the response of the first attempt.
         """
-        if message.map in self._stores.through:
-            return self.through.write(message, decide, self._repeated, self._stores.deadline())
-        ownership = self._stores.admit(
+        if message.map in self.stores.through:
+            return self.through.write(message, decide, self._repeated, self.stores.deadline())
+        ownership = self.stores.admit(
             message.map, message.partition, message.key, frees=is_removal(message)
         )
         if (answer := self._repeated(message, ownership)) is not None:
@@ -295,8 +295,8 @@ class MapOwner:
         entry, reply, records = decide(message, ownership)
         if entry is None:
             return reply
-        self._stores.check_memory(message.map, ownership, message.key, entry)
-        changes = self._stores.changes(message.map, message.key, entry)
+        self.stores.check_memory(message.map, ownership, message.key, entry)
+        changes = self.stores.changes(message.map, message.key, entry)
         touched = ownership.replica.entry(message.map, message.key) if is_touch(message) else None
         pending = self._commits.commit(ownership, changes, records, merging=is_loaded(entry))
         if self._leases.granted:
@@ -370,7 +370,7 @@ class MapOwner:
         reply = unpack_reply(done.result)
         if isinstance(reply, Failure):
             raise failure_to_exception(reply)
-        keys = self._stores.keys(message.map, message.key)
+        keys = self.stores.keys(message.map, message.key)
         if isinstance(message, Execute):
             keys = [*keys, *((message.map, key) for key in message.others)]
         pending = self._commits.repeat(ownership, done, *keys)
@@ -384,7 +384,7 @@ class MapOwner:
         *,
         outdates: bool = False,
     ) -> Decision:
-        stamper = self._stores.stamper(message.map)
+        stamper = self.stores.stamper(message.map)
         # This may be a retry whose first attempt still waits in a pipeline, behind calls of the store.
         may_run_again = message.map in self._config.stores
         try:
@@ -398,7 +398,7 @@ class MapOwner:
             raise
         if outdates:
             self._leases.outdate((message.partition, message.map, message.key))
-        if entry is None and outdates and message.map in self._stores.writing:
+        if entry is None and outdates and message.map in self.stores.writing:
             entry = stamper.tombstone()  # The key is absent here, but the store may have it.
         if entry is None and may_run_again:
             self._remember_unchanged(message, reply)
@@ -406,9 +406,9 @@ class MapOwner:
 
     def _on_set_many(self, message: SetMany, peer: Peer | None) -> Answer:
         name = message.map
-        if name in self._stores.through:
+        if name in self.stores.through:
             return self._set_many_through(message)
-        if name in self._stores.behind:
+        if name in self.stores.behind:
             return settle_each([self._try(self._on_set, each) for each in _sets_of(message)])
         self._replication.check_size(
             max(message.keys, key=len, default=b""), max(message.values, key=len, default=b"")
@@ -449,14 +449,14 @@ class MapOwner:
         for request in requests:
             self._replication.check_size(request.key, request.value)
         answers = await self.through.write_many(
-            requests, self._decide_set, self._repeated, self._stores.deadline()
+            requests, self._decide_set, self._repeated, self.stores.deadline()
         )
         return await settle_each(answers)
 
     async def _on_pipelined(self, message: Pipelined, peer: Peer | None) -> Reply:
         broken: dict[tuple[str, bytes], None] = {}
         answers: list[Answer | CacheError] = []
-        deadline, is_overdue = self._stores.deadline(), False
+        deadline, is_overdue = self.stores.deadline(), False
         for request in [_part_of_pipeline(body) for body in message.requests]:
             if is_overdue:
                 answers.append(overdue(request.map))

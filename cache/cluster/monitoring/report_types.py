@@ -89,6 +89,7 @@ class ViewReport(TypedDict):
     awaits_approval: bool
     member_quorum: Count
     quorum_count: Count
+    min_members: NotRequired[Count]
     replica_quorum: tuple[Count, str]
     """The higher one of `read_quorum` and `write_quorum`, and its name."""
     table: str
@@ -202,6 +203,11 @@ class SampleReport(Measurements):
     """The counts of `NodeStats` that keep the member from being settled."""
     memory: Count
     memory_limit: Count | None
+    is_memory_full: NotRequired[bool]
+    is_clock_wrong: NotRequired[bool]
+    failing_stores: NotRequired[list[str]]
+    full_queues: NotRequired[list[str]]
+    """The names of maps, like `failing_stores`."""
     groups: dict[str, GroupReport]
 
 

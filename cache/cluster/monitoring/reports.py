@@ -22,6 +22,7 @@ from cache.cluster.monitoring.report_types import (
 )
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.routing.updates import format_version
+from cache.cluster.stores.stores import Stores
 from cache.errors import UnavailableError
 from cache.metrics import Metrics
 
@@ -38,6 +39,7 @@ class Monitoring:
         meter: Meter,
         metrics: Metrics,
         *,
+        stores: Stores,
         pid: int | None,
     ) -> None:
         self.meter = meter
@@ -48,6 +50,7 @@ class Monitoring:
         self._config = replication.config
         self._history = history
         self._metrics = metrics
+        self._stores = stores
         self._pid = pid
 
     def answer(self, what: str) -> object:
@@ -98,6 +101,7 @@ class Monitoring:
             "awaits_approval": standing.awaits_approval,
             "member_quorum": standing.member_quorum,
             "quorum_count": standing.quorum_count,
+            "min_members": config.min_members,
             "replica_quorum": max(
                 (config.read_quorum, "read_quorum"), (config.write_quorum or 1, "write_quorum")
             ),
@@ -119,6 +123,10 @@ class Monitoring:
             "unfinished": {name: status[name] for name in UNFINISHED if status[name]},
             "memory": self._replication.budget.usage.bytes,
             "memory_limit": status["memory_bytes_max"],
+            "is_memory_full": self._replication.budget.is_full(),
+            "is_clock_wrong": bool(self._metrics.snapshot()["clock.wrong_by"]),
+            "failing_stores": self._stores.failing(),
+            "full_queues": self._stores.full_queues(),
             "groups": self._inspect("consensus"),
         }
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from statistics import median_low
 from typing import Final, cast, get_args
 
-from cache.cluster.ids import PROCESS_TAG, Address, tagged_pid
+from cache.cluster.ids import PROCESS_TAG, VISITOR_TAG, Address, tagged_pid
 from cache.cluster.membership.standing import Standing
 from cache.cluster.monitoring.histogram import add_up, percentiles, quantile
 from cache.cluster.monitoring.report_types import (
@@ -45,6 +45,7 @@ from cache.cluster.monitoring.view_types import (
 )
 from cache.cluster.monitoring.words import listed, many, span
 from cache.cluster.raft.directory import replica_member
+from cache.cluster.raft.status import NOT_CREATED
 from cache.codec import decode_key
 from cache.errors import CodecError
 
@@ -93,7 +94,8 @@ def overview(picture: Picture) -> Overview:
     if repairs and missing < at_first and _can_repair(view):
         left = (view["now"] - repairs[-1]["at"]) * missing / (at_first - missing)
     troubles = [one for one in picture.events if one["level"] != "note" or one["kind"] == "started"]
-    problems = sorted(_problems(picture, rows), key=lambda one: LEVELS.index(one["level"]))
+    outages = list(_outages(picture))
+    problems = sorted(_problems(picture, rows, outages), key=lambda one: LEVELS.index(one["level"]))
     return {
         "now": view["now"],
         "cluster": view["cluster"],
@@ -113,7 +115,7 @@ def overview(picture: Picture) -> Overview:
             "seconds_left": left,
             "lost": len(_lost(picture)),
         },
-        "restart": _restart(picture, rows),
+        "restart": _restart(picture, rows, outages),
     }
 
 
@@ -257,6 +259,14 @@ def _can_repair(view: ViewReport) -> bool:
     return _standing(view).has_quorum and _holder_count(view) > 0
 
 
+def _serves_after_leaves(view: ViewReport) -> bool:
+    """Return whether the members that are not leaving meet all quorums."""
+    staying = [one for one in view["members"] if not one["leaving"]]
+    voices = sum(VISITOR_TAG not in one["tags"] for one in staying)
+    holders = sum(one["holds_data"] for one in staying)
+    return voices >= view["member_quorum"] and holders >= view["replica_quorum"][0]
+
+
 def _table_text(picture: Picture) -> str:
     """Return a text that changes whenever the result of `partitions` does."""
     return f"{picture.view['table']}/{len(_lost(picture))}"
@@ -266,16 +276,13 @@ def _problem(level: Level, title: str, detail: str, todo: str) -> Problem:
     return {"level": level, "title": title, "detail": detail, "todo": todo}
 
 
-def _problems(picture: Picture, rows: list[MemberRow]) -> Iterator[Problem]:
+def _outages(picture: Picture) -> Iterator[Problem]:
+    """Yield each lasting reason for which calls or readiness fail. Any of them forbids a restart."""
     view, (needed, setting) = picture.view, picture.view["replica_quorum"]
     if not (holder_count := _holder_count(view)):
         detail = "Only members with data=False run, so every call of a map fails."
         yield _problem("act", "No member holds data.", detail, "Start a member with data.")
-    if lost := _lost(picture):
-        title = f"{many(len(lost), 'partition')} lost all copies."
-        because = next(one["because"] for one in _recent(picture, "lost") if one["partitions"])
-        detail = f"{because} Their keys are gone, unless that is a split."
-        yield _problem("act", title, detail, "Load them again. A higher replica_count prevents it.")
+    holders = many(holder_count, "member holds", "members hold")
     if view["awaits_approval"]:
         title, todo = f"{view['seen_by']} waits for approval.", "Run `cache approve` at a member."
         yield _problem("act", title, "It has found a cluster, and rejects every call.", todo)
@@ -283,10 +290,85 @@ def _problems(picture: Picture, rows: list[MemberRow]) -> Iterator[Problem]:
         detail = f"{view['quorum_count']} are here, and member_quorum is {view['member_quorum']}."
         yield _problem("act", "Too few members to serve.", detail, "Start the missing ones.")
     elif 0 < holder_count < needed:
-        holders = many(holder_count, "member holds", "members hold")
         detail = f"{holders} data, and {setting} is {needed}."
         yield _problem("act", "Too few members to serve.", detail, "Start the missing ones.")
-    yield from _problems_of_groups(picture)
+    elif 0 < holder_count < (wanted := view.get("min_members", 1)):
+        detail = (
+            f"{holders} data, and min_members is {wanted}. Calls work, but `cache ready` fails."
+        )
+        yield _problem("act", "Too few members to be ready.", detail, "Start the missing ones.")
+    samples = picture.samples.values()
+    if names := listed([one["name"] for one in samples if one.get("is_memory_full")]):
+        detail = "Eviction frees too little, so writes that need more memory fail."
+        todo = "Delete entries, add members, or raise limits.memory_bytes_max."
+        yield _problem("act", f"The memory of {names} is full.", detail, todo)
+    if names := listed(sorted({name for one in samples for name in one.get("full_queues", ())})):
+        title, todo = f"The write-behind queue of {names} is full.", "Check the database."
+        yield _problem("act", title, "Writes fail until the store has caught up.", todo)
+    yield from _outages_of_groups(picture)
+
+
+def _outages_of_groups(picture: Picture) -> Iterator[Problem]:
+    rows, title = groups(picture), "No locks can be acquired."
+    for name in dict.fromkeys(row["name"] for row in rows):
+        group, *others = (row for row in rows if row["name"] == name)
+        reports = [one["groups"][name] for one in picture.samples.values() if name in one["groups"]]
+        delays = [one["waits_for"] for one in reports if one["waits_for"].startswith(NOT_CREATED)]
+        if others:
+            detail = "They were created apart and never merge, so a lock can have two holders."
+            todo = "Choose one, and restart the other's members without their data."
+            yield _problem("act", f"{len(others) + 1} groups have the name {name}.", detail, todo)
+        elif group["spare"] < 0:
+            detail = f"The group {name} has no majority of its voters."
+            yield _problem("act", title, detail, _remedy_for_majority(picture, group))
+        elif delays and not any(one["uuid"] for one in reports):
+            todo = "Start the missing members, or lower consistent.expected_size."
+            yield _problem("act", title, f"The group {name} is needed, but {delays[0]}.", todo)
+
+
+def _remedy_for_majority(picture: Picture, group: GroupRow) -> str:
+    if _halted(picture):
+        return "Restart its voters, after you have repaired those that stopped."
+    live = {one["name"] for one in picture.view["members"]}
+    absent = [one["member"] for one in group["voters"] if one["member"] not in live]
+    start = (
+        f"Start {listed(absent) or 'its voters'} again. " if absent or not group["voters"] else ""
+    )
+    return (
+        f"{start}If most voters have lost their logs, as a restart without data_dir does, the group is"
+        ' lost and needs `give_up`: see "When a group is lost" in the documentation.'
+    )
+
+
+def _halted(picture: Picture) -> dict[str, str]:
+    """Return why replicas have stopped, by the name of their member."""
+    return {
+        sample["name"]: info["halted"]
+        for sample in picture.samples.values()
+        for info in sample["groups"].values()
+        if info["halted"]
+    }
+
+
+def _problems(picture: Picture, rows: list[MemberRow], outages: list[Problem]) -> Iterator[Problem]:
+    view, samples = picture.view, picture.samples.values()
+    yield from outages
+    if lost := _lost(picture):
+        title = f"{many(len(lost), 'partition')} lost all copies."
+        because = next(one["because"] for one in _recent(picture, "lost") if one["partitions"])
+        detail = f"{because} Their keys are gone, unless that is a split."
+        yield _problem("act", title, detail, "Load them again. A higher replica_count prevents it.")
+    if halted := _halted(picture):
+        title = f"The log for locks has stopped on {listed(list(halted))}."
+        todo = "Remove the cause that the member has logged, and restart it."
+        yield _problem("look", title, f"The reason: {next(iter(halted.values()))}.", todo)
+    if names := listed(sorted({name for one in samples for name in one.get("failing_stores", ())})):
+        detail = "Its latest calls on a member failed. This notice ends when one succeeds there."
+        yield _problem("look", f"The store of {names} fails.", detail, "Check the database.")
+    if names := listed([one["name"] for one in samples if one.get("is_clock_wrong")]):
+        detail = "Maps use the cluster's time. Durable work may wait until most hosts agree."
+        todo = "Repair the host's time service."
+        yield _problem("look", f"The clock of {names} is wrong.", detail, todo)
     for event in _recent(picture, "healed")[:1]:
         if count := len(event["dropped"]):
             bound = "at least " if count >= DROPPED_MAX else ""
@@ -297,42 +379,18 @@ def _problems(picture: Picture, rows: list[MemberRow]) -> Iterator[Problem]:
         detail = f"The figures are incomplete ({next(iter(picture.unreadable.values()))})."
         todo = "Run the same release on all members, and here."
         yield _problem("look", f"The report of {names} cannot be read.", detail, todo)
-    yield from _problems_of_members(view, rows, has_lost=bool(lost or view["unheld"]))
-
-
-def _problems_of_groups(picture: Picture) -> Iterator[Problem]:
-    rows = groups(picture)
-    halted = {
-        sample["name"]: info["halted"]
-        for sample in picture.samples.values()
-        for info in sample["groups"].values()
-        if info["halted"]
-    }
-    for name in dict.fromkeys(row["name"] for row in rows):
-        group, *others = (row for row in rows if row["name"] == name)
-        if others:
-            detail = "They were created apart and never merge, so a lock can have two holders."
-            todo = "Choose one, and restart the other's members without their data."
-            yield _problem("act", f"{len(others) + 1} groups have the name {name}.", detail, todo)
-        elif group["spare"] < 0:
-            gone = [one["member"] for one in group["voters"] if one["state"] == "gone"]
-            todo = f"Start {listed(gone) or 'its voters'} again."
-            if halted:
-                todo = "Restart its voters, after you have repaired those that stopped."
-            detail = f"The group {name} has no majority of its voters."
-            yield _problem("act", "No locks can be acquired.", detail, todo)
-    if reason := next(iter(halted.values()), None):
-        title = f"The log for locks has stopped on {listed(list(halted))}."
-        todo = "Remove the cause that the member has logged, and restart it."
-        yield _problem("look", title, f"The reason: {reason}.", todo)
+    yield from _problems_of_members(
+        view, rows, has_lost=bool(lost or view["unheld"]), has_outage=bool(outages)
+    )
 
 
 def _problems_of_members(
-    view: ViewReport, rows: list[MemberRow], *, has_lost: bool
+    view: ViewReport, rows: list[MemberRow], *, has_lost: bool, has_outage: bool
 ) -> Iterator[Problem]:
     def named(state: str) -> str:
         return listed([row["name"] for row in rows if row["state"] == state])
 
+    nothing = "Solve the problems above." if has_outage else "Nothing to do."
     if named("dead") and not _can_repair(view):
         detail = "Nobody takes over until more members run."
         if view["unheld"]:
@@ -340,29 +398,34 @@ def _problems_of_members(
         yield _problem("look", f"{named('dead')} died.", detail, "Start a replacement.")
     elif named("dead") and view["missing"]:
         title = f"{named('dead')} died{'' if has_lost else ', nothing is lost'}."
-        yield _problem("wait", title, "Others take over, and make new copies.", "Nothing to do.")
+        yield _problem("wait", title, "Others take over, and make new copies.", nothing)
     elif named("dead"):
-        detail = "The others have taken over." if has_lost else "The others carry everything."
+        is_whole = not has_lost and not has_outage
+        detail = "The others carry everything." if is_whole else "The others have taken over."
         yield _problem("look", f"{named('dead')} died.", detail, "Start a replacement.")
     if named("suspect"):
         detail = "Calls for its keys wait until it answers or is declared dead."
-        yield _problem("wait", f"No answer from {named('suspect')}.", detail, "Nothing to do yet.")
-    if named("leaving"):
-        detail = "The data is handed over first. Reads and writes go on."
-        yield _problem("wait", f"Stopping {named('leaving')}.", detail, "Nothing to do.")
+        todo = nothing if has_outage else "Nothing to do yet."
+        yield _problem("wait", f"No answer from {named('suspect')}.", detail, todo)
+    if named("leaving") and not _serves_after_leaves(view):
+        detail = "Too few members stay, so calls will fail."
+        yield _problem("look", f"Stopping {named('leaving')}.", detail, "Start a replacement.")
+    elif named("leaving"):
+        detail = "The data is handed over first." + " Reads and writes go on." * (not has_outage)
+        yield _problem("wait", f"Stopping {named('leaving')}.", detail, nothing)
     elif view["missing"] and not named("dead") and _can_repair(view):
         detail = f"{many(view['missing'], 'copy is', 'copies are')} still missing."
-        yield _problem("wait", "Copies are being made.", detail, "Nothing to do.")
+        yield _problem("wait", "Copies are being made.", detail, nothing)
     for row in [row for row in rows if row["slow"]][:3]:
         todo = "Look for a blocking call there, or a busy host."
         yield _problem("look", f"{row['name']} is slow.", row["why"] or "", todo)
-    is_alone = _holder_count(view) == 1 and not named("dead")
+    is_alone = _holder_count(view) == 1 and not named("dead") and not has_outage
     if is_alone and view["replica_quorum"][0] == 1:
         detail = "One member holds all data. If it dies, the data is gone."
         yield _problem("note", "Yes, but it is alone.", detail, "Start a second one.")
 
 
-def _restart(picture: Picture, rows: list[MemberRow]) -> RestartAdvice:
+def _restart(picture: Picture, rows: list[MemberRow], outages: list[Problem]) -> RestartAdvice:
     """Return whether one more member may stop, and which: the oldest one.
 
     That is usually the coordinator. It cannot come last, because nothing records when a rollout began.
@@ -390,6 +453,8 @@ def _restart(picture: Picture, rows: list[MemberRow]) -> RestartAdvice:
         why = f"With one member fewer, the cluster would be below its {setting}."
     elif tight:
         why = f"The group {tight[0]} has no voter to spare."
+    elif outages:
+        why = f"{outages[0]['title']} Solve that first."
     if why is not None:
         return {"safe": False, "next": None, "command": None, "why": why}
     chosen = holders[0]

@@ -7,7 +7,7 @@ from typing import Any
 from cache.cluster.raft.founding import NO_GROUP
 from cache.cluster.raft.host import RaftHost
 from cache.cluster.raft.hosted_group import HostedGroup
-from cache.cluster.raft.status import GroupInfo
+from cache.cluster.raft.status import NOT_CREATED, GroupInfo
 
 
 def why_not(host: RaftHost, name: str) -> str:
@@ -18,7 +18,7 @@ def why_not(host: RaftHost, name: str) -> str:
         if not group.is_wanted:
             return "it is created when it is first used"
         host.founder.is_idle(group)
-        return f"it is not created yet: {group.waits_for or 'the members are being queried'}"
+        return f"{NOT_CREATED}: {group.waits_for or 'the members are being queried'}"
     call = f"call node.consistent.give_up({name!r}, {group.witness.known.hex()!r}"
     remedy = (
         "; if most voters have lost their logs for good, "

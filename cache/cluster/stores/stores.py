@@ -67,6 +67,9 @@ RESTORED_TTL: Final = 1.0
 CLEANUP_TIMEOUT: Final = 1.0
 """Maximum seconds to wait for a cancelled call. Its rollback may hang on a dead connection."""
 
+FAILING_MIN: Final = 3
+"""A store counts as failing after this many failed calls in a row."""
+
 ABANDONED_MAX: Final = 64
 """A store gets no new call while this many abandoned calls still run."""
 
@@ -133,6 +136,8 @@ class Store:
         self._calls = metrics.counter("stores.calls")
         self._failures = metrics.counter("stores.failures")
         self._abandoned: list[asyncio.Future[Any]] = []  # Any: results are not used
+        self.failed_in_a_row = {"load": 0, "write": 0}
+        """The latest calls that failed. Each kind counts apart, because a database may become read-only."""
 
     def is_atomic(self, *, deletes: bool) -> bool:
         """Return whether a batch is one call. Otherwise `MapStore` loops, and may fail halfway."""
@@ -207,9 +212,11 @@ class Store:
     async def _call(self, what: str, *arguments: object) -> Any:  # Any: the method's result
         self._calls.add()
         name = f"{what} of the store of {self.map!r}"
+        direction = "load" if what.startswith("load") else "write"
 
         if len(self._abandoned) >= ABANDONED_MAX:
             self._failures.add()
+            self.failed_in_a_row[direction] += 1
             for abandoned in self._abandoned:
                 abandoned.cancel()
             # The cause tells `Retries` that the store is down.
@@ -230,8 +237,10 @@ class Store:
             await self._cancel(running, what)
             raise
         if not isinstance(result, BaseException):
+            self.failed_in_a_row[direction] = 0
             return result
         self._failures.add()
+        self.failed_in_a_row[direction] += 1
         for abandoned in self._abandoned:  # They may hold all connections of a pool.
             if abandoned is not running:
                 abandoned.cancel()
@@ -279,6 +288,15 @@ class Stores:
         self.full = metrics.counter("stores.queue_full")
         self._turns: dict[tuple[str, bytes], tuple[asyncio.Lock, list[None]]] = {}
 
+    def failing(self) -> list[str]:
+        """Return the maps whose stores keep failing. A single rejected row does not count."""
+        stores = (self.reading | self.writing).values()
+        return [one.map for one in stores if max(one.failed_in_a_row.values()) >= FAILING_MIN]
+
+    def full_queues(self) -> list[str]:
+        """Return the maps whose write-behind queues have reached `queue_max`."""
+        return [name for name, store in self.behind.items() if self._is_queue_full(store)]
+
     # -- deadlines ---------------------------------------------------------------------------
 
     def deadline(self) -> float:
@@ -313,7 +331,7 @@ class Stores:
         if map_name in self.behind:
             waiting = ownership.replica.entry(queue_of(map_name), key)
             if waiting is None or waiting.value is None:  # Otherwise the key is queued already.
-                self._check_room(map_name, self.behind[map_name])
+                self._check_room(self.behind[map_name])
         return ownership
 
     def check_memory(self, map_name: str, ownership: Ownership, key: bytes, entry: Entry) -> None:
@@ -354,12 +372,18 @@ class Stores:
         # A running total stops early, which keeps rejections cheap while a store is down.
         return any(total > room for total in accumulate(one for one in sizes if one > size_max))
 
-    def _check_room(self, map_name: str, store: Store) -> None:
-        waiting = self._replication.budget.usage.of(queue_of(map_name)).pending
-        if waiting >= store.config.queue_max:
+    def _queued(self, store: Store) -> int:
+        return self._replication.budget.usage.of(queue_of(store.map)).pending
+
+    def _is_queue_full(self, store: Store) -> bool:
+        return self._queued(store) >= store.config.queue_max
+
+    def _check_room(self, store: Store) -> None:
+        if self._is_queue_full(store):
             self.full.add()
             raise OverloadedError(
-                f"{waiting} writes of map {map_name!r} wait for its store (queue_max): is it down?"
+                f"{self._queued(store)} writes of map {store.map!r} wait for its store (queue_max):"
+                " is it down?"
             )
 
     def changes(self, map_name: str, key: bytes, entry: Entry) -> list[Change]:
