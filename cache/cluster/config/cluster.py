@@ -122,8 +122,8 @@ class ClusterConfig:
     """
 
     read_quorum: int = 1
-    """Replicas that each read queries; the newest version wins. 1, the owner alone, already returns every
-    acknowledged write.
+    """Replicas that `get` and `get_many` query for each key; the newest version wins. 1, the owner alone,
+    already returns every acknowledged write. Other reads, such as `ttl` and `scan`, always use the owner.
     """
 
     member_quorum: int = 1

@@ -129,6 +129,8 @@ class DistributedMap(KeyOperations[V], AllKeysOperations[V], Cache[V]):
         """
         router = self._access.router
         deadline, now = router.deadline(), router.clock.monotonic
+        if router.config.read_quorum > 1:  # A batch reads only the owner.
+            return await self._access.read_each(columns.keys, deadline)
         read = self._batches.get if self._access.near is None else self._access.near.get_many
         found = await read(columns, BATCH_SHARE)
         left = columns

@@ -120,10 +120,13 @@ async def test_a_read_quorum_that_cannot_be_met_is_refused(cluster: TestCluster)
 
     with pytest.raises(NoQuorumError, match="read_quorum=2"):
         await users.get("ada")
+    with pytest.raises(NoQuorumError, match="read_quorum=2"):
+        await users.get_many(["ada"])
 
     await cluster.add_member()
     await cluster.wait_for_convergence(2)
     assert await users.get("ada") == 1
+    assert {"ada": 1} == await users.get_many(["ada", "absent"])
 
 
 @pytest.mark.slow
