@@ -21,7 +21,10 @@ from contextvars import Context
 from functools import partial
 from typing import Final
 
+from msgspec.structs import replace
+
 from cache.durable.catalog import TaskSpec
+from cache.durable.config import HOLDS_PER_LEASE
 from cache.durable.frames import Stepless
 from cache.durable.messages import Compute, Progress, Release, Reserve, Stage, WorkerRequest
 from cache.durable.owner.branch import attempt_task
@@ -46,6 +49,7 @@ class _Reservation:
 
     def __init__(self, request: Reserve, spec: TaskSpec, gates: dict[Gate, int]) -> None:
         self.owner = request.owner
+        self.lease_seconds = request.lease
         self.spec = spec
         self.progress = Progress(Stage.QUEUED)
         self.changed = asyncio.Event()
@@ -103,7 +107,7 @@ class Computations:
         may_wait = isinstance(request, Compute) or request.may_wait
         if may_wait and reservation.stage in (Stage.QUEUED, Stage.RUNNING):
             with suppress(TimeoutError):
-                async with asyncio.timeout(self._workplace.config.reservation_hold):
+                async with asyncio.timeout(reservation.lease_seconds / HOLDS_PER_LEASE):
                     await reservation.changed.wait()
         return reservation.progress
 
@@ -128,13 +132,14 @@ class Computations:
         if not spec.is_async:
             gates[workplace.threads.gate] = 1
         gates[workplace.bodies] = 1
+        request = replace(request, lease=request.lease or workplace.config.reservation_lease)
         reservation = self._reservations[request.id] = _Reservation(request, spec, gates)
         reservation.slot.request()
 
     def _renew(self, name: str, reservation: _Reservation) -> None:
         if reservation.lease is not None:
             reservation.lease.cancel()
-        lease = self._workplace.config.reservation_lease
+        lease = reservation.lease_seconds
         reservation.lease = asyncio.get_running_loop().call_later(lease, self._drop, name)
 
     def _start(self, reservation: _Reservation, request: Compute) -> None:

@@ -17,6 +17,9 @@ from cache.errors import ConfigError
 
 DAY: Final = 86_400.0
 
+HOLDS_PER_LEASE: Final = 3
+"""Requests for a placed run within one lease. The last two thirds of the lease are `session_ttl`."""
+
 Duration = float | timedelta | str
 """Seconds, a `timedelta`, or text such as "1h30m"."""
 
@@ -126,7 +129,7 @@ class AppConfig:
     @property
     def reservation_hold(self) -> float:
         """Seconds between two requests for a placed run. The rest of the lease allows for a pause."""
-        return self.reservation_lease - self.session_ttl
+        return self.reservation_lease / HOLDS_PER_LEASE
 
 
 def seconds(name: str, duration: Duration) -> float:

@@ -131,6 +131,8 @@ class Reserve(_ToWorker, frozen=True, tag=7):
     """Whether another crash would fail the run, see `Workplace.suspects`."""
     may_wait: bool = False
     """Whether the worker holds the request for a while if it has no free slot."""
+    lease: float = 0.0
+    """The owner's `reservation_lease`, which a deploy may have changed. With 0, the worker uses its own."""
 
 
 class Compute(_ToWorker, frozen=True, tag=8):

@@ -132,7 +132,8 @@ class Dispatcher:
 
     def lane(self, task: str, on: Workers, *, is_suspect: bool) -> Lane:
         """Return the gate for the runs of a task with this selection."""
-        template = Reserve("", self._workplace.member, "", task, on, 0, is_suspect)
+        lease = self._workplace.config.reservation_lease
+        template = Reserve("", self._workplace.member, "", task, on, 0, is_suspect, lease=lease)
         if (lane := self._lanes.get(key := repr(template))) is None:
             lane = self._lanes[key] = Lane(template, self._ask_workers, self._release)
         return lane

@@ -1184,3 +1184,24 @@ def test_a_timeout_cancels_a_placed_step_after_an_outage(monkeypatch: pytest.Mon
     monkeypatch.setattr(Member, "ask", ask_with_outage)
 
     assert [RunState.CANCELLED] * 2 == simulate(app, scenario)
+
+
+@pytest.mark.slow
+def test_a_reservation_has_the_lease_of_its_owner(tmp_path: Path) -> None:
+    """The two have different timeouts while a deploy changes `session_ttl`."""
+    events: list[str] = []
+    configs = [
+        AppConfig(worker_name="a", session_ttl=2),
+        AppConfig(worker_name="b", session_ttl=30),
+    ]
+
+    async def scenario(host: Host[Code]) -> None:
+        owner, _ = await host.start(), await host.start()
+        await wait(1)
+        work = owner.code.work.options(on=Workers(names=["b"]), key=Site().key_of(owner))
+        run = await owner.run(work.submit(20))
+        await owner.run(run.result())
+
+    simulate_host(tmp_path, lambda: Code(events, configs.pop(0)), scenario)
+
+    assert ["b starts", "b ends"] == events
