@@ -213,6 +213,24 @@ async def test_members_with_disks_return_without_the_group(cluster: TestCluster)
 
 
 @pytest.mark.slow
+@cluster_test("simulated", **DISKS)
+async def test_a_restarted_member_admits_a_known_name_without_the_group(
+    cluster: TestCluster,
+) -> None:
+    """The newcomer has lost its disk, so only the names on the founder's disk speak for it."""
+    await with_newcomer(cluster)
+    await cluster.sleep(3)
+    for member in cluster.members:
+        await cluster.kill(member.index, power_loss=True)
+
+    await cluster.restart(0)
+    await cluster.restart(3, keep_disk=False)
+
+    await cluster.wait_for_convergence(2)
+    assert await pending(cluster) is None
+
+
+@pytest.mark.slow
 @cluster_test("simulated", size=0, **DISKS)
 async def test_members_that_start_together_form_one_cluster(cluster: TestCluster) -> None:
     """They do so as founders, and again as a closed cluster beside a stranger that starts with them."""
