@@ -127,8 +127,9 @@ class BlockingCalls(Decisions[Future[Any]]):
         with self._lock:
             self.counts.loads += 1
         started_at = monotonic()
+        args, kwargs = load.arguments()
         try:
-            made = self.plan.for_cache(load.call, self.plan.function(*load.args, **load.kwargs))
+            made = self.plan.for_cache(load.call, self.plan.function(*args, **kwargs))
             with self._lock:
                 load.loaded = self._policy.loaded(made, monotonic() - started_at)
         except Exception as error:

@@ -124,11 +124,12 @@ class AsyncCalls(Decisions[asyncio.Task[Any]]):
         monotonic = self.plan.settings.clock.monotonic
         self.counts.loads += 1
         started_at = monotonic()
+        args, kwargs = load.arguments()
         try:
             if self._is_async:
-                made = self.plan.function(*load.args, **load.kwargs)
+                made = self.plan.function(*args, **kwargs)
             else:  # It would block the loop, and other members consider a stalled member dead.
-                made = await self._run_in_thread(load)
+                made = await self._run_in_thread(load.call.key, args, kwargs)
             if inspect.isawaitable(made):  # Only once, because an ORM row may await to itself.
                 made = await made
             made = self.plan.for_cache(load.call, made)
@@ -138,11 +139,11 @@ class AsyncCalls(Decisions[asyncio.Task[Any]]):
             raise
         return load.loaded
 
-    async def _run_in_thread(self, load: Load) -> Any:
-        run = partial(_run_blocking, self.plan.function, *load.args, **load.kwargs)
+    async def _run_in_thread(self, key: Key, args: Args, kwargs: Kwargs) -> Any:
+        run = partial(_run_blocking, self.plan.function, *args, **kwargs)
         module = getattr(self.plan.function, "__module__", None)
-        pool = load_pool(f"{module}.{self.plan.name}", load.call.key)
-        waits = Waits(load.call.key)  # A custom cache may load without a flight.
+        pool = load_pool(f"{module}.{self.plan.name}", key)
+        waits = Waits(key)  # A custom cache may load without a flight.
         with waits.awaited():
             with waits.running():
                 result = in_thread(copy_context().run, run, pool=pool)

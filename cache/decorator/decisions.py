@@ -201,17 +201,19 @@ class Plan:
 
 
 class Load:
-    """One run of the decorated function, and its result."""
+    """The load of one call's value. A cluster runs the function again if the key's owner changes."""
 
-    __slots__ = ("args", "call", "kwargs", "loaded")
+    __slots__ = ("call", "loaded")
 
     def __init__(self, call: Call) -> None:
         call.copy_arguments()
         self.call = call
-        # The function may change its arguments, and it runs again if the cache fails.
-        self.args, self.kwargs = call.copy(call.args, call.kwargs)
         self.loaded: Loaded[Any] | None = None
-        """The result. Stays None if another caller's load provided the value."""
+        """The last result. Stays None if another caller's load provided the value."""
+
+    def arguments(self) -> tuple[Args, Kwargs]:
+        """Return new copies of the arguments for one run, because the function may change them."""
+        return self.call.copy(self.call.args, self.call.kwargs)
 
 
 class Decisions(ABC, Generic[Refresh]):

@@ -17,7 +17,7 @@ from cache.errors import (
     OperationTimeoutError,
     UnavailableError,
 )
-from cache.local import NullCache
+from cache.local import LocalCache, NullCache
 from cache.testing.sim import run_simulation
 from tests.unit.decorator.support import (
     UNAVAILABLE,
@@ -193,3 +193,41 @@ async def test_an_argument_that_makes_an_unusable_tag_skips_the_cache(
 
     assert [await read(name), await read(name), blocking(name)] == [f"{name}#1", f"{name}#2", name]
     assert read.cache_info().failures == 2
+
+
+class Rerunning(LocalCache[Any]):
+    """Discards the first result of a factory, as a cluster does if the key's owner changes."""
+
+    async def get_or_set(self, key: Any, factory: Any, **options: Any) -> Any:
+        await factory()
+        return await super().get_or_set(key, factory, **options)
+
+
+def drain(numbers: list[int], *, options: dict[str, int]) -> int:
+    return numbers.pop() + options.pop("extra", 0)
+
+
+async def drain_async(numbers: list[int], *, options: dict[str, int]) -> int:
+    return drain(numbers, options=options)
+
+
+@pytest.mark.parametrize("function", [drain, drain_async])
+async def test_each_run_of_a_load_gets_the_arguments_of_the_call(function: Any) -> None:
+    async with Rerunning() as rerunning:
+        total: Any = cached(rerunning)(function)
+
+        assert [12, 12] == [await total([1, 2], options={"extra": 10}) for _ in range(2)]
+        assert 2 == total.cache_info().loads
+
+
+def test_each_run_of_a_blocking_load_gets_the_arguments_of_the_call() -> None:
+    class BlockingRerunning(SyncCache[Any]):
+        def get_or_set(self, key: Any, factory: Any, **options: Any) -> Any:
+            factory()
+            return super().get_or_set(key, factory, **options)
+
+    with BlockingRerunning("local://") as rerunning:
+        total = rerunning.cached()(drain)
+
+        assert [12, 12] == [total([1, 2], options={"extra": 10}) for _ in range(2)]
+        assert 2 == total.cache_info().loads
