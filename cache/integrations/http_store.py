@@ -62,10 +62,10 @@ class Resource:
         if (ttl := lifetime - rules.number(rules.field(headers, "age"))) <= 0:
             return
         kept = [[name, value] for name, value in headers if name.lower() != b"age"]
-        index = await self._cache.get(self._key)
-        if not index or index[1] != names:
+        entry = await self._cache.get_entry(self._key)
+        if entry is None or (index := entry.value)[1] != names:
             index = [secrets.token_hex(16), names]
             await self._cache.set(self._key, index, ttl=ttl)
-        else:  # A `set` could restore a generation that was just invalidated.
+        elif entry.ttl < ttl:  # A `set` could restore a generation that was just invalidated.
             await self._cache.touch(self._key, ttl)
         await self._cache.set(self._variant(*index), [status, kept, body, lifetime], ttl=ttl)

@@ -105,6 +105,17 @@ async def test_a_request_with_a_body_does_not_choose_the_response_of_others(
     assert [1, expected] == [await site.get(**dict([header.split(": ")])), await site.get()]
 
 
+async def test_a_variant_outlives_a_later_one_with_a_shorter_lifetime() -> None:
+    site = Site({"vary": "accept"})
+    await site.get(accept="long")
+    site.headers["cache-control"] = "public, max-age=1"
+    await site.get(accept="short")
+
+    await site.clock.advance(2)
+
+    assert [1, 3] == [await site.get(accept="long"), await site.get(accept="short")]
+
+
 async def test_host_path_and_query_select_the_response() -> None:
     site = Site()
 
@@ -146,15 +157,16 @@ async def test_absent_empty_and_repeated_headers_select_different_responses() ->
 async def test_a_store_does_not_undo_an_invalidation(monkeypatch: pytest.MonkeyPatch) -> None:
     site = Site({"vary": "Accept"})
     await site.get(accept="a")
-    get = site.cache.get
+    await site.clock.advance(1)
+    get_entry = site.cache.get_entry
 
-    async def get_then_write(key: str, default: object = None) -> object:
-        index = await get(key, default)
+    async def get_then_write(key: str) -> object:
+        index = await get_entry(key)
         if site.calls == 2:
             await site.client.put("/")
         return index
 
-    monkeypatch.setattr(site.cache, "get", get_then_write)
+    monkeypatch.setattr(site.cache, "get_entry", get_then_write)
 
     assert [2, 4] == [await site.get(accept=kind) for kind in "ba"]
 
