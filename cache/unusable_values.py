@@ -78,7 +78,7 @@ class Unusable:
             logger.warning("cache.value_unreadable cache=%s error=%s", self._name, error)
 
     def log_not_stored(self, reason: CacheError | str) -> None:
-        """Log why a loaded value was not stored."""
+        """Log why a loaded value was not stored. Unlike the other warnings, this one appears each time."""
         last = getattr(reason, "__cause__", None) or reason  # The error of the last retry.
         logger.warning("cache.loaded_not_stored cache=%s error=%s", self._name, last)
 

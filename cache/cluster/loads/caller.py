@@ -87,7 +87,7 @@ class Loader:
         self,
         key: Key,
         factory: Factory[Any],
-        seconds: float,
+        ttl: float,
         tags: tuple[str, ...],
         min_ttl: float,
         until: float,
@@ -104,7 +104,7 @@ class Loader:
         reason: CacheError | str = "the key's owner changed, or the lease ended, during the load"
         for _ in range(LOADS_MAX):
             with OwnerAttempt(
-                access, self._flights, key=key, factory=factory, ttl=seconds, tags=tags, until=until
+                access, self._flights, key=key, factory=factory, ttl=ttl, tags=tags, until=until
             ) as attempt:
                 try:
                     raw = await attempt.acquire(needed_ttl)
