@@ -50,6 +50,7 @@ from cache.cluster.replication.ownership import Ownership
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.sending import CONFIRM_TIMEOUT, FRAME_RESERVE_BYTES
 from cache.cluster.replication.service import ReplicationService
+from cache.cluster.replication.transit import TRANSIT_MAX
 from cache.cluster.transport.rpc import Peer
 from cache.cluster.wire.registry import Reply
 from cache.errors import CacheError, UnavailableError
@@ -230,12 +231,15 @@ class Repair:
         asked_at = self._clock.monotonic()
         answer = await self._rpc.call(address, message, timeout=timeout)
         assert isinstance(answer, Digests)
-        round_trip = self._clock.monotonic() - asked_at
-        self._replication.round_trips.note(address, round_trip)
+        round_trips = self._replication.round_trips
+        is_first = not round_trips.to(address)
+        round_trips.note(address, self._clock.monotonic() - asked_at)
+        if is_first and round_trips.to(address) > TRANSIT_MAX:  # It may have included a stall.
+            return await self._compare(address, batch, timeout=timeout)
         theirs = {partition: (count, digest) for partition, count, digest in answer.digests}
         found = [(owned, *theirs.get(owned.partition, (0, 0))) for owned in batch]
         return [
-            _Unequal(owned, count == 0, round_trip)
+            _Unequal(owned, count == 0)
             for owned, count, digest in found
             if (count, digest) != (owned.replica.entry_count, owned.replica.digest())
             or self._delayed_ttls.has(owned.partition, address)
@@ -319,13 +323,14 @@ class Repair:
         """Make the replica at `address` and the local one equal."""
         self._differences.add()
         async with self._slots:
-            ownership, round_trip = found.ownership, found.round_trip
+            ownership, round_trips = found.ownership, self._replication.round_trips
             partition, replica, send = ownership.partition, ownership.replica, self._copier.send
             buckets: list[list[int]] = []
             if not found.is_empty:
                 asked_at = self._clock.monotonic()
                 buckets = await self._differing_buckets(partition, replica, address)
-                round_trip = self._clock.monotonic() - asked_at
+                round_trips.note(address, self._clock.monotonic() - asked_at)
+            round_trip = round_trips.to(address)
             late = self._delayed_ttls.take(partition, address)
             try:
                 await send(ownership, by_map(late), address, round_trip)
@@ -593,8 +598,6 @@ class _Unequal(NamedTuple):
     ownership: Ownership
     is_empty: bool
     """Whether the replica was empty. If so, all that it has received since came from this owner."""
-    round_trip: float
-    """Seconds that the request for the digest took."""
 
 
 async def _event_or_timeout(event: asyncio.Event, seconds: float) -> None:

@@ -2,7 +2,7 @@
 
 A time to live is sent as seconds remaining, so every delay extends it. Rules:
 
-* The sender subtracts the duration of its last request to the same member.
+* The sender subtracts its round-trip time to the same member.
 * If a message takes much longer, the sender resends it. The same version with less time left shortens the
   receiver's time to live.
 * The sender records unconfirmed keys, because a comparison sees versions but not expiry times.
