@@ -151,7 +151,7 @@ class _Pages:
         }
 
     def _summary(self, runs: list[RunStatus], task_count: int) -> Json:
-        running = [run.member for run in runs if run.state is RunState.RUNNING]
+        running = [run.member for run in runs if self._executes(run)]
         since = self._now - OVERDUE
         due = [
             at
@@ -160,8 +160,7 @@ class _Pages:
             and (at := max(run.submitted, self._report.stored[run.id].record.due)) < since
         ]
         problems, todo = [], "Start a worker."
-        if self._report.is_abandoned:  # The runs of a killed worker are still stored as running.
-            running = []
+        if self._report.is_abandoned:
             title, detail = "No worker is running.", "Runs and schedules wait until one starts."
             problems.append({"level": "act", "title": title, "detail": detail, "todo": todo})
         elif due and not running and not any((run.ended or 0) > since for run in runs):
@@ -176,6 +175,10 @@ class _Pages:
             "running": len(running),
             "problems": problems,
         }
+
+    def _executes(self, run: RunStatus) -> bool:
+        """Return whether a run executes now. The runs of a killed worker are still stored as running."""
+        return run.state is RunState.RUNNING and not self._report.is_abandoned
 
     def _rate(self, runs: list[RunStatus]) -> float:
         return sum((run.ended or 0) > self._now - RATE_WINDOW for run in runs) / RATE_WINDOW
@@ -206,15 +209,17 @@ class _Pages:
 
     def _task(self, name: str, runs: list[RunStatus]) -> Json:
         states = Counter(run.state.value for run in runs)
+        running = sum(map(self._executes, runs))
+        interrupted = states["running"] - running
         took = sorted(r.ended - r.submitted for r in runs if r.ended and r.state is RunState.DONE)
         return {
             "name": name,
             "rate": self._rate(runs),
             "p50": took[len(took) // 2] if took else None,
             "p99": took[len(took) * 99 // 100] if took else None,
-            "running": states["running"],
-            "waiting": states["waiting"] + states["changed"],
-            "due": sum(run.why in (Why.QUEUE, Why.WORKER, Why.CODE) for run in runs),
+            "running": running,
+            "waiting": interrupted + states["waiting"] + states["changed"],
+            "due": interrupted + sum(run.why in (Why.QUEUE, Why.WORKER, Why.CODE) for run in runs),
             "failed": states["failed"],
         }
 

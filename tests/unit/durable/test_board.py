@@ -87,6 +87,18 @@ async def test_overdue_runs_are_a_problem_only_if_nothing_runs() -> None:
     assert [] == (await read("work", stored("a")))["problems"]
 
 
+async def test_no_run_counts_as_running_while_no_worker_lives() -> None:
+    """The runs of a killed worker are still stored as running. `/metrics` shows the row of their task."""
+    report = Report([ShardRecords({"a": stored("a", state=RunState.RUNNING)})], NOW)
+    report.is_abandoned = True
+    no_runs: Any = None
+    board = Board(AsyncMock(return_value=report), no_runs, {})
+
+    summary, (task,) = await board.read("work", {}), await board.read("tasks", {})
+
+    assert (0, 0, 1, 1) == (summary["running"], task["running"], task["waiting"], task["due"])
+
+
 async def test_a_long_timeline_keeps_its_open_step() -> None:
     run = stored("a", state=RunState.RUNNING)
     run.steps = {str(n): StepRecord(StepKind.CALL, "step", 0, result=b"") for n in range(1, 61)}
