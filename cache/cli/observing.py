@@ -63,7 +63,7 @@ def maps(*, as_json: bool, target: Target) -> None:
 
     async def read(observer: Observer) -> list[MapRow]:
         await _measure(observer)
-        await _warn_of_silence(observer)
+        await _warn_of_missing_reports(observer)
         return await observer.maps()
 
     found = _observe(target, read)
@@ -78,7 +78,7 @@ def keys(*, as_json: bool, target: Target) -> None:
 
     async def read(observer: Observer) -> NotableKeys:
         await _measure(observer)
-        await _warn_of_silence(observer)
+        await _warn_of_missing_reports(observer)
         return await observer.keys()
 
     found = _observe(target, read)
@@ -130,7 +130,7 @@ def explain(key: str, map_name: str | None, *, as_json: bool, target: Target) ->
     from cache.cluster.monitoring.meter import MAPS_MAX
 
     async def read(observer: Observer) -> tuple[list[ExplainedKey], int]:
-        await _warn_of_silence(observer)
+        await _warn_of_missing_reports(observer)
         names = [map_name] if map_name else [one["name"] for one in await observer.maps()]
         found = [await observer.explain(name, key) for name in names]
         return [one for one in found if one["present"] or map_name], len(names)
@@ -154,11 +154,13 @@ async def _measure(observer: Observer) -> None:
         await asyncio.sleep(MEASURE_TIME)
 
 
-async def _warn_of_silence(observer: Observer) -> None:
+async def _warn_of_missing_reports(observer: Observer) -> None:
     picture = await observer.picture()
     for one in picture.view["members"]:
         if one["id"] not in picture.samples:
-            warn(f"{one['name']} at {one['address']} does not answer, so its part is missing")
+            is_unreadable = one["id"] in picture.unreadable
+            why = "sends an invalid report" if is_unreadable else "does not answer"
+            warn(f"{one['name']} at {one['address']} {why}, so its part is missing")
 
 
 def _print(found: Iterable[object], *, as_json: bool = False) -> None:

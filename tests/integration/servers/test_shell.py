@@ -112,6 +112,18 @@ async def test_figures_that_lack_a_silent_member_say_so(
     assert json.loads(result.stdout)
 
 
+async def test_a_member_with_an_invalid_report_is_not_called_silent(
+    shop: tuple[Node, Node, tuple[str, ...]], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    _, other, app = shop
+    monkeypatch.setattr(other._services.monitoring, "answer", Mock(return_value={}))
+    monkeypatch.setattr("cache.cli.observing.MEASURE_TIME", 0.0)
+
+    result = await cache(*app, "keys")
+
+    assert f"{other.name} at {other.address} sends an invalid report" in result.stderr
+
+
 @pytest.mark.parametrize(
     ("key", "typed"),
     [(42, "42"), (b"bob", "bob"), (b"bob", "b'bob'"), (b"\xff'\\\n", repr(b"\xff'\\\n"))],
