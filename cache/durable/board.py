@@ -121,7 +121,12 @@ class Board:
 
         count = 0
         for start in range(0, len(ids), RETRIES_AT_ONCE):
-            count += sum(await asyncio.gather(*map(retry, ids[start : start + RETRIES_AT_ONCE])))
+            batch = map(retry, ids[start : start + RETRIES_AT_ONCE])
+            # All must end before an error is raised, because the caller may then close the app.
+            for result in await asyncio.gather(*batch, return_exceptions=True):
+                if isinstance(result, BaseException):
+                    raise result
+                count += result
         return f"{many(count, 'run begins', 'runs begin')} again."
 
     async def _read_pages(self) -> _Pages:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 from typing import Any
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -97,6 +97,26 @@ async def test_no_run_counts_as_running_while_no_worker_lives() -> None:
     summary, (task,) = await board.read("work", {}), await board.read("tasks", {})
 
     assert (0, 0, 1, 1) == (summary["running"], task["running"], task["waiting"], task["due"])
+
+
+async def test_no_retry_goes_on_after_a_bulk_retry_has_failed() -> None:
+    """`cache dashboard` closes the app as soon as a change returns."""
+    failure, retried = Failure.of(KeyError()), []
+    runs = {n: stored(n, state=RunState.FAILED, ended=NOW, failure=failure) for n in "ab"}
+
+    async def slow_retry() -> bool:
+        retried.append(await asyncio.to_thread(bool, 1))
+        return True
+
+    handles = {"a": Mock(retry=AsyncMock(side_effect=NoQuorumError)), "b": Mock(retry=slow_retry)}
+    report = AsyncMock(return_value=Report([ShardRecords(runs)], NOW))
+    board = Board(report, handles.__getitem__, {})
+    (cause,) = await board.read("failed", {})
+
+    with pytest.raises(NoQuorumError):
+        await board.change("retry", {"causes": [cause["id"]], "until": NOW})
+
+    assert [True] == retried
 
 
 async def test_a_long_timeline_keeps_its_open_step() -> None:
