@@ -1,4 +1,4 @@
-"""The log of `cache node`: lines of text, or one JSON object per line."""
+"""Formats the log of commands: lines of text, or for `cache node` also one JSON object per line."""
 
 from __future__ import annotations
 

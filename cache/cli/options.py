@@ -18,7 +18,7 @@ F = TypeVar("F", bound=Callable[..., Any])  # Any: click passes options as keywo
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Target:
-    """The member a command talks to."""
+    """The member or the application that a command talks to, with the settings of the connection."""
 
     at: str
     cluster_name: str

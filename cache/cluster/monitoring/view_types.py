@@ -60,6 +60,7 @@ class CopyCounts(TypedDict):
     missing: int
     table: str
     missing_at_first: int
+    """The copies that were missing when the repair began. It is never below `missing`."""
     can_repair: bool
     """Whether missing copies are replaced without an operator."""
     seconds_left: float | None
@@ -83,6 +84,7 @@ class Overview(TypedDict):
     seen_by: str
     version: str
     quiet_since: float | None
+    """The end of the latest death or split, or else the start of the member whose events are shown."""
     problems: list[Problem]
     members: list[MemberRow]
     copies: CopyCounts
