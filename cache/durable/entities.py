@@ -13,7 +13,7 @@ from cache.durable.frames import CURRENT, Turn
 from cache.durable.messages import CallEntity
 from cache.durable.owner.branch import Branch, decode_result
 from cache.durable.records import StepKind
-from cache.durable.tasks import Task, check_name
+from cache.durable.tasks import NAME_LENGTH_MAX, Task, check_name
 from cache.durable.values import digest_of
 from cache.errors import ConfigError
 
@@ -96,7 +96,7 @@ class Entities(Generic[E]):
             if self._key is None and isinstance(frame, Branch):
                 return await marked(entity_id, *args, **kwargs)
             check_may_await_run()
-            key = self._key and f"{digest_of(target):016x}/{self._key}"
+            key = self._key and _run_key(target, self._key)
             return await (await marked.options(key=key).submit(entity_id, *args, **kwargs)).result()
         signature, key = self._spec.methods[method], self._key
         arguments = signature.encode((None, *args), kwargs, self._caller.config.payload_bytes_max)
@@ -132,3 +132,9 @@ class _Reference:
                 " only through those"
             )
         return functools.partial(self._call, self.id, method)
+
+
+def _run_key(entity: str, key: str) -> str:
+    """Return the key for the run of a keyed call. Each entity has its own keys."""
+    joined = f"{digest_of(entity):016x}/{key}"
+    return joined if len(joined) <= NAME_LENGTH_MAX else f"{joined[:64]}{digest_of(key):016x}"

@@ -391,3 +391,19 @@ def test_a_turn_that_only_submits_takes_effect_once_in_a_crash(
         return (await app.report()).counts()
 
     assert {"ring": {"waiting": 2}} == simulate(app, scenario)
+
+
+def test_a_task_of_an_entity_takes_a_key_of_the_greatest_length() -> None:
+    class Worker(Counter):
+        @task
+        async def work(self) -> int:
+            return await self.increment()
+
+    app = App("local://")
+    workers = app.entity(Worker)
+
+    async def scenario() -> list[int]:
+        calls = [("a", "1"), ("a", "1"), ("a", "2"), ("b", "1")]
+        return [await workers.options(key="k" * 255 + end)[name].work() for name, end in calls]
+
+    assert [1, 1, 2, 1] == simulate(app, scenario)
