@@ -46,7 +46,8 @@ class StoredRun:
         self.steps = parts.steps
         self._places = sorted(self.steps)
         """Finds inner steps without a scan, which each branch of a large `gather` would repeat."""
-        self.signals = parts.signals
+        self.signals = dict(sorted(parts.signals.items()))
+        """The unread signals, oldest first. A store may return them in any order."""
         self._sizes: dict[object, int] = {
             name: len(msgspec.msgpack.encode(part))
             for name, part in (*self.steps.items(), *self.signals.items())
@@ -118,7 +119,7 @@ class StoredRun:
 
     def add_signal(self, signal: SignalRecord) -> None:
         """Store a signal after the unread ones."""
-        number = max(self.signals, default=0) + 1
+        number = next(reversed(self.signals), 0) + 1
         self.signals[number] = signal
         self._put(SIGNAL, number, signal)
 
@@ -132,7 +133,7 @@ class StoredRun:
         Raises:
             TooLargeError: no step could record the value. The signal stays unread.
         """
-        number = min(one for one, signal in self.signals.items() if signal.name == name)
+        number = next(one for one, signal in self.signals.items() if signal.name == name)
         self.check_step_room(len(self.signals[number].value))
         self._put(SIGNAL, number, None)
         return self.signals.pop(number).value

@@ -12,13 +12,13 @@ from unittest import mock
 
 import pytest
 
-from cache.durable import App, Entity, KeyConflictError, Workers
+from cache.durable import App, Entity, KeyConflictError, Workers, signal
 from cache.durable.locations import InMemory
 from cache.durable.member import Member
 from cache.durable.owner.shard import Shard
 from cache.durable.owner.stored_run import StoredRun
 from cache.durable.pacing import REPLAYED_STEPS_PER_TURN
-from cache.durable.records import ShardRecords
+from cache.durable.records import ShardRecords, runs_first
 from cache.durable.store import SHARD_COUNT, MemoryStore, shard_of
 from cache.errors import IndeterminateError
 from tests.unit.durable.worlds import crash, simulate, wait
@@ -253,3 +253,25 @@ def test_a_takeover_lets_heartbeats_pass_between_its_replays() -> None:
     simulate(app, scenario)
 
     assert [REPLAYED_STEPS_PER_TURN] * 3 == list(per_turn.values())
+
+
+def test_unread_signals_keep_their_order_if_the_store_returns_them_in_another() -> None:
+    app = App("local://")
+
+    @app.task
+    async def listen() -> list[str]:
+        return [await signal("word", str) for _ in range(3)]
+
+    async def scenario() -> list[str]:
+        run = await listen.options(delay=10).submit()
+        await run.send("word", "a")
+        await run.send("word", "b")
+        with mock.patch(
+            "cache.durable.member.runs_first",
+            lambda stored: runs_first(dict(reversed(stored.items()))),
+        ):
+            await crash(app)
+            await run.send("word", "c")
+        return await run.result()
+
+    assert ["a", "b", "c"] == simulate(app, scenario)
