@@ -76,6 +76,7 @@ class Run(Generic[R]):
         """Store a signal for `signal(name)`; return False if the run is done or cancelled.
 
         The run receives each signal once, in the order of sending, even if it asks for it later.
+        `value` is plain data, an instance of a dataclass, model or enum, or a list of one such class.
         """
         check_name("name", name)
         limit = self._caller.config.payload_bytes_max
