@@ -69,7 +69,7 @@ class Caller:
         self, kind: StepKind, name: str, digest: int, make: MakeRequest
     ) -> tuple[bytes, str]:
         """Make a request that takes effect once; return its result and the id of its operation."""
-        branch = _branch(name)
+        branch = _current_branch(name)
         if branch is None:
             operation = self.new_id()
             return (await self.running().ask(make(operation, False))).check().value, operation
@@ -146,7 +146,7 @@ class Caller:
 
     async def record(self, run_id: str) -> RunRecord:
         """Return the current record of a run."""
-        if (branch := _branch("status")) is not None:
+        if (branch := _current_branch("status")) is not None:
             raise UsageError(
                 f"the status of a run differs in each replay of {branch.call_id}; await its result instead"
             )
@@ -157,7 +157,7 @@ class Caller:
     async def result(self, run_id: str) -> bytes:
         """Wait for the end of a run, and return its encoded result."""
         check_may_await_run()
-        if (branch := _branch("result")) is None:
+        if (branch := _current_branch("result")) is None:
             outcome = await self._outcome(run_id)
             if isinstance(outcome, Exception):
                 raise outcome
@@ -190,7 +190,7 @@ def _outcome_of(record: RunRecord) -> bytes | Exception:
     return error
 
 
-def _branch(name: str) -> Branch | None:
+def _current_branch(name: str) -> Branch | None:
     """Return the branch of the current run, if there is one. Raise inside a turn."""
     frame = CURRENT.get()
     if isinstance(frame, Turn):

@@ -313,7 +313,7 @@ class Member:
         may_be_applied = False
 
         async def attempt() -> Answer:
-            # A step repeats for ever, so a turn that it begins must have the time to finish.
+            # A step repeats without a limit, so a turn that it begins must have the time to finish.
             is_patient = isinstance(request, CallEntity) and request.is_step
             own = self.loop.time() + self.config.operation_timeout if is_patient else deadline
             try:

@@ -74,7 +74,7 @@ async def now() -> datetime:
         return encode_value(datetime.fromtimestamp(step.started, UTC))
 
     recorded = decode_value(
-        await _branch("now", "datetime.now").step(StepKind.CALL, "now", 0, work)
+        await _require_branch("now", "datetime.now").step(StepKind.CALL, "now", 0, work)
     )
     assert isinstance(recorded, datetime)
     return recorded
@@ -82,7 +82,7 @@ async def now() -> datetime:
 
 async def sleep(duration: Duration) -> None:
     """Sleep without holding a slot. The end is recorded, so a restart does not move it."""
-    branch, length = _branch("sleep", "asyncio.sleep"), seconds("duration", duration)
+    branch, length = _require_branch("sleep", "asyncio.sleep"), seconds("duration", duration)
 
     async def work(step: Step) -> bytes:
         latest = await branch.timeout_deadline()
@@ -114,7 +114,7 @@ async def signal(
         CodecError: the value does not fit `kind`. The signal counts as received.
         TooLargeError: the steps would exceed `run_bytes_max`. The signal stays unread, also after `restart`.
     """
-    branch, value_type = _branch("signal", "an argument"), ValueType(kind)
+    branch, value_type = _require_branch("signal", "an argument"), ValueType(kind)
     length = math.inf if timeout is None else seconds("timeout", timeout)
     label = f"signal {check_name('name', name)}"
 
@@ -157,7 +157,7 @@ async def gather(*coroutines: Coroutine[Any, Any, T]) -> list[T]:
             raise UsageError(
                 "gather takes coroutines: write gather(*(pack(item) for item in items))"
             )
-        return await _branch("gather", "asyncio.gather").gather(coroutines)
+        return await _require_branch("gather", "asyncio.gather").gather(coroutines)
     finally:
         for coroutine in coroutines:  # Those that never began would warn.
             if isinstance(coroutine, Coroutine):
@@ -170,7 +170,7 @@ async def restart(*args: object, **kwargs: object) -> NoReturn:
     The run keeps its id and its unread signals, and takes the current `version`. Use this in a run that would
     exceed `steps_max`: `return await restart(state)`. A method of an entity keeps its `self`.
     """
-    branch = _branch("restart", "a loop")
+    branch = _require_branch("restart", "a loop")
     if not branch.is_root:
         raise UsageError(
             "restart ends a whole run; call it in the submitted task, not in a step or branch"
@@ -191,7 +191,7 @@ def _frame(name: str) -> Frame:
     return frame
 
 
-def _branch(name: str, otherwise: str) -> Branch:
+def _require_branch(name: str, otherwise: str) -> Branch:
     frame = CURRENT.get()
     if isinstance(frame, Turn):
         raise turn_error(frame, name)

@@ -80,8 +80,7 @@ class LogFile:
 
     def __init__(self, path: Path, on_damage: OnDamage = refuse) -> None:
         self.path = path
-        self.size = 0
-        """Bytes read so far."""
+        self.read_bytes = 0
         self.has_ended = False
         self._on_damage = on_damage
         self._checksums = array("L", [0])
@@ -96,13 +95,13 @@ class LogFile:
             raise
 
     def _check_format(self) -> None:
-        self.size = MARK_BYTES + len(frame(self._mark, FORMAT))
-        first = os.pread(self._file, self.size - MARK_BYTES, MARK_BYTES)
+        self.read_bytes = MARK_BYTES + len(frame(self._mark, FORMAT))
+        first = os.pread(self._file, self.read_bytes - MARK_BYTES, MARK_BYTES)
         found = Frames(self._mark).cut(first)
         if not found or found[0] is None:
             self._on_damage(self.path, "its beginning cannot be read")
             # No entry is found without the mark. The first two frames begin with copies of it.
-            copy = os.pread(self._file, MARK_BYTES, self.size)
+            copy = os.pread(self._file, MARK_BYTES, self.read_bytes)
             if any(copy) and copy == first[:MARK_BYTES]:
                 self._mark = copy
         elif found[0] != FORMAT:
@@ -129,10 +128,10 @@ class LogFile:
     def read(self) -> Iterator[JournalEntry]:
         """Yield the new entries, up to the first end."""
         status = os.fstat(self._file)
-        if status.st_size < self.size:
+        if status.st_size < self.read_bytes:
             self._on_damage(self.path, "it was truncated")
-        data = os.pread(self._file, max(0, status.st_size - self.size), self.size)
-        self.size += len(data)
+        data = os.pread(self._file, max(0, status.st_size - self.read_bytes), self.read_bytes)
+        self.read_bytes += len(data)
         for record in filter(None, self._frames.cut(data)):
             entry = _ENTRIES.decode(record)
             count = entry.flushed_count
@@ -143,7 +142,7 @@ class LogFile:
             yield entry
             if self.has_ended:
                 return
-        if not status.st_nlink and self.size == status.st_size:
+        if not status.st_nlink and self.read_bytes == status.st_size:
             self._on_damage(self.path, "it was removed while in use")
 
     def close(self) -> None:
@@ -161,7 +160,7 @@ class BaseFile:
         self, path: Path | None, on_damage: OnDamage = refuse, *, older: Path | None = None
     ) -> None:
         self.grants: dict[int, Grant] = {}
-        self.size = 0
+        self.size_bytes = 0
         self._index: dict[int, tuple[int, int, int]] = {}
         """The position, length and checksum of each shard's section."""
         self._path = path
@@ -171,8 +170,8 @@ class BaseFile:
             self._read_index(path)
 
     def _read_index(self, path: Path) -> None:
-        self.size = path.stat().st_size
-        at = max(0, self.size - _TRAILER.size)
+        self.size_bytes = path.stat().st_size
+        at = max(0, self.size_bytes - _TRAILER.size)
         length, checksum = _TRAILER.unpack(_read(path, at, _TRAILER.size).ljust(_TRAILER.size))
         if 0 < length <= at and crc32(index := _read(path, at - length, length)) == checksum:
             self.grants, self._index = _INDEXES.decode(index)

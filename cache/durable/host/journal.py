@@ -103,7 +103,7 @@ class Journal:
         """
         with self._using():
             log = self._read_to_end()
-            is_long = log.size >= self._end_bytes
+            is_long = log.read_bytes >= self._end_bytes
             if is_long or self._is_receipt_due:
                 with suppress(OSError):  # The disk is full. The next call tries again.
                     self._append(log, [], [], is_end=is_long)
@@ -195,7 +195,7 @@ class Journal:
             self._log.close()
         self._log, self._log_number = log, self._log_number + 1
         self._receipt, self._is_receipt_due = (0, 0), False
-        self._end_bytes = max(LOG_BYTES, base.size)
+        self._end_bytes = max(LOG_BYTES, base.size_bytes)
 
     def _open_log(self, number: int) -> LogFile:
         path = self.folder / f"{number}.log"

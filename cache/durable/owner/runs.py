@@ -246,7 +246,7 @@ class Runs:
         # In the middle of a replay, the body would not yet know the steps that it has to undo.
         if execution is not None and execution.is_under_way and not execution.is_replaying:
             assert run.seat is not None
-            run.seat.interrupt()
+            run.seat.begin_cleanup()
         else:
             self._detach(run)
             if run.record.needs_cleanup:

@@ -93,7 +93,7 @@ class RunSeat:
             record.crashes += 1
             self._run.save()
 
-    def interrupt(self) -> None:
+    def begin_cleanup(self) -> None:
         """Let the body of a cancelled run clean up, within `cleanup_timeout`."""
         assert self.execution is not None
         self.execution.cancel()
@@ -122,7 +122,7 @@ class RunSeat:
         assert self.execution is not None
         record = self._run.record
         if self.execution.mode is Mode.REPLAY:
-            self.interrupt()
+            self.begin_cleanup()
         elif record.state is not RunState.CANCELLED:
             first = min(waits, key=lambda wait: wait.until)
             record.state, record.why = RunState.WAITING, first.why
@@ -245,7 +245,7 @@ class RunSeat:
             on_timeout()
 
     def _check_replay(self, left: float) -> None:
-        """Give the slow replay of a cancelled run more time, or interrupt it where it is."""
+        """Give the slow replay of a cancelled run more time, or cancel it where it is."""
         assert self.execution is not None
         left -= self._run.shard.workplace.config.cleanup_timeout
         if self.execution.is_replaying:
@@ -254,7 +254,7 @@ class RunSeat:
                 self._limit(partial(self._check_replay, left))
                 return
             warn_of_cleanup(self._run, "its replay did not reach all recorded steps")
-        self.interrupt()
+        self.begin_cleanup()
 
 
 def warn_of_cleanup(run: StoredRun, reason: str) -> None:
