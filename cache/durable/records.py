@@ -167,6 +167,8 @@ class SignalRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     name: str
     value: bytes
+    arrived: float = 0.0
+    """The instant at which the run's owner stored it."""
 
 
 class ReplyRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -106,7 +106,7 @@ async def signal(
     Args:
         name: the name of the signal.
         kind: the type of the value.
-        timeout: the longest wait. Its end is recorded, like that of `sleep`.
+        timeout: the longest wait. Its end is recorded, like that of `sleep`. A later signal stays unread.
         default: the result if no signal arrives in time.
 
     Raises:

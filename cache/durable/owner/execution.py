@@ -297,8 +297,11 @@ class Execution:
 
         A new owner replays the run at the wall time `latest`, if that is earlier.
         """
-        wait = Wait(Why.SIGNAL, min(until, latest), name)
-        ends_at = asyncio.get_running_loop().time() + until - self.workplace.clock.wall()
+        wait, now = Wait(Why.SIGNAL, min(until, latest), name), self.workplace.clock.wall()
+        # A replay may find a late signal. An arrival in the future means that the clock was set back.
+        if self.run.has_signal(name) and until < self.run.oldest_signal(name).arrived <= now:
+            return None
+        ends_at = asyncio.get_running_loop().time() + until - now
         while not self.run.has_signal(name):
             if not await self.wait(wait, self._arrival(name, ends_at)):
                 return None

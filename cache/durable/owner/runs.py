@@ -224,7 +224,7 @@ class Runs:
         run.check_signal_room(len(request.value))
         if request.name not in run.record.signals:  # An awaited signal lets work end.
             self._workplace.committer.check_space(is_step=request.is_step)
-        run.add_signal(SignalRecord(request.name, request.value))
+        run.add_signal(SignalRecord(request.name, request.value, self._workplace.clock.wall()))
         if run.execution is not None:
             run.execution.notice_signal()
         elif run.seat is None and request.name in run.record.signals:

@@ -127,13 +127,20 @@ class StoredRun:
         """Return whether a signal of this name is unread."""
         return any(signal.name == name for signal in self.signals.values())
 
+    def oldest_signal(self, name: str) -> SignalRecord:
+        """Return the oldest unread signal of this name, which must exist."""
+        return self.signals[self._oldest_number(name)]
+
+    def _oldest_number(self, name: str) -> int:
+        return next(number for number, signal in self.signals.items() if signal.name == name)
+
     def take_signal(self, name: str) -> bytes:
         """Delete the oldest unread signal of this name, and return its value.
 
         Raises:
             TooLargeError: no step could record the value. The signal stays unread.
         """
-        number = next(one for one, signal in self.signals.items() if signal.name == name)
+        number = self._oldest_number(name)
         self.check_step_room(len(self.signals[number].value))
         self._put(SIGNAL, number, None)
         return self.signals.pop(number).value

@@ -702,6 +702,33 @@ def test_signals_arrive_once_and_in_order_or_time_out() -> None:
     assert [(["a", "b", "c", "nobody"], 3700, False)] * len(passes) == passes
 
 
+@pytest.mark.parametrize("is_replayed", [False, True])
+@pytest.mark.parametrize(("sent_after", "expected"), [(50, ["yes", None]), (150, [None, "yes"])])
+def test_a_signal_after_the_timeout_is_left_for_the_next_wait(
+    sent_after: float, expected: list[object], is_replayed: bool
+) -> None:
+    app = App("local://")
+
+    @app.task(queue="q", concurrency=1)
+    async def offer() -> list[object]:
+        return [await signal("accept", timeout=100, default=None) for _ in range(2)]
+
+    @app.task(queue="q")
+    async def hold_the_queue() -> None:
+        await wait(1000)
+
+    async def scenario() -> list[object]:
+        run = await offer.submit()
+        await hold_the_queue.submit()
+        await wait(sent_after)
+        await run.send("accept", "yes")
+        if is_replayed:
+            await crash(app)
+        return await run.result()
+
+    assert expected == simulate(app, scenario)
+
+
 def test_a_signal_queues_behind_a_backlog_that_is_half_read() -> None:
     app = App("local://")
 
@@ -1305,7 +1332,7 @@ def test_a_backlog_of_signals_leaves_room_for_the_steps_that_read_it() -> None:
     async def scenario() -> list[int]:
         run = await flow.options(delay=60).submit([])
         for number in range(9):
-            await run.send("data", bytes([number]) * 100)
+            await run.send("data", bytes([number]) * 91)
         return await run.result()
 
     assert list(range(9)) == simulate(app, scenario)
