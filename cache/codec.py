@@ -38,7 +38,7 @@ UNDECLARED: Final = (
 
 
 class UnusableKeyError(CodecError):
-    """A key or tag has the right type, but a length or a character that the cache cannot store."""
+    """A key or tag has the right type, but is too long, has an invalid character, or is one tag too many."""
 
 
 def encode_key(key: str | bytes | int) -> bytes:

@@ -100,5 +100,5 @@ def check_tags(tags: Iterable[str]) -> tuple[str, ...]:
             raise UnusableKeyError(f"tag {tag[:32]!r}... has {size} bytes; at most {TAG_BYTES_MAX}")
         unique[tag] = None
     if len(unique) > TAGS_MAX:
-        raise CodecError(f"{len(unique)} tags; a value has at most {TAGS_MAX}")
+        raise UnusableKeyError(f"{len(unique)} tags; a value has at most {TAGS_MAX}")
     return tuple(unique)

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from cache import SyncCache
+from cache import Loaded, SyncCache
 from cache.decorator import cached
 from cache.errors import (
     CodecError,
@@ -17,6 +17,7 @@ from cache.errors import (
     OperationTimeoutError,
     UnavailableError,
 )
+from cache.keys import TAGS_MAX
 from cache.local import LocalCache, NullCache
 from cache.testing.sim import run_simulation
 from tests.unit.decorator.support import (
@@ -231,3 +232,15 @@ def test_each_run_of_a_blocking_load_gets_the_arguments_of_the_call() -> None:
 
         assert [12, 12] == [total([1, 2], options={"extra": 10}) for _ in range(2)]
         assert 2 == total.cache_info().loads
+
+
+async def test_a_result_with_too_many_tags_is_returned_and_counted(here: World) -> None:
+    def page(rows: int) -> Loaded[int]:
+        return Loaded(rows, tags=tuple(f"row:{row}" for row in range(rows)))
+
+    read = cached(here.cache)(page)
+    blocking = SyncCache.open("local://").cached()(page)
+    rows = TAGS_MAX + 1
+
+    assert [await read(rows), await read(rows), blocking(rows)] == [rows] * 3
+    assert (read.cache_info().failures, blocking.cache_info().failures) == (2, 1)
