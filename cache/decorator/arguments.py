@@ -12,7 +12,7 @@ import decimal
 import enum
 import hashlib
 import inspect
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from pathlib import PosixPath, PurePosixPath, PureWindowsPath, WindowsPath
 from typing import Any, Final
 from uuid import UUID
@@ -49,14 +49,19 @@ class Arguments:
         """Names of all parameters, in the order of the values that `bind` returns."""
         kinds = [parameter.kind for parameter in parameters]
         self._takes_any_name = inspect.Parameter.VAR_KEYWORD in kinds
-        # A wrapper may add or remove arguments. Even so, if a required argument is valid both by name and
-        # in its declared position, both mean the same. An optional argument gives no such certainty.
         is_opaque = tuple(kinds[is_method:]) == VARIADIC
         self._required_names = {
             place: p.name
             for place, p in enumerate(declared.values())
             if is_opaque and p.kind is p.POSITIONAL_OR_KEYWORD and p.default is p.empty
         }
+        # A wrapper may insert an argument, which shifts the others. If that leaves a valid call, an argument
+        # may mean something else in its declared position than by name, so each spelling needs its own key.
+        self._has_spellings = is_opaque and any(
+            p.kind is p.VAR_POSITIONAL or (p.kind in POSITIONAL and p.default is not p.empty)
+            for p in declared.values()
+        )
+        self._start = 1 if is_method else 0
         self._required_count = sum(
             [p.default is p.empty for p in parameters if p.kind in POSITIONAL]
         )
@@ -80,14 +85,32 @@ class Arguments:
         """
         if not kwargs and self._required_count <= len(args) <= self._fast_count_max:
             return args + self._defaults[len(args) :] if len(args) < len(self.names) else args
-        if self._required_names:
-            kwargs = dict(kwargs)
-            while (name := self._required_names.get(len(args), "")) in kwargs:
-                args += (kwargs.pop(name),)
+        if self._required_names and not self._has_spellings:
+            args, kwargs = self._by_position(args, kwargs)
         if self._takes_any_name and len(kwargs) > 1:
             kwargs = dict(sorted(kwargs.items()))  # `invalidate` may name them in another order.
         bound = self._bind(args, kwargs)
         return tuple(bound.arguments[name] for name in self.names)
+
+    def spellings(
+        self, args: tuple[Any, ...], kwargs: Mapping[str, Any]
+    ) -> Iterator[tuple[tuple[Any, ...], Mapping[str, Any]]]:
+        """Yield each way to pass a call's required arguments, if `bind` distinguishes them."""
+        if self._has_spellings:
+            args, kwargs = self._by_position(args, kwargs)
+            yield args, kwargs
+            while len(args) > self._start and (name := self._required_names.get(len(args) - 1)):
+                args, kwargs = args[:-1], {name: args[-1], **kwargs}
+                yield args, kwargs
+
+    def _by_position(
+        self, args: tuple[Any, ...], kwargs: Mapping[str, Any]
+    ) -> tuple[tuple[Any, ...], dict[str, Any]]:
+        """Move the required arguments of a wrapped function to their declared positions."""
+        by_name = dict(kwargs)
+        while (name := self._required_names.get(len(args), "")) in by_name:
+            args += (by_name.pop(name),)
+        return args, by_name
 
     def complete(
         self, parameters: set[str], args: tuple[Any, ...], kwargs: Mapping[str, Any]

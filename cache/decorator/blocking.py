@@ -198,9 +198,11 @@ class BlockingCalls(Decisions[Future[Any]]):
 
     def invalidate(self, args: Args, kwargs: Kwargs) -> bool:
         """Remove the value of a call; return whether it was there."""
-        key = self.plan.key_for(args, kwargs)
-        self._flights.outdate(key)
-        return self.cache.delete(key)
+        was_present = False
+        for key in self.plan.keys_for(args, kwargs):
+            self._flights.outdate(key)
+            was_present = self.cache.delete(key) or was_present
+        return was_present
 
     def invalidate_all(self) -> int:
         """Remove the values of all calls; return how many."""

@@ -135,6 +135,12 @@ class Plan:
         complete = self._arguments.complete(self._key_parameters, args, kwargs)
         return self.key(args, complete, self.bind(args, complete))
 
+    def keys_for(self, args: Args, kwargs: Kwargs) -> list[Key]:
+        """Return the key of a call, followed by the keys of its other spellings above a wrapper."""
+        spellings = () if callable(self.settings.key) else self._arguments.spellings(args, kwargs)
+        others = [self.key_for(by_place, dict(by_name)) for by_place, by_name in spellings]
+        return list(dict.fromkeys([self.key_for(args, kwargs), *others]))
+
     def tags(self, call: Call) -> list[str]:
         """Return the tags of a call's value."""
         values = self.bind(call.args, call.kwargs) if self._tags else ()
@@ -399,7 +405,10 @@ class Decisions(ABC, Generic[Refresh]):
     async def _refresh(self, call: Call) -> Any:
         """Reload a value and return it. Count and raise a failure of the cache."""
         try:
-            return self.plan.for_caller(await self._reload(Load(call), math.inf))
+            load = Load(call)
+            for key in self.plan.keys_for(call.args, call.kwargs)[1:]:
+                await self._delete(key)
+            return self.plan.for_caller(await self._reload(load, math.inf))
         except FAULTS as error:
             if self.plan.is_fault(error):
                 with self._lock:

@@ -190,6 +190,40 @@ def test_a_wrapped_method_has_one_key_for_both_spellings_of_a_required_argument(
     assert price.key_for(shop, 3) == price.key_for(shop, count=3) != price.key_for(Shop(1), 3)
 
 
+def with_default_account(function: Any) -> Any:
+    @functools.wraps(function)
+    def wrapper(*args: int, **kwargs: int) -> object:
+        return function(kwargs.pop("account", 0), *args, **kwargs)
+
+    return wrapper
+
+
+def invoices(account: int, page: int = 1) -> tuple[int, int]:
+    return account, page
+
+
+def test_a_wrapper_may_take_its_own_argument_by_name() -> None:
+    with SyncCache.open("local://") as store:
+        read = cached(store)(with_default_account(invoices))
+
+        assert [read(account=2), read(2)] == [(2, 1), (0, 2)]
+
+
+@pytest.mark.parametrize(("verb", "left"), [("invalidate", 0), ("refresh", 1)])
+async def test_a_request_reaches_both_spellings_of_a_wrapped_call(verb: str, left: int) -> None:
+    with SyncCache.open("local://") as store:
+        blocking = cached(store)(traced(invoices))
+        awaited = cached(store.cache)(traced(invoices))
+
+        for args, kwargs in (((2,), {}), ((), {"account": 2})):
+            assert blocking(2) == blocking(account=2)
+            assert getattr(blocking, verb)(*args, **kwargs)
+            assert store.clear() == left
+            assert await awaited(2) == await awaited(account=2)
+            assert await getattr(awaited, verb)(*args, **kwargs)
+            assert store.clear() == left
+
+
 def test_scripts_share_keys_only_with_their_own_workers(tmp_path: Path) -> None:
     def key(file: str, module: str) -> object:
         (tmp_path / file).write_text("@store.cached()\ndef load(): ...")
