@@ -228,6 +228,9 @@ class App:
             raise ConfigError(
                 f"{kind.__name__}.{name}: write the default itself, such as []; each entity gets a copy"
             )
+        for name, _ in inspect.getmembers(kind, inspect.ismemberdescriptor):
+            if name != "id":
+                raise ConfigError(f"{kind.__name__}.{name} would not be stored; remove __slots__")
         spec = self._catalog.entities[kind.__name__] = EntitySpec(kind)
         tasks: dict[str, Task[..., Any]] = {}
         entities = Entities[E](spec, self._caller, tasks)

@@ -283,6 +283,14 @@ def test_an_entity_has_no_constructor() -> None:
         App("local://").entity(Built)
 
 
+def test_an_entity_has_no_slots_because_they_would_not_be_stored() -> None:
+    class Cart(Audited, Entity):
+        __slots__ = ("items",)
+
+    with pytest.raises(ConfigError, match=r"Cart\.items would not be stored; remove __slots__"):
+        App("local://").entity(Cart)
+
+
 def test_a_default_is_no_field_of_a_dataclass() -> None:
     class Cart(Entity):
         items: list[str] = field(default_factory=list)
