@@ -82,6 +82,8 @@ async def differences(report: Report, catalog: Catalog, config: AppConfig) -> li
 async def _difference(run: StoredRun, spec: TaskSpec | None) -> str:
     if spec is None:
         return "no task has this name"
+    if spec.version < run.record.version:
+        return f"the run has version {run.record.version}, and its task only {spec.version}"
     if not run.steps or not spec.is_async:  # Such a body does its own work, so it must not run.
         try:
             spec.signature.decode(run.arguments)

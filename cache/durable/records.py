@@ -60,7 +60,7 @@ class Why(StrEnum):
     RUN = auto()
     """It waits for the result of another run."""
     CODE = auto()
-    """Its worker does not know the task."""
+    """Its worker does not know the task, or only an earlier version of it."""
     WORKER = auto()
     """It is due, and no worker that `on=` selects has a free slot, or its queue has none."""
 

@@ -30,7 +30,7 @@ WAITS: Final = {
     Why.SIGNAL: "for a signal",
     Why.RETRY: "for the next try",
     Why.RUN: "for another run",
-    Why.CODE: "for a worker that knows the task",
+    Why.CODE: "for a worker that knows the task and its version",
     Why.WORKER: "for a free slot in a worker that on= selects",
 }
 """Each reason, as the end of the sentence "The run waits …"."""

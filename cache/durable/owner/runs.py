@@ -296,10 +296,13 @@ class Runs:
             self._shard.at(run, record.due, partial(self._enqueue, run))
 
     def _enqueue(self, run: _Run) -> None:
-        record, catalog = run.record, self._workplace.catalog
-        if (spec := catalog.tasks.get(record.task)) is None:
+        record = run.record
+        spec = self._workplace.catalog.tasks.get(record.task)
+        # Older code would pass the steps of a later version, and no code would then match the run.
+        if spec is None or (spec.version < record.version and not record.needs_cleanup):
             if record.why is not Why.CODE and self._workplace.is_worker:
-                logger.warning("durable.unknown_task run=%s task=%s", record.id, record.task)
+                text = "durable.unknown_task run=%s task=%s version=%d"
+                logger.warning(text, record.id, record.task, record.version)
                 record.why = Why.CODE
                 run.save()
             return

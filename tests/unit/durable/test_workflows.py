@@ -1237,6 +1237,69 @@ def test_a_timeout_ends_a_wait_that_another_worker_took_over() -> None:
     assert "failed" == simulate(app, scenario)
 
 
+@pytest.mark.parametrize("begins_in_new_code", [False, True])
+def test_older_code_does_not_execute_a_run_of_a_later_version(begins_in_new_code: bool) -> None:
+    """It would pass the new step, and no code would then match the run."""
+    old, new, calls = App("local://"), App("local://"), list[str]()
+
+    async def note(text: str) -> None:
+        calls.append(text)
+
+    old_note, new_note = old.task(note), new.task(note)
+
+    @old.task(name="order")
+    async def old_order() -> None:
+        await sleep(10)
+        await old_note("charge")
+
+    @new.task(version=2)
+    async def order() -> None:
+        await sleep(10)
+        if version() >= 2:
+            await new_note("check")
+        await new_note("charge")
+
+    async def scenario() -> object:
+        run = await order.options(delay=0 if begins_in_new_code else 2).submit()
+        await wait(1)
+        await deploy(new, old)
+        await wait(60)
+        assert [] == calls
+        why, found = (await old.run(run.id).status()).why, await old.check()
+        await deploy(old, new)
+        await run.result()
+        return why, [one.text for one in found]
+
+    assert ("code", ["the run has version 2, and its task only 1"]) == simulate(new, scenario)
+    assert ["check", "charge"] == calls
+
+
+def test_older_code_still_cleans_up_a_cancelled_run_of_a_later_version() -> None:
+    """The run may be forgotten before newer code comes."""
+    old, new, calls = App("local://"), App("local://"), list[int]()
+
+    async def flow() -> None:
+        try:
+            await sleep(100)
+        finally:
+            await now()
+            calls.append(version())
+
+    old.task(flow)
+    later = new.task(flow, version=2)
+
+    async def scenario() -> None:
+        run = await later.submit()
+        await wait(1)
+        await deploy(new, old)
+        await old.run(run.id).cancel()
+        await wait(1)
+        await old.close()
+
+    simulate(new, scenario)
+    assert [2] == calls
+
+
 def test_restart_takes_the_current_version() -> None:
     old, new = App("local://"), App("local://")
 
