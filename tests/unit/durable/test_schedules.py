@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
+from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import Any
 from zoneinfo import ZoneInfo
@@ -12,6 +13,7 @@ import pytest
 
 from cache.durable import App, Tick, sleep, token
 from cache.durable.catalog import Schedule
+from cache.durable.store import MemoryStore, ShardWrite
 from cache.errors import ConfigError
 from tests.unit.durable.worlds import crash, elapsed, simulate, simulate_crashes, wait
 
@@ -211,3 +213,24 @@ def test_a_singleton_runs_on_a_loop_with_eager_tasks() -> None:
             await started.wait()
 
     asyncio.run(scenario())
+
+
+def test_a_singleton_starts_only_after_a_write_has_confirmed_its_token(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    app, events, write = App("local://"), list[str](), MemoryStore.write
+
+    async def slow_write(store: MemoryStore, writes: Sequence[ShardWrite]) -> None:
+        await wait(1)
+        await write(store, writes)
+        events.append("written")
+
+    @app.singleton
+    async def feed() -> None:
+        events.append("started")
+        await wait(HOUR)
+
+    monkeypatch.setattr(MemoryStore, "write", slow_write)
+    simulate(app, lambda: wait(5))
+
+    assert ["written", "started"] == events[:2]
