@@ -153,11 +153,13 @@ class EntitySpec:
             values[name] = self._codecs.get(name, PLAIN).decode(encoded)
         return entity
 
-    def state(self, entity: object, limit: int) -> bytes:
-        """Encode all attributes of an instance, or raise `CodecError`."""
-        owner = self.kind.__name__
+    def state(self, entity: object, before: bytes | None, limit: int) -> bytes:
+        """Encode all attributes of an instance that was built from `before`, or raise `CodecError`."""
+        owner, stored = self.kind.__name__, {} if before is None else _STATES.decode(before)
         attributes = {
-            name: self._codecs.get(name, PLAIN).encode(value, f"{owner}.{name}", limit)
+            name: self._codecs.get(name, PLAIN).update(
+                stored.get(name), value, f"{owner}.{name}", limit
+            )
             for name, value in vars(entity).items()
         }
         encoded = msgspec.msgpack.encode(attributes, order="sorted")

@@ -70,6 +70,19 @@ class Codec:
         check_size(encoded, what, bytes_max)
         return encoded
 
+    def update(self, stored: bytes | None, value: object, what: str, bytes_max: int) -> bytes:
+        """Like `encode`, but return `stored` if it is longer and decodes to this value.
+
+        It may have fields that only a later version of its class knows. A shorter one may lack a field,
+        whose default can differ in the next turn.
+        """
+        encoded = self.encode(value, what, bytes_max)
+        if self._type is not None and stored is not None and len(stored) > len(encoded):
+            with suppress(CodecError):
+                if self._type.encode(self._type.decode(stored)) == encoded:
+                    return stored
+        return encoded
+
     def decode(self, encoded: bytes) -> Any:
         """Decode a value, or raise `CodecError` if it does not fit the annotation."""
         return decode_value(encoded) if self._type is None else self._type.decode(encoded)

@@ -108,12 +108,13 @@ class Turns:
         CURRENT.set(turn)
         limit, size = asyncio.timeout(config.operation_timeout / 2), config.payload_bytes_max
         try:
-            entity = spec.build(request.target.partition("/")[2], self._states.get(request.target))
+            before = self._states.get(request.target)
+            entity = spec.build(request.target.partition("/")[2], before)
             (_, *args), kwargs = signature.decode(request.arguments)
             async with limit:
                 result = await getattr(entity, request.method)(*args, **kwargs)
             reply = signature.result.encode(result, f"the result of {request.method}", size)
-            return spec.state(entity, size), reply
+            return spec.state(entity, before, size), reply
         except (asyncio.CancelledError, KeyboardInterrupt):
             raise
         except BaseException as error:  # noqa: BLE001  # The root of the application's code.

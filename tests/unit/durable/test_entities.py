@@ -20,8 +20,9 @@ from cache.durable import (
     task,
 )
 from cache.durable.store import MemoryStore, ShardWrite
+from cache.durable.values import Codec
 from cache.errors import CodecError, ConfigError
-from tests.unit.durable.worlds import crash, elapsed, simulate, simulate_crashes, wait
+from tests.unit.durable.worlds import crash, deploy, elapsed, simulate, simulate_crashes, wait
 
 
 @dataclass
@@ -289,6 +290,42 @@ def test_an_entity_has_no_slots_because_they_would_not_be_stored() -> None:
 
     with pytest.raises(ConfigError, match=r"Cart\.items would not be stored; remove __slots__"):
         App("local://").entity(Cart)
+
+
+@dataclass
+class SignedChange:
+    by: int
+    author: str = ""
+
+
+def test_older_code_keeps_new_fields_in_the_attributes_that_it_does_not_change() -> None:
+    class Signed(Entity):
+        changes: list[SignedChange] = []  # noqa: RUF012  # Each entity gets a copy.
+
+        async def add(self, author: str) -> list[str]:
+            self.changes.append(SignedChange(1, author))
+            return [one.author for one in self.changes]
+
+    old, new = App("local://"), App("local://")
+    Signed.__name__ = "Counter"
+    counter, signed = old.entity(Counter)["a"], new.entity(Signed)["a"]
+
+    async def scenario() -> list[str]:
+        await signed.add("ada")
+        await deploy(new, old)
+        assert [Change(1)] == await counter.history()
+        await counter.keep(1)
+        await deploy(old, new)
+        return await signed.add("bob")
+
+    assert ["ada", "bob"] == simulate(new, scenario)
+
+
+def test_a_new_field_is_stored_even_if_it_has_its_default() -> None:
+    codec, value = Codec(SignedChange), SignedChange(1)
+    before = Codec(Change).encode(Change(1), "change", 100)
+
+    assert codec.encode(value, "change", 100) == codec.update(before, value, "change", 100)
 
 
 def test_a_default_is_no_field_of_a_dataclass() -> None:
