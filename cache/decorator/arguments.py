@@ -49,19 +49,21 @@ class Arguments:
         """Names of all parameters, in the order of the values that `bind` returns."""
         kinds = [parameter.kind for parameter in parameters]
         self._takes_any_name = inspect.Parameter.VAR_KEYWORD in kinds
-        is_opaque = tuple(kinds[is_method:]) == VARIADIC
-        self._required_names = {
-            place: p.name
-            for place, p in enumerate(declared.values())
-            if is_opaque and p.kind is p.POSITIONAL_OR_KEYWORD and p.default is p.empty
-        }
+        required = [
+            p.name if p.kind is p.POSITIONAL_OR_KEYWORD else ""
+            for p in declared.values()
+            if p.kind in POSITIONAL and p.default is p.empty
+        ]
+        is_forwarding = set(VARIADIC) <= set(kinds)
+        self._forwarded_names = [n for n in required if is_forwarding and n not in self.names]
+        """Required parameters behind a wrapper's `*args, **kwargs`; "" for a positional-only one."""
         # A wrapper may insert an argument, which shifts the others. If that leaves a valid call, an argument
         # may mean something else in its declared position than by name, so each spelling needs its own key.
-        self._has_spellings = is_opaque and any(
+        is_ambiguous = tuple(kinds[is_method:]) != VARIADIC or any(
             p.kind is p.VAR_POSITIONAL or (p.kind in POSITIONAL and p.default is not p.empty)
             for p in declared.values()
         )
-        self._start = 1 if is_method else 0
+        self._names_by_place = {} if is_ambiguous else dict(enumerate(required))
         self._required_count = sum(
             [p.default is p.empty for p in parameters if p.kind in POSITIONAL]
         )
@@ -85,8 +87,8 @@ class Arguments:
         """
         if not kwargs and self._required_count <= len(args) <= self._fast_count_max:
             return args + self._defaults[len(args) :] if len(args) < len(self.names) else args
-        if self._required_names and not self._has_spellings:
-            args, kwargs = self._by_position(args, kwargs)
+        if self._names_by_place:
+            args, kwargs = _by_position(self._names_by_place, args, kwargs)
         if self._takes_any_name and len(kwargs) > 1:
             kwargs = dict(sorted(kwargs.items()))  # `invalidate` may name them in another order.
         bound = self._bind(args, kwargs)
@@ -95,22 +97,17 @@ class Arguments:
     def spellings(
         self, args: tuple[Any, ...], kwargs: Mapping[str, Any]
     ) -> Iterator[tuple[tuple[Any, ...], Mapping[str, Any]]]:
-        """Yield each way to pass a call's required arguments, if `bind` distinguishes them."""
-        if self._has_spellings:
-            args, kwargs = self._by_position(args, kwargs)
-            yield args, kwargs
-            while len(args) > self._start and (name := self._required_names.get(len(args) - 1)):
-                args, kwargs = args[:-1], {name: args[-1], **kwargs}
-                yield args, kwargs
+        """Yield each way to pass a call's required arguments through a wrapper's `*args, **kwargs`.
 
-    def _by_position(
-        self, args: tuple[Any, ...], kwargs: Mapping[str, Any]
-    ) -> tuple[tuple[Any, ...], dict[str, Any]]:
-        """Move the required arguments of a wrapped function to their declared positions."""
-        by_name = dict(kwargs)
-        while (name := self._required_names.get(len(args), "")) in by_name:
-            args += (by_name.pop(name),)
-        return args, by_name
+        The number of arguments that the wrapper inserts is unknown, so this tries each number.
+        """
+        for shift in range(len(self._forwarded_names)):
+            names = dict(enumerate(self._forwarded_names[shift:], self._position_count))
+            by_place, by_name = _by_position(names, *self.spread(args, kwargs))
+            yield by_place, by_name
+            while (name := names.get(len(by_place) - 1)) and name not in by_name:
+                by_place, by_name = by_place[:-1], {name: by_place[-1], **by_name}
+                yield by_place, by_name
 
     def complete(
         self, parameters: set[str], args: tuple[Any, ...], kwargs: Mapping[str, Any]
@@ -151,6 +148,16 @@ class Arguments:
             raise TypeError(f"{self.function_name}(): {error}") from None
         bound.apply_defaults()
         return bound
+
+
+def _by_position(
+    names: Mapping[int, str], args: tuple[Any, ...], kwargs: Mapping[str, Any]
+) -> tuple[tuple[Any, ...], dict[str, Any]]:
+    """Move named arguments to the positions that `names` gives them, up to the first gap."""
+    by_name = dict(kwargs)
+    while (name := names.get(len(args))) and name in by_name:
+        args += (by_name.pop(name),)
+    return args, by_name
 
 
 def _called_signature(function: Callable[..., object], receiver: str | None) -> inspect.Signature:

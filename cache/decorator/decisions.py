@@ -137,7 +137,7 @@ class Plan:
 
     def keys_for(self, args: Args, kwargs: Kwargs) -> list[Key]:
         """Return the key of a call, followed by the keys of its other spellings above a wrapper."""
-        spellings = () if callable(self.settings.key) else self._arguments.spellings(args, kwargs)
+        spellings = self._arguments.spellings(args, kwargs) if self.settings.key is None else ()
         others = [self.key_for(by_place, dict(by_name)) for by_place, by_name in spellings]
         return list(dict.fromkeys([self.key_for(args, kwargs), *others]))
 

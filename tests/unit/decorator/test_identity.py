@@ -224,6 +224,43 @@ async def test_a_request_reaches_both_spellings_of_a_wrapped_call(verb: str, lef
             assert store.clear() == left
 
 
+def with_session(function: Any) -> Any:
+    return functools.wraps(function)(lambda *args, **kwargs: function(0, *args, **kwargs))
+
+
+def with_option(function: Any) -> Any:
+    return functools.wraps(function)(lambda *args, tries=3, **kwargs: function(0, *args, **kwargs))
+
+
+def with_first(function: Any) -> Any:
+    return functools.wraps(function)(
+        lambda user, *args, **kwargs: function(0, user, *args, **kwargs)
+    )
+
+
+def order(session: int, user: int, number: int) -> int:
+    return user + number
+
+
+def order_page(session: int, user: int, number: int, page: int = 1) -> int:
+    return user + number + page
+
+
+@pytest.mark.parametrize("function", [order, order_page])
+@pytest.mark.parametrize("wrap", [with_session, with_option, with_first])
+def test_invalidate_reaches_each_spelling_of_a_shifted_call(wrap: Any, function: Any) -> None:
+    """The wrapper inserts an argument, so a position in the call is not the declared one."""
+    calls = [((1, 2), {}), ((1,), {"number": 2}), ((), {"user": 1, "number": 2})]
+    with SyncCache.open("local://") as store:
+        read = cached(store)(wrap(function))
+        read(1, 3)
+
+        for args, kwargs in calls:
+            assert len({read(*by_place, **by_name) for by_place, by_name in calls}) == 1
+            assert read.invalidate(*args, **kwargs)
+            assert list(store.scan()) == [read.key_for(1, 3)]
+
+
 def test_scripts_share_keys_only_with_their_own_workers(tmp_path: Path) -> None:
     def key(file: str, module: str) -> object:
         (tmp_path / file).write_text("@store.cached()\ndef load(): ...")
