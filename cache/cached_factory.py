@@ -1,6 +1,6 @@
-"""`CachedFactory` tells `get_or_set` that `cached` calls it.
+"""`CachedFactory` marks a call of `get_or_set` as one that `cached` makes.
 
-The factory carries this, so that it passes through namespaces and wrappers, and reaches no other call.
+The mark is on the factory, so it passes through namespaces and wrappers, and affects no other call.
 """
 
 from __future__ import annotations

@@ -16,7 +16,7 @@ T = TypeVar("T")
 
 
 def observe(target: Target, read: Callable[[Members], Awaitable[T]]) -> T:
-    """Return the result of `read`. It must change nothing, because a timeout counts as no connection."""
+    """Return the result of `read`, which must change nothing. A timeout is reported as no connection."""
     return run(_use(target, lambda members: _answer(target, read(members))))
 
 

@@ -91,7 +91,7 @@ async def serve(
 
 
 async def metrics(observer: Observer, work: VisitedWork | None) -> str:
-    """Return the readings of the members and of the tasks. Either part is left out if it cannot be read."""
+    """Return the readings of the members and of the tasks. Omit a part that cannot be read."""
     if work is None:
         return await observer.metrics()
 

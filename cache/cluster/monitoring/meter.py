@@ -63,7 +63,7 @@ SIZE_SAMPLES: Final = 1024
 """Entries from which the memory of all maps is estimated, because a sum would visit every key."""
 
 VISITS_PER_SECOND: Final = 10_000
-"""Counting visits each map of each replica. Its result is reused for a second per so many visits."""
+"""A count visits each map of each replica. For every so many visits, the next count waits one second."""
 
 
 class _Totals(NamedTuple):
