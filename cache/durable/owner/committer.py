@@ -30,6 +30,9 @@ logger = logging.getLogger(__name__)
 PENDING_BYTES_MAX: Final = 64 * 1024 * 1024
 """Bytes of unwritten changes above which new requests are rejected."""
 
+LINGER: Final = 0.005
+"""Seconds for which a change that nobody awaits, such as the end of a run, waits to share a write."""
+
 STALLED_WRITE: Final = 1.0
 """Seconds after which a write, including its repetitions, counts as a stall of the store."""
 
@@ -61,6 +64,8 @@ class Committer:
         self._pending: dict[Ownership, _Batch] = {}
         self._pending_bytes = 0
         self._wake = asyncio.Event()
+        self._linger: asyncio.TimerHandle | None = None
+        """Starts the next write if nobody asks for it."""
         self._task: asyncio.Task[None] | None = None
         self._problem = ""
         """The error of the store; empty while it works."""
@@ -90,23 +95,25 @@ class Committer:
         self._records.check_space(is_step=is_step)
 
     def put(self, ownership: Ownership, key: bytes, value: bytes | None) -> None:
-        """Add a change to the next write."""
+        """Add a change to the next write, which begins within `LINGER` unless the store is busy."""
+        if not self._pending:
+            self._linger = asyncio.get_running_loop().call_later(LINGER, self._wake.set)
         self._batch(ownership).changes[key] = value
         self._pending_bytes += len(value or key)
 
     def stored(self, ownership: Ownership) -> asyncio.Future[None]:
-        """Return a future for the next write, which also proves that the token is still the latest.
+        """Request the next write, and return its future. It also proves that the token is still the latest.
 
         It raises `NotOwnerError` if that write was refused, and `IndeterminateError` if that is unknown.
         """
         waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._batch(ownership).waiters.append(waiter)
+        self._wake.set()
         return waiter
 
     def _batch(self, ownership: Ownership) -> _Batch:
         if (batch := self._pending.get(ownership)) is None:
             batch = self._pending[ownership] = _Batch()
-            self._wake.set()
         return batch
 
     async def run(self) -> None:
@@ -116,7 +123,10 @@ class Committer:
         try:
             while True:
                 await self._wake.wait()
+                await asyncio.sleep(0)  # The runs that have just started share this write.
                 self._wake.clear()
+                if self._linger is not None:
+                    self._linger.cancel()
                 writing, self._pending, self._pending_bytes = self._pending, {}, 0
                 self._write_began_at = loop.time()
                 await BACKGROUND.run(partial(self._write, writing), on_error=self._note_problem)

@@ -989,7 +989,7 @@ def test_a_clean_up_waits_for_its_placed_step_without_a_slot(has_crashed: bool) 
 
     simulate(app, scenario)
 
-    assert [2, 2, 3, 3, 4, 4] == ends
+    assert [2, 2, 2, 3, 3, 4] == ends
 
 
 def _release_with(calls: list[str], **options: Any) -> tuple[App, Any]:
