@@ -307,9 +307,19 @@ class Leadership:
             message = self._append_from(progress.next)
             progress.sent(message.entries[-1].index, self._now)
             self._send(to, progress, message)
-        if not progress.inflight and progress.commit_sent < min(self._log.commit, progress.match):
-            # Send the commit index alone only when idle; otherwise the next entries carry it.
+        if not progress.inflight and self._is_commit_urgent(progress):
             self._send(to, progress, self._append_from(progress.next))
+
+    def _is_commit_urgent(self, progress: Progress) -> bool:
+        """Return whether a follower needs the commit index before the next entries or heartbeat carry it.
+
+        Only the leader answers calls. But a follower acts on a change of members, and on the first command,
+        which shows that the group has state.
+        """
+        is_news = progress.commit_sent < min(self._log.commit, progress.match)
+        return is_news and progress.commit_sent <= max(
+            self.first_index, self._replica.changes.index
+        )
 
     def _append_from(self, start: int) -> Append:
         """Return the `Append` from `start`. Followers at that index share it, so it is encoded once."""
