@@ -15,12 +15,13 @@ import queue
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, Protocol, TypeVar, runtime_checkable
+from typing import Any, Protocol, TypeVar, runtime_checkable
 
 from cache.background import abandon, check_may_wait, delay_exit, loop_thread, submit, wait_for
 from cache.cached_factory import CachedFactory, is_counted
 from cache.coroutines import run_at_once
 from cache.durations import Default
+from cache.entries import ABSENT
 from cache.errors import CacheError, ClosedError, WrongLoopError
 from cache.exits import call_at_sigterm
 from cache.flights import Flight, Loaded, ThreadFlight, check_factory
@@ -35,7 +36,6 @@ logger = logging.getLogger(__name__)
 
 R = TypeVar("R")
 
-MISSING: Final = object()
 
 SyncFactory = Callable[[], Any]
 """Returns the value of an absent key, or `Loaded`."""
@@ -226,8 +226,8 @@ class LocalEngine:
 
 async def _peek(cache: Cache[Any], key: Key) -> CacheEntry[Any] | None:
     """Return the entry of a local cache, and count neither a hit nor a miss."""
-    value, left = await cache._peek_again(key, MISSING), await cache.ttl(key)
-    return None if value is MISSING or left is None else CacheEntry(value, left)
+    value, left = await cache._peek_again(key, ABSENT), await cache.ttl(key)
+    return None if value is ABSENT or left is None else CacheEntry(value, left)
 
 
 # -- on the loop -----------------------------------------------------------------------------------
@@ -362,8 +362,8 @@ class LoopEngine:
 
         def get(key: Key, default: object = None) -> Any:
             if read_here is not None:
-                value = read_here(cache._locate(key)[1] if is_view else key, MISSING)
-                if value is not MISSING:
+                value = read_here(cache._locate(key)[1] if is_view else key, ABSENT)
+                if value is not ABSENT:
                     return value
             return self.run(cache.get if loads else cache._peek, key, default)
 
@@ -381,8 +381,8 @@ class LoopEngine:
     ) -> Any:
         """Return the value of `key`; if this call is the one to load it, the factory runs in this thread."""
         if is_counted(factory) and min_ttl <= 0 and (read_here := self._read_here) is not None:
-            value = read_here(cache._locate(key)[1], MISSING)
-            if value is not MISSING:
+            value = read_here(cache._locate(key)[1], ABSENT)
+            if value is not ABSENT:
                 return value
         loop = self._loop()
         self._check_may_wait(loop)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Generic, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple
 
 if TYPE_CHECKING:
     from typing_extensions import TypeVar
@@ -13,6 +13,9 @@ else:
     from typing import TypeVar  # Its `default` came with Python 3.13.
 
     V = TypeVar("V")
+
+ABSENT: Final[Any] = object()  # Any: stands in for a value
+"""The default of a read that must tell an absent key from a stored None."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -25,7 +25,8 @@ from typing import (
 
 from cache.background import IS_INSPECTED
 from cache.durations import DEFAULT
-from cache.engines import MISSING, Engine, LoopEngine, Method, SyncFactory, engine_for
+from cache.engines import Engine, LoopEngine, Method, SyncFactory, engine_for
+from cache.entries import ABSENT
 from cache.errors import CacheError, ConfigError, LockLostError, SessionLostError
 from cache.flights import Loaded
 from cache.interface import Cache, CacheEntry, CacheStats, ConnectedCache, V
@@ -504,10 +505,10 @@ class CacheMapping(MutableMapping[Key, V]):
         return f"<mapping of {self._cache!r}>"
 
     def __getitem__(self, key: Key) -> V:
-        value = self._cache.get(key, MISSING)
-        if value is MISSING:
+        value = self._cache.get(key, ABSENT)
+        if value is ABSENT:
             raise KeyError(key)
-        return cast(V, value)  # `MISSING` was excluded above.
+        return cast(V, value)  # `ABSENT` was excluded above.
 
     def __setitem__(self, key: Key, value: V) -> None:
         self._cache.set(key, value)
@@ -525,14 +526,14 @@ class CacheMapping(MutableMapping[Key, V]):
     def __len__(self) -> int:
         return self._cache.size()
 
-    def pop(self, key: Key, default: Any = MISSING) -> Any:  # Any: V, or what the caller gives
+    def pop(self, key: Key, default: Any = ABSENT) -> Any:  # Any: V, or what the caller gives
         """Remove `key` and return its value, or `default`.
 
         Raises:
             KeyError: it is absent, and there is no default.
         """
         value = self._cache.pop(key, default)
-        if value is MISSING:
+        if value is ABSENT:
             raise KeyError(key)
         return value
 
@@ -541,8 +542,8 @@ class CacheMapping(MutableMapping[Key, V]):
 
         `default` also replaces an unreadable value. Concurrent callers may then each get their own.
         """
-        value = self._cache.get(key, MISSING)
-        if value is not MISSING:
+        value = self._cache.get(key, ABSENT)
+        if value is not ABSENT:
             return value
         if self._cache.add(key, default):
             return default

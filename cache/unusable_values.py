@@ -6,15 +6,14 @@ import logging
 import math
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from typing import Any, Final, Protocol
+from typing import Any, Protocol
 
+from cache.entries import ABSENT
 from cache.errors import CacheError, CodecError
 from cache.keys import K, Key
 from cache.sharing import IMMUTABLE, check_reusable
 
 logger = logging.getLogger(__name__)
-
-ABSENT: Final = object()
 
 Decode = Callable[[bytes], object]
 

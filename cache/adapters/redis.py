@@ -47,6 +47,7 @@ from cache.cluster.routing.outcomes import raise_failed
 from cache.cluster.transport.inherited import let_go
 from cache.codec import TAGGED
 from cache.durations import DEFAULT, Default, parse_ttl
+from cache.entries import ABSENT
 from cache.errors import (
     CacheError,
     ClosedError,
@@ -60,7 +61,7 @@ from cache.forks import watch
 from cache.interface import CacheEntry, CacheStats, ConnectedCache
 from cache.keys import INT64_MAX, INT64_MIN, K, Key, Ttl, check_keys, check_tags, has_prefix
 from cache.serializers import Serializer
-from cache.unusable_values import ABSENT, LoadResult, Unusable
+from cache.unusable_values import LoadResult, Unusable
 
 V = TypeVar("V")
 D = TypeVar("D")

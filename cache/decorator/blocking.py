@@ -15,9 +15,9 @@ from typing import Any, Final, Protocol, runtime_checkable
 from cache.cached_factory import CachedFactory
 from cache.coroutines import run_at_once
 from cache.decorator.decisions import Args, Call, Decisions, Kwargs, Load, Plan, Work
-from cache.decorator.policy import FAULTS, MISSING, REFRESHES_MAX, Freshness
+from cache.decorator.policy import FAULTS, REFRESHES_MAX, Freshness
 from cache.durations import DEFAULT
-from cache.entries import CacheEntry
+from cache.entries import ABSENT, CacheEntry
 from cache.exits import are_pools_stopping
 from cache.flights import Loaded, SingleFlight
 from cache.forks import watch
@@ -93,10 +93,10 @@ class BlockingCalls(Decisions[Future[Any]]):
                 entry = read(key)
             else:
                 read = cache._peek if self._peeks else cache.get
-                found = read(key, MISSING)
+                found = read(key, ABSENT)
                 if plan.result is not None:
                     found = plan.result.rebuild(found)
-                if found is not MISSING:
+                if found is not ABSENT:
                     with self._lock:
                         self.counts.hits += 1
                     return (
@@ -144,7 +144,7 @@ class BlockingCalls(Decisions[Future[Any]]):
         return self.cache.get_or_set(call.key, factory, ttl=ttl, tags=tags, min_ttl=min_ttl)
 
     async def _read(self, key: Key) -> Any:
-        return getattr(self.cache, "_peek_again", self.cache.get)(key, MISSING)
+        return getattr(self.cache, "_peek_again", self.cache.get)(key, ABSENT)
 
     async def _delete(self, key: Key) -> None:
         self.cache.delete(key)
@@ -178,9 +178,9 @@ class BlockingCalls(Decisions[Future[Any]]):
 
     async def _wait_for(self, refresh: Future[Any], seconds: float) -> Any:
         try:  # A `SystemExit` of the function ends only the reload.
-            return refresh.result() if refresh.exception(seconds) is None else MISSING
+            return refresh.result() if refresh.exception(seconds) is None else ABSENT
         except (TimeoutError, CancelledError):  # `close` cancels reloads.
-            return MISSING
+            return ABSENT
 
     def _forget(self, key: Key | None, refresh: Future[Any]) -> None:
         with self._lock:
@@ -217,4 +217,4 @@ class BlockingCalls(Decisions[Future[Any]]):
 
 def _run_unless_exiting(work: Work) -> Any:
     """Run queued work, or drop it at exit, because Python waits for the whole queue."""
-    return MISSING if are_pools_stopping() else run_at_once(work())
+    return ABSENT if are_pools_stopping() else run_at_once(work())

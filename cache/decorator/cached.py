@@ -29,7 +29,8 @@ from cache.decorator.blocking import BlockingCache, BlockingCalls
 from cache.decorator.calls import AsyncCache, AsyncCalls
 from cache.decorator.decisions import Call, Plan
 from cache.decorator.options import CachedOptions, Settings, check_options
-from cache.decorator.policy import MISSING, CacheInfo
+from cache.decorator.policy import CacheInfo
+from cache.entries import ABSENT
 from cache.errors import ConfigError
 from cache.flights import Loaded
 from cache.keys import Key
@@ -145,8 +146,8 @@ class Cached(Decorated[AsyncCalls], Generic[P, R]):
         key = plan.key(full, kwargs, values)
         value: R
         if calls.get_nowait is not None:
-            value = calls.get_nowait(key, MISSING)
-            if value is not MISSING:
+            value = calls.get_nowait(key, ABSENT)
+            if value is not ABSENT:
                 calls.counts.hits += 1
                 if type(value) not in IMMUTABLE and plan.copies_hits:
                     value = private_copy(value)

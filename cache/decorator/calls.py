@@ -12,10 +12,10 @@ from typing import Any, Final, Protocol, TypeVar, runtime_checkable
 
 from cache.cached_factory import CachedFactory
 from cache.decorator.decisions import Args, Call, Decisions, Kwargs, Load, Plan, Work
-from cache.decorator.policy import FAULTS, MISSING, REFRESHES_MAX, Freshness
+from cache.decorator.policy import FAULTS, REFRESHES_MAX, Freshness
 from cache.decorator.pools import load_pool
 from cache.decorator.waiting import within
-from cache.entries import CacheEntry
+from cache.entries import ABSENT, CacheEntry
 from cache.flights import Loaded, SingleFlight
 from cache.keys import Key, Ttl
 from cache.sharing import IMMUTABLE, private_copy
@@ -88,10 +88,10 @@ class AsyncCalls(Decisions[asyncio.Task[Any]]):
                 entry = None  # `Cached.__call__` has already missed.
             elif not self._needs_entry:
                 read = cache._peek if self._peeks else cache.get
-                found = await within(read(call.key, MISSING), self._timeout, call.copy_arguments)
+                found = await within(read(call.key, ABSENT), self._timeout, call.copy_arguments)
                 if self.plan.result is not None:
                     found = self.plan.result.rebuild(found)
-                if found is not MISSING:
+                if found is not ABSENT:
                     self.counts.hits += 1
                     return private_copy(found) if self.plan.copies_hits else found
                 entry = None
@@ -172,7 +172,7 @@ class AsyncCalls(Decisions[asyncio.Task[Any]]):
 
     async def _read(self, key: Key) -> Any:
         return await within(
-            getattr(self.cache, "_peek_again", self.cache.get)(key, MISSING), self._timeout
+            getattr(self.cache, "_peek_again", self.cache.get)(key, ABSENT), self._timeout
         )
 
     async def _delete(self, key: Key) -> None:
@@ -201,7 +201,7 @@ class AsyncCalls(Decisions[asyncio.Task[Any]]):
 
     async def _wait_for(self, refresh: asyncio.Task[Any], seconds: float) -> Any:
         await asyncio.wait([refresh], timeout=seconds)
-        return refresh.result() if refresh.done() and not refresh.cancelled() else MISSING
+        return refresh.result() if refresh.done() and not refresh.cancelled() else ABSENT
 
     async def close(self) -> None:
         """Cancel background reloads and loads that bypass a failing cache, and wait until they stop."""

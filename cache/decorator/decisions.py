@@ -27,8 +27,8 @@ from cache.decorator.arguments import Arguments
 from cache.decorator.identity import Definition
 from cache.decorator.keys import KeyMaker, Template
 from cache.decorator.options import Settings
-from cache.decorator.policy import FAULTS, MISSING, CacheInfo, Freshness, Policy
-from cache.entries import CacheEntry
+from cache.decorator.policy import FAULTS, CacheInfo, Freshness, Policy
+from cache.entries import ABSENT, CacheEntry
 from cache.errors import NO_RESPONSE, CodecError, ConfigError
 from cache.flights import Loaded
 from cache.keys import Key
@@ -287,7 +287,7 @@ class Decisions(ABC, Generic[Refresh]):
             with suppress(CodecError):
                 value = self.plan.root._as_read(value)
         result = self.plan.result
-        if result is not None and (value := result.rebuild(value)) is MISSING:
+        if result is not None and (value := result.rebuild(value)) is ABSENT:
             raise CodecError(
                 f"{self.plan.name}(): the result no longer passes its class's validators"
             )
@@ -309,7 +309,7 @@ class Decisions(ABC, Generic[Refresh]):
                 self._policy.log_unstorable(call.key, error)
         result = self.plan.result
         value = data if result is None else result.rebuild(data)
-        if value is not MISSING:
+        if value is not ABSENT:
             return value
         with self._lock:
             self._policy.cache_failed(
@@ -350,7 +350,7 @@ class Decisions(ABC, Generic[Refresh]):
         min_ttl = policy.min_ttl(entry, freshness)
         if freshness is Freshness.EXPIRED:
             return await self._serve_missing(call, min_ttl)
-        value = MISSING
+        value = ABSENT
         with self._lock:
             may_reload = policy.may_reload(call.key)
         if freshness is Freshness.SPARE:
@@ -367,23 +367,23 @@ class Decisions(ABC, Generic[Refresh]):
             if soft_timeout > 0 and refresh is not None and freshness is Freshness.STALE:
                 value = await self._await_reload(call, refresh, soft_timeout)
                 entry = CacheEntry(entry.value, expires_at - monotonic())
-                if value is MISSING and (aged := policy.judge(entry)) is not Freshness.STALE:
+                if value is ABSENT and (aged := policy.judge(entry)) is not Freshness.STALE:
                     return await self._serve_old(call, entry, aged)
         with self._lock:
-            if value is not MISSING:
+            if value is not ABSENT:
                 self.counts.misses += 1
             elif freshness is Freshness.EARLY:
                 self.counts.hits += 1
             else:
                 self.counts.stale += 1
-        return self.plan.for_caller(entry.value if value is MISSING else value)
+        return self.plan.for_caller(entry.value if value is ABSENT else value)
 
     async def _await_reload(self, call: Call, refresh: Refresh, seconds: float) -> Any:
-        """Return the value after a background reload, or `MISSING` if there is none within `seconds`."""
-        if (outcome := await self._wait_for(refresh, seconds)) is MISSING:
-            return MISSING
+        """Return the value after a background reload, or `ABSENT` if there is none within `seconds`."""
+        if (outcome := await self._wait_for(refresh, seconds)) is ABSENT:
+            return ABSENT
         starter, value = outcome
-        if starter is call or value is MISSING:
+        if starter is call or value is ABSENT:
             return value
         # The reload began before this call. Only the cache knows whether it was invalidated in between.
         try:
@@ -391,7 +391,7 @@ class Decisions(ABC, Generic[Refresh]):
         except FAULTS as error:
             with self._lock:
                 self._policy.cache_failed(error)
-            return MISSING
+            return ABSENT
         return value if self.plan.result is None else self.plan.result.rebuild(value)
 
     async def _reload(self, load: Load, min_ttl: float) -> Any:
@@ -416,7 +416,7 @@ class Decisions(ABC, Generic[Refresh]):
             raise
 
     async def _try_reload(self, call: Call, min_ttl: float, expires_at: float = math.inf) -> Any:
-        """Reload a value. On an error, pause reloads of its key and return `MISSING`.
+        """Reload a value. On an error, pause reloads of its key and return `ABSENT`.
 
         After `expires_at`, the caller has no old value to return, so an error ends the call like a miss.
         """
@@ -434,7 +434,7 @@ class Decisions(ABC, Generic[Refresh]):
                 if self.plan.is_fault(error):
                     self._policy.cache_failed(error)
                 self._policy.reload_failed(call.key, error)
-            return MISSING
+            return ABSENT
 
     @abstractmethod
     async def _get_or_set(self, call: Call, load: Load, min_ttl: float) -> Any:
@@ -450,7 +450,7 @@ class Decisions(ABC, Generic[Refresh]):
 
     @abstractmethod
     async def _read(self, key: Key) -> Any:
-        """Return the stored value of `key`, or `MISSING`. The function's `timeout` applies."""
+        """Return the stored value of `key`, or `ABSENT`. The function's `timeout` applies."""
 
     @abstractmethod
     def _run_soon(self, key: Key | None, work: Work) -> Refresh | None:
@@ -461,4 +461,4 @@ class Decisions(ABC, Generic[Refresh]):
 
     @abstractmethod
     async def _wait_for(self, refresh: Refresh, seconds: float) -> Any:
-        """Return the result of background work, or `MISSING` if it is cancelled or takes over `seconds`."""
+        """Return the result of background work, or `ABSENT` if it is cancelled or takes over `seconds`."""

@@ -39,7 +39,6 @@ UNANSWERED_MAX: Final = 3
 PROBE_PAUSE: Final = 1.0
 """Seconds between a failed read of a skipped cache and the next probe."""
 
-MISSING: Final[Any] = object()  # Any: stands in for a value
 LOG_INTERVAL: Final = 60.0
 """Seconds between two warnings of one function, because its calls may fail thousands of times a second."""
 RETRY_PAUSE: Final = 1.0

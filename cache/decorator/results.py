@@ -10,8 +10,7 @@ from types import UnionType
 from typing import Any
 
 from cache.codec import Unstorable, decode_value
-from cache.decorator.policy import MISSING
-from cache.entries import CacheEntry
+from cache.entries import ABSENT, CacheEntry
 from cache.errors import CodecError, ConfigError
 from cache.flights import Loaded
 from cache.value_types import UNRESOLVED, ValueType, annotated_function, evaluate, names_class
@@ -41,17 +40,17 @@ class ResultType:
             return Unstorable(value, str(error))
 
     def rebuild(self, data: object) -> Any:
-        """Return the result that `data` stands for, or `MISSING` if it does not fit the annotation."""
+        """Return the result that `data` stands for, or `ABSENT` if it does not fit the annotation."""
         if isinstance(data, Unstorable):
             return data.value
         try:
-            return data if self._type is None or data is MISSING else self._type.rebuild(data)
+            return data if self._type is None or data is ABSENT else self._type.rebuild(data)
         except CodecError:
-            return MISSING
+            return ABSENT
 
     def rebuild_entry(self, entry: CacheEntry[Any] | None) -> CacheEntry[Any] | None:
         """Return an entry with its value rebuilt, or None if that does not fit the annotation."""
-        if entry is None or (value := self.rebuild(entry.value)) is MISSING:
+        if entry is None or (value := self.rebuild(entry.value)) is ABSENT:
             return None
         return CacheEntry(value, entry.ttl)
 

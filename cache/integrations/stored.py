@@ -8,10 +8,11 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from typing import Any  # Frameworks store values of every type.
 
+from cache.entries import ABSENT
 from cache.errors import CacheError, CodecError, WrongTypeError
 from cache.keys import INT64_MAX, INT64_MIN
 from cache.sync import SyncCache
-from cache.unusable_values import ABSENT, Unusable
+from cache.unusable_values import Unusable
 
 
 def pack(value: object, dumps: Callable[[Any], bytes | None]) -> int | bytes | None:

@@ -29,10 +29,11 @@ from cache.cluster.routing.access import MapAccess
 from cache.cluster.routing.router import ATTEMPT_MIN, READ_PATIENCE
 from cache.cluster.routing.state import MapState
 from cache.cluster.wire.messages import NEVER, Done
+from cache.entries import ABSENT
 from cache.errors import NO_RESPONSE, CacheError, LoaderError
 from cache.flights import Factory, Loaded, SingleFlight, load_value
 from cache.keys import Key
-from cache.unusable_values import ABSENT, LoadResult
+from cache.unusable_values import LoadResult
 from cache.waits import current_waits
 
 LOAD_PATIENCE: Final = WAIT_SECONDS + READ_PATIENCE

@@ -23,10 +23,10 @@ from cache.cluster.routing.updates import Updates, condition_of, format_version,
 from cache.cluster.wire.messages import NEVER
 from cache.codec import decode_value
 from cache.durations import DEFAULT
+from cache.entries import ABSENT
 from cache.flights import Factory
 from cache.interface import CacheEntry
 from cache.keys import Key, Ttl, check_tags
-from cache.unusable_values import ABSENT
 
 V = TypeVar("V")
 D = TypeVar("D")
