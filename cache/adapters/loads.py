@@ -24,17 +24,16 @@ from cache.adapters.connection import Word
 from cache.adapters.layout import LEASE, milliseconds
 from cache.adapters.scripts import BEGIN_LOAD, END_LOAD, RENEW_LOAD, Script
 from cache.adapters.state import LoopState
-from cache.cluster.loads.attempts import Attempt
-from cache.cluster.owner.remote_errors import unpack_error
 from cache.errors import CacheError, LoaderError
 from cache.flights import Factory, Loaded
 from cache.keys import Key
+from cache.load_attempts import LEASE_SECONDS, Attempt
+from cache.remote_errors import unpack_error
 from cache.waits import current_waits
 
 logger = logging.getLogger(__name__)
 
-LEASE_MS: Final = 10_000
-"""Milliseconds until a lease expires without renewal. A loader that blocks its event loop cannot renew."""
+LEASE_MS: Final = round(LEASE_SECONDS * 1000)
 WAIT_MIN: Final = 0.005
 """Initial seconds between two polls of a waiter. The interval grows by half each time."""
 WAIT_MAX: Final = 0.2

@@ -136,7 +136,7 @@ PURE: Final = (
     "cache.cluster.locks.queues",
     "cache.cluster.near.settings",
     "cache.cluster.owner.processors",
-    "cache.cluster.owner.remote_errors",
+    "cache.remote_errors",
     "cache.cluster.replication.differences",
     "cache.cluster.replication.chunks",
     "cache.cluster.replication.digest",

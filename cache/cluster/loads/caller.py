@@ -11,7 +11,6 @@ import math
 from typing import Any, Final
 
 from cache.cached_factory import RequestLimit, is_counted, limit_of, unlimited
-from cache.cluster.loads.attempts import Attempt
 from cache.cluster.loads.messages import (
     LOAD_FAILED,
     LOAD_PRESENT,
@@ -24,7 +23,6 @@ from cache.cluster.loads.messages import (
 )
 from cache.cluster.loads.owner import WAIT_SECONDS
 from cache.cluster.owner.operations import wire_ttl
-from cache.cluster.owner.remote_errors import unpack_error
 from cache.cluster.routing.access import MapAccess
 from cache.cluster.routing.router import ATTEMPT_MIN, READ_PATIENCE
 from cache.cluster.routing.state import MapState
@@ -33,6 +31,8 @@ from cache.entries import ABSENT
 from cache.errors import NO_RESPONSE, CacheError, LoaderError
 from cache.flights import Factory, Loaded, SingleFlight, load_value
 from cache.keys import Key
+from cache.load_attempts import Attempt
+from cache.remote_errors import unpack_error
 from cache.unusable_values import LoadResult
 from cache.waits import current_waits
 

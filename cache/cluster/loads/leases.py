@@ -16,9 +16,7 @@ from typing import Any, Final
 
 from cache.cluster.loads.messages import LOAD_BUSY
 from cache.cluster.wire.messages import NEVER
-
-LEASE_SECONDS: Final = 10.0
-"""Seconds without a renewal after which a lease expires. A loader that blocks its loop cannot renew."""
+from cache.load_attempts import LEASE_SECONDS
 
 ABANDONED_SECONDS: Final = 600.0
 """Seconds without a renewal after which a lease is discarded, although its holder may still send a value."""

@@ -14,7 +14,6 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from cache.cluster.owner.operations import Outcome
-from cache.cluster.owner.remote_errors import pack_error
 from cache.cluster.replication.entries import Entry, Stamper, is_loaded
 from cache.codec import (
     check_value,
@@ -27,6 +26,7 @@ from cache.codec import (
 from cache.durations import Default, parse_ttl
 from cache.errors import CodecError, ConfigError, UnknownProcessorError
 from cache.keys import Key, Ttl
+from cache.remote_errors import pack_error
 
 Processor = Callable[..., Any]  # Any: MessagePack values in and out
 """Called with a `MutableEntry` and the arguments of `execute`."""

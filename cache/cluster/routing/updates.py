@@ -17,12 +17,12 @@ from cache.cluster.owner.builtin import (
     IF_VERSION,
     SET,
 )
-from cache.cluster.owner.remote_errors import unpack_error
 from cache.cluster.routing.access import MapAccess
 from cache.codec import decode_value, encode_value
 from cache.durations import Default
 from cache.errors import ConfigError, ProcessorError
 from cache.keys import Key, Ttl
+from cache.remote_errors import unpack_error
 
 Condition = tuple[str, Any]
 """(one of the `IF_…` constants, its operand)."""

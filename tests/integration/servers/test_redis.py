@@ -943,7 +943,7 @@ def test_the_buckets_lie_evenly() -> None:
 async def test_a_cycle_of_loads_between_two_users_of_redis_raises(
     request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("cache.cluster.loads.attempts.RENEW_SECONDS", 0.01)
+    monkeypatch.setattr("cache.load_attempts.RENEW_SECONDS", 0.01)
     url, both = request.getfixturevalue("redis_servers").single().url, asyncio.Barrier(2)
 
     async def call(own: str, other: str) -> object:

@@ -14,7 +14,6 @@ import pytest
 
 from cache.cluster import MutableEntry, NearCache
 from cache.cluster.loads.caller import LOAD_PATIENCE
-from cache.cluster.loads.leases import LEASE_SECONDS
 from cache.cluster.maps.messages import Execute
 from cache.cluster.replication.entries import Entry
 from cache.cluster.transport.rpc import Peer
@@ -22,6 +21,7 @@ from cache.cluster.wire.messages import NEVER
 from cache.codec import encode_key, encode_value
 from cache.errors import CacheError, LoaderError
 from cache.flights import Loaded
+from cache.load_attempts import LEASE_SECONDS
 from cache.testing import TestCluster, cluster_test, run_cluster
 from tests.integration.inside import halfway, node_of, run_on
 

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from cache.cluster.loads.leases import ABANDONED_SECONDS, LEASE_SECONDS, Lease, LeaseKey, Leases
+from cache.cluster.loads.leases import ABANDONED_SECONDS, Lease, LeaseKey, Leases
 from cache.cluster.loads.messages import LOAD_BUSY, LOAD_PRESENT
+from cache.load_attempts import LEASE_SECONDS
 
 KEY: LeaseKey = (3, "users", b"sann")
 OTHER: LeaseKey = (3, "users", b"sbob")

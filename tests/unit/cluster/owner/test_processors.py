@@ -10,11 +10,11 @@ import pytest
 
 from cache.cluster.owner.builtin import BUILTIN, SET, is_same
 from cache.cluster.owner.processors import ExecutionError, MutableEntry, Processors
-from cache.cluster.owner.remote_errors import unpack_error
 from cache.cluster.replication.entries import Entry, Stamper
 from cache.codec import encode_key, encode_value, tags_of, with_tags
 from cache.durations import DEFAULT
 from cache.errors import CodecError, ProcessorError
+from cache.remote_errors import unpack_error
 
 NOW, LIFETIME, ORIGIN, STAMP = 100.0, 60.0, 7, 50
 TOMBSTONE = Entry(None, STAMP, ORIGIN, NOW + LIFETIME)

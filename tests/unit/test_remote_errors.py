@@ -9,8 +9,8 @@ from types import ModuleType
 import msgpack
 import pytest
 
-from cache.cluster.owner.remote_errors import pack_error, unpack_error
 from cache.errors import LoaderError, LockTimeoutError
+from cache.remote_errors import pack_error, unpack_error
 
 
 class MissingUserError(Exception):

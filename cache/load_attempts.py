@@ -14,16 +14,17 @@ from collections.abc import Callable
 from typing import Any, Final, Self
 
 from cache.cached_factory import limit_of
-from cache.cluster.owner.remote_errors import pack_error
 from cache.durations import Default, parse_ttl
 from cache.errors import CacheError
 from cache.flights import Factory, Loaded, load_value
 from cache.keys import Key
+from cache.remote_errors import pack_error
 from cache.unusable_values import Codec, LoadResult, Unusable
 from cache.waits import current_waits
 
-RENEW_SECONDS: Final = 2.0
-"""Seconds between renewals of a lease, which expires after ten."""
+LEASE_SECONDS: Final = 10.0
+"""Seconds without a renewal after which a lease expires. A loader that blocks its loop cannot renew."""
+RENEW_SECONDS: Final = LEASE_SECONDS / 5
 
 
 class Attempt(ABC):
