@@ -66,12 +66,9 @@ class BlockingCalls(Decisions[Future[Any]]):
     """Serves the calls of one sync function. Its coroutines block instead of suspending."""
 
     def __init__(self, cache: BlockingCache, plan: Plan) -> None:
-        super().__init__(plan, RLock())  # The lock also guards `_refreshes`.
-        self.cache = cache
-        self._peeks = hasattr(cache, "_peek")
+        super().__init__(cache, plan, RLock())  # The lock also guards `_refreshes`.
         self._refreshes: dict[Key | None, Future[Any]] = {}
         self._threads: ThreadPoolExecutor | None = None
-        self._flights: SingleFlight[Any] = SingleFlight()
         watch(self, BlockingCalls._in_child)
 
     def _in_child(self) -> None:
@@ -86,7 +83,7 @@ class BlockingCalls(Decisions[Future[Any]]):
         key = plan.key(args, kwargs, values)
         if self._policy.is_skipping:
             return run_at_once(self._serve_skipping(Call(args, kwargs, plan.copy, key)))
-        cache: Any = self.cache  # Any: `Cache._peek` is optional.
+        cache = self.cache
         try:
             if self._needs_entry:
                 read = cache._peek_entry if self._peeks else cache.get_entry
@@ -143,11 +140,10 @@ class BlockingCalls(Decisions[Future[Any]]):
         ttl, tags = self._policy.row_ttl(), self.plan.tags(call)
         return self.cache.get_or_set(call.key, factory, ttl=ttl, tags=tags, min_ttl=min_ttl)
 
-    async def _read(self, key: Key) -> Any:
-        return getattr(self.cache, "_peek_again", self.cache.get)(key, ABSENT)
-
-    async def _delete(self, key: Key) -> None:
-        self.cache.delete(key)
+    async def _request(
+        self, seconds: float | None, method: Callable[..., Any], *args: object
+    ) -> Any:
+        return method(*args)
 
     async def _call_without_cache(self, call: Call) -> Any:
         """Call the function once for all threads of this process that wait for the key."""
@@ -193,26 +189,6 @@ class BlockingCalls(Decisions[Future[Any]]):
             threads, self._threads = self._threads, None
         if threads is not None:
             threads.shutdown(cancel_futures=True)
-
-    # -- explicit requests -------------------------------------------------------------------
-
-    def invalidate(self, args: Args, kwargs: Kwargs) -> bool:
-        """Remove the value of a call; return whether it was there."""
-        was_present = False
-        for key in self.plan.keys_for(args, kwargs):
-            self._flights.outdate(key)
-            was_present = self.cache.delete(key) or was_present
-        return was_present
-
-    def invalidate_all(self) -> int:
-        """Remove the values of all calls; return how many."""
-        tags = self.plan.group_tags()
-        self._flights.outdate_all()
-        return self.cache.invalidate_tags(*tags)
-
-    def refresh(self, args: Args, kwargs: Kwargs) -> Any:
-        """Reload the value of a call and return it."""
-        return run_at_once(self._refresh(self.plan.call(args, kwargs)))
 
 
 def _run_unless_exiting(work: Work) -> Any:

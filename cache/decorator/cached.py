@@ -25,6 +25,7 @@ from typing import (
     overload,
 )
 
+from cache.coroutines import run_at_once
 from cache.decorator.blocking import BlockingCache, BlockingCalls
 from cache.decorator.calls import AsyncCache, AsyncCalls
 from cache.decorator.decisions import Call, Plan
@@ -231,15 +232,15 @@ class BlockingCached(Decorated[BlockingCalls], Generic[P, R]):
 
     def invalidate(self, /, *args: P.args, **kwargs: P.kwargs) -> bool:
         """Remove the value for these arguments; return whether it was present."""
-        return self._calls.invalidate(self._bound + args, kwargs)
+        return run_at_once(self._calls.invalidate(self._bound + args, kwargs))
 
     def invalidate_all(self) -> int:
         """Remove all values that have one of the decorator's tags without fields; return how many."""
-        return self._calls.invalidate_all()
+        return run_at_once(self._calls.invalidate_all())
 
     def refresh(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Reload, store and return the value for these arguments."""
-        value: R = self._calls.refresh(self._bound + args, kwargs)
+        value: R = run_at_once(self._calls.refresh(self._bound + args, kwargs))
         return value
 
     def key_for(self, /, *args: P.args, **kwargs: P.kwargs) -> Key:

@@ -65,22 +65,18 @@ class AsyncCalls(Decisions[asyncio.Task[Any]]):
     """
 
     def __init__(self, cache: AsyncCache, plan: Plan, *, is_async: bool) -> None:
-        super().__init__(plan, nullcontext())
-        self.cache = cache
-        self._peeks = hasattr(cache, "_peek")
+        super().__init__(cache, plan, nullcontext())
         # A cache that never waits offers its `get` without a coroutine too, as `LocalCache` does.
         nowait = None if self._needs_entry or plan.result else getattr(cache, "get_nowait", None)
         self.get_nowait: Callable[[Key, Any], Any] | None = nowait
         entry_nowait = getattr(cache, "get_entry_nowait", None)
         self._get_entry_nowait: Callable[[Key], CacheEntry[Any] | None] | None = entry_nowait
-        self._timeout = plan.settings.timeout
         self._is_async = is_async
         self._refreshes: dict[asyncio.AbstractEventLoop, dict[Key | None, asyncio.Task[Any]]] = {}
-        self._flights: SingleFlight[Any] = SingleFlight()
 
     async def value(self, call: Call) -> Any:
         """Return the value of a call, from the cache or from the function."""
-        cache: Any = self.cache  # Any: `Cache._peek` is optional.
+        cache = self.cache
         if self._policy.is_skipping:
             return await self._serve_skipping(call)
         try:
@@ -170,13 +166,10 @@ class AsyncCalls(Decisions[asyncio.Task[Any]]):
             call.fault = error
             raise
 
-    async def _read(self, key: Key) -> Any:
-        return await within(
-            getattr(self.cache, "_peek_again", self.cache.get)(key, ABSENT), self._timeout
-        )
-
-    async def _delete(self, key: Key) -> None:
-        await within(self.cache.delete(key), self._timeout)
+    async def _request(
+        self, seconds: float | None, method: Callable[..., Any], *args: object
+    ) -> Any:
+        return await within(method(*args), seconds)
 
     async def _call_without_cache(self, call: Call) -> Any:
         """Call the function once for all callers in this process that wait for the key."""
@@ -212,26 +205,6 @@ class AsyncCalls(Decisions[asyncio.Task[Any]]):
         if tasks:
             await asyncio.wait(tasks)
         await flights.close()
-
-    # -- explicit requests -------------------------------------------------------------------
-
-    async def invalidate(self, args: Args, kwargs: Kwargs) -> bool:
-        """Remove the value of a call; return whether it was there."""
-        was_present = False
-        for key in self.plan.keys_for(args, kwargs):
-            self._flights.outdate(key)
-            was_present = await self.cache.delete(key) or was_present
-        return was_present
-
-    async def invalidate_all(self) -> int:
-        """Remove the values of all calls; return how many."""
-        tags = self.plan.group_tags()
-        self._flights.outdate_all()
-        return await self.cache.invalidate_tags(*tags)
-
-    async def refresh(self, args: Args, kwargs: Kwargs) -> Any:
-        """Reload the value of a call and return it."""
-        return await self._refresh(self.plan.call(args, kwargs))
 
 
 def _run_blocking(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:

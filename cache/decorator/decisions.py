@@ -30,7 +30,7 @@ from cache.decorator.options import Settings
 from cache.decorator.policy import FAULTS, CacheInfo, Freshness, Policy
 from cache.entries import ABSENT, CacheEntry
 from cache.errors import NO_RESPONSE, CodecError, ConfigError
-from cache.flights import Loaded
+from cache.flights import Loaded, SingleFlight
 from cache.keys import Key
 from cache.sharing import check_reusable, private_copy
 
@@ -223,15 +223,21 @@ class Load:
 
 
 class Decisions(ABC, Generic[Refresh]):
-    """Decides how to serve the calls of one function that find no fresh value.
+    """Serves the invalidations and refreshes of one function, and its calls that find no fresh value.
 
     Args:
+        cache: the async or blocking cache. `_request` calls its methods.
         plan: the function and its settings.
         lock: guards the counts and pauses of the policy. It is never held during a wait.
     """
 
-    def __init__(self, plan: Plan, lock: AbstractContextManager[object]) -> None:
+    def __init__(self, cache: Any, plan: Plan, lock: AbstractContextManager[object]) -> None:
+        self.cache = cache
         self._lock = lock
+        self._peeks = hasattr(cache, "_peek")
+        self._timeout = plan.settings.timeout
+        self._flights: SingleFlight[Any] = SingleFlight()
+        """The loads that bypass a failing cache."""
         self._needs_entry = plan.settings.needs_entry
         self.use_plan(plan)
 
@@ -245,6 +251,34 @@ class Decisions(ABC, Generic[Refresh]):
         """Return the current counts."""
         with self._lock:
             return self.counts.snapshot()
+
+    async def invalidate(self, args: Args, kwargs: Kwargs) -> bool:
+        """Remove the value of a call; return whether it was there."""
+        was_present = False
+        for key in self.plan.keys_for(args, kwargs):
+            self._flights.outdate(key)
+            was_present = await self._request(None, self.cache.delete, key) or was_present
+        return was_present
+
+    async def invalidate_all(self) -> int:
+        """Remove the values of all calls; return how many."""
+        tags = self.plan.group_tags()
+        self._flights.outdate_all()
+        count: int = await self._request(None, self.cache.invalidate_tags, *tags)
+        return count
+
+    async def refresh(self, args: Args, kwargs: Kwargs) -> Any:
+        """Reload the value of a call and return it. Count and raise a failure of the cache."""
+        load = Load(self.plan.call(args, kwargs))
+        try:
+            for key in self.plan.keys_for(args, kwargs)[1:]:
+                await self._request(self._timeout, self.cache.delete, key)
+            return self.plan.for_caller(await self._reload(load, math.inf))
+        except FAULTS as error:
+            if self.plan.is_fault(error):
+                with self._lock:
+                    self._policy.cache_failed(error)
+            raise
 
     async def _serve_missing(self, call: Call, min_ttl: float = 0.0) -> Any:
         with self._lock:
@@ -398,22 +432,11 @@ class Decisions(ABC, Generic[Refresh]):
         """Reload a value that has under `min_ttl` seconds left. The old one stays during the load."""
         call = load.call
         value = await self._fetch(call, load, min_ttl)
-        if load.loaded is not None and not load.loaded.store:
-            await self._delete(call.key)  # The stored value is outdated, and nothing replaces it.
+        if (
+            load.loaded is not None and not load.loaded.store
+        ):  # Nothing replaces the outdated value.
+            await self._request(self._timeout, self.cache.delete, call.key)
         return value
-
-    async def _refresh(self, call: Call) -> Any:
-        """Reload a value and return it. Count and raise a failure of the cache."""
-        try:
-            load = Load(call)
-            for key in self.plan.keys_for(call.args, call.kwargs)[1:]:
-                await self._delete(key)
-            return self.plan.for_caller(await self._reload(load, math.inf))
-        except FAULTS as error:
-            if self.plan.is_fault(error):
-                with self._lock:
-                    self._policy.cache_failed(error)
-            raise
 
     async def _try_reload(self, call: Call, min_ttl: float, expires_at: float = math.inf) -> Any:
         """Reload a value. On an error, pause reloads of its key and return `ABSENT`.
@@ -436,21 +459,24 @@ class Decisions(ABC, Generic[Refresh]):
                 self._policy.reload_failed(call.key, error)
             return ABSENT
 
+    async def _read(self, key: Key) -> Any:
+        """Return the stored value of `key` or `ABSENT`, and count neither a hit nor a miss."""
+        read = getattr(self.cache, "_peek_again", self.cache.get)
+        return await self._request(self._timeout, read, key, ABSENT)
+
     @abstractmethod
     async def _get_or_set(self, call: Call, load: Load, min_ttl: float) -> Any:
         """Call `get_or_set` of the cache, with a factory that runs `load`."""
 
     @abstractmethod
-    async def _delete(self, key: Key) -> None:
-        """Remove `key` after a reload. The function's `timeout` applies, unlike in `invalidate`."""
+    async def _request(
+        self, seconds: float | None, method: Callable[..., Any], *args: object
+    ) -> Any:
+        """Call a method of the cache. An async cache has `seconds` to respond; None sets no limit."""
 
     @abstractmethod
     async def _call_without_cache(self, call: Call) -> Any:
         """Call the function and store nothing."""
-
-    @abstractmethod
-    async def _read(self, key: Key) -> Any:
-        """Return the stored value of `key`, or `ABSENT`. The function's `timeout` applies."""
 
     @abstractmethod
     def _run_soon(self, key: Key | None, work: Work) -> Refresh | None:
