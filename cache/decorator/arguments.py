@@ -12,7 +12,8 @@ import decimal
 import enum
 import hashlib
 import inspect
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
+from contextlib import suppress
 from pathlib import PosixPath, PurePosixPath, PureWindowsPath, WindowsPath
 from typing import Any, Final
 from uuid import UUID
@@ -43,27 +44,15 @@ class Arguments:
         )
         self.hidden = [name for name in declared if name not in self.signature.parameters]
         """Parameters of a wrapped function that its wrapper does not declare."""
+        self._hidden_defaults = [declared[name].default for name in self.hidden]
         self.function_name = name
         parameters = list(self.signature.parameters.values())
         self.names = tuple(parameter.name for parameter in parameters)
         """Names of all parameters, in the order of the values that `bind` returns."""
         kinds = [parameter.kind for parameter in parameters]
         self._takes_any_name = inspect.Parameter.VAR_KEYWORD in kinds
-        required = [
-            p.name if p.kind is p.POSITIONAL_OR_KEYWORD else ""
-            for p in declared.values()
-            if p.kind in POSITIONAL and p.default is p.empty
-        ]
-        is_forwarding = set(VARIADIC) <= set(kinds)
-        self._forwarded_names = [n for n in required if is_forwarding and n not in self.names]
-        """Required parameters behind a wrapper's `*args, **kwargs`; "" for a positional-only one."""
-        # A wrapper may insert an argument, which shifts the others. If that leaves a valid call, an argument
-        # may mean something else in its declared position than by name, so each spelling needs its own key.
-        is_ambiguous = tuple(kinds[is_method:]) != VARIADIC or any(
-            p.kind is p.VAR_POSITIONAL or (p.kind in POSITIONAL and p.default is not p.empty)
-            for p in declared.values()
-        )
-        self._names_by_place = {} if is_ambiguous else dict(enumerate(required))
+        self.has_spellings = bool(self.hidden) and any(kind in VARIADIC for kind in kinds)
+        """Whether `bind` cannot tell if `f(7)` is `f(user_id=7)`, because a wrapper may shift the 7."""
         self._required_count = sum(
             [p.default is p.empty for p in parameters if p.kind in POSITIONAL]
         )
@@ -87,27 +76,18 @@ class Arguments:
         """
         if not kwargs and self._required_count <= len(args) <= self._fast_count_max:
             return args + self._defaults[len(args) :] if len(args) < len(self.names) else args
-        if self._names_by_place:
-            args, kwargs = _by_position(self._names_by_place, args, kwargs)
         if self._takes_any_name and len(kwargs) > 1:
             kwargs = dict(sorted(kwargs.items()))  # `invalidate` may name them in another order.
         bound = self._bind(args, kwargs)
         return tuple(bound.arguments[name] for name in self.names)
 
-    def spellings(
-        self, args: tuple[Any, ...], kwargs: Mapping[str, Any]
-    ) -> Iterator[tuple[tuple[Any, ...], Mapping[str, Any]]]:
-        """Yield each way to pass a call's required arguments through a wrapper's `*args, **kwargs`.
-
-        The number of arguments that the wrapper inserts is unknown, so this tries each number.
-        """
-        for shift in range(len(self._forwarded_names)):
-            names = dict(enumerate(self._forwarded_names[shift:], self._position_count))
-            by_place, by_name = _by_position(names, *self.spread(args, kwargs))
-            yield by_place, by_name
-            while (name := names.get(len(by_place) - 1)) and name not in by_name:
-                by_place, by_name = by_place[:-1], {name: by_place[-1], **by_name}
-                yield by_place, by_name
+    def common_text(self, values: Iterable[object]) -> str:
+        """Return a text that all spellings of a call share: its values without names, order and defaults."""
+        texts = set(map(canonical_text, values))
+        for default in self._hidden_defaults:
+            with suppress(ValueError):  # Then no call with a key can pass it.
+                texts.discard(canonical_text(default))
+        return ",".join(sorted(texts))
 
     def complete(
         self, parameters: set[str], args: tuple[Any, ...], kwargs: Mapping[str, Any]
@@ -148,16 +128,6 @@ class Arguments:
             raise TypeError(f"{self.function_name}(): {error}") from None
         bound.apply_defaults()
         return bound
-
-
-def _by_position(
-    names: Mapping[int, str], args: tuple[Any, ...], kwargs: Mapping[str, Any]
-) -> tuple[tuple[Any, ...], dict[str, Any]]:
-    """Move named arguments to the positions that `names` gives them, up to the first gap."""
-    by_name = dict(kwargs)
-    while (name := names.get(len(args))) and name in by_name:
-        args += (by_name.pop(name),)
-    return args, by_name
 
 
 def _called_signature(function: Callable[..., object], receiver: str | None) -> inspect.Signature:
@@ -268,8 +238,11 @@ ATOMS: Final[Mapping[type, Callable[[Any], str]]] = {  # Any: the type in the ke
 
 def shorten(text: str) -> str:
     """Return `text`, or a digest of it if it is too long for a key. Digests do not collide by chance."""
-    if len(text) <= TEXT_LENGTH_MAX:
-        return text
+    return text if len(text) <= TEXT_LENGTH_MAX else digest(text)
+
+
+def digest(text: str) -> str:
+    """Return a short text that stands for `text`."""
     return "#" + hashlib.blake2b(text.encode(), digest_size=DIGEST_BYTES).hexdigest()
 
 

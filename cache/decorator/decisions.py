@@ -102,7 +102,11 @@ class Plan:
         )
         if settings.key is None and self.root is not None:
             keys.claim_name(Definition(function, settings.storage), inner)
-        self.bind, self.key = self._arguments.bind, keys.make
+        self.bind, self.key, self.spelling_tags = (
+            self._arguments.bind,
+            keys.make,
+            keys.spelling_tags,
+        )
         self._tags = [Template("tags", tag, self._arguments) for tag in settings.tags]
         self.copy = partial(self._arguments.copy, set(keys.names))
         """Copies the lists, dicts and sets among the arguments that are part of the key."""
@@ -135,16 +139,11 @@ class Plan:
         complete = self._arguments.complete(self._key_parameters, args, kwargs)
         return self.key(args, complete, self.bind(args, complete))
 
-    def keys_for(self, args: Args, kwargs: Kwargs) -> list[Key]:
-        """Return the key of a call, followed by the keys of its other spellings above a wrapper."""
-        spellings = self._arguments.spellings(args, kwargs) if self.settings.key is None else ()
-        others = [self.key_for(by_place, dict(by_name)) for by_place, by_name in spellings]
-        return list(dict.fromkeys([self.key_for(args, kwargs), *others]))
-
     def tags(self, call: Call) -> list[str]:
         """Return the tags of a call's value."""
         values = self.bind(call.args, call.kwargs) if self._tags else ()
-        return [template.fill(values) for template in self._tags]
+        tags = [template.fill(values) for template in self._tags]
+        return tags + self.spelling_tags(call.args, call.kwargs)
 
     def group_tags(self) -> list[str]:
         """Return the tags that all values of the function have.
@@ -254,16 +253,19 @@ class Decisions(ABC, Generic[Refresh]):
 
     async def invalidate(self, args: Args, kwargs: Kwargs) -> bool:
         """Remove the value of a call; return whether it was there."""
-        was_present = False
-        for key in self.plan.keys_for(args, kwargs):
-            self._flights.outdate(key)
-            was_present = await self._request(None, self.cache.delete, key) or was_present
-        return was_present
+        key, tags = self.plan.key_for(args, kwargs), self.plan.spelling_tags(args, kwargs)
+        self._flights.outdate(key)
+        was_present: bool = await self._request(None, self.cache.delete, key)
+        return await self._invalidate_tags(tags) > 0 or was_present
 
     async def invalidate_all(self) -> int:
         """Remove the values of all calls; return how many."""
-        tags = self.plan.group_tags()
-        self._flights.outdate_all()
+        return await self._invalidate_tags(self.plan.group_tags())
+
+    async def _invalidate_tags(self, tags: list[str]) -> int:
+        if not tags:
+            return 0
+        self._flights.invalidate(tags)
         count: int = await self._request(None, self.cache.invalidate_tags, *tags)
         return count
 
@@ -271,8 +273,7 @@ class Decisions(ABC, Generic[Refresh]):
         """Reload the value of a call and return it. Count and raise a failure of the cache."""
         load = Load(self.plan.call(args, kwargs))
         try:
-            for key in self.plan.keys_for(args, kwargs)[1:]:
-                await self._request(self._timeout, self.cache.delete, key)
+            await self._invalidate_tags(self.plan.spelling_tags(args, kwargs))
             return self.plan.for_caller(await self._reload(load, math.inf))
         except FAULTS as error:
             if self.plan.is_fault(error):

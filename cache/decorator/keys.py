@@ -23,7 +23,7 @@ from operator import attrgetter
 from typing import Any, Final
 from zoneinfo import ZoneInfo
 
-from cache.decorator.arguments import ATOMS, Arguments, canonical_text, own_name, shorten
+from cache.decorator.arguments import ATOMS, Arguments, canonical_text, digest, own_name, shorten
 from cache.decorator.identity import PROMPT, Definition, Instances, module_name, random_name
 from cache.errors import CodecError, ConfigError
 from cache.keys import Key
@@ -229,6 +229,7 @@ class KeyMaker:
         self._function: Callable[..., Key] | None = None
         self._instances, self._is_local = Instances(), is_local
         self._start = 1 if is_method else 0
+        self._tags_spellings = key is None and arguments.has_spellings
         self._checks_class = is_method and arguments.names[:1] == ("cls",)
         if isinstance(key, str):
             self._template = Template("key", key, arguments)
@@ -302,6 +303,19 @@ class KeyMaker:
         for receiver in self._receivers:
             text = f"{self._receiver_text(receiver)};{text}"
         return f"{self._prefix}({shorten(text)})"
+
+    def spelling_tags(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> list[str]:
+        """Return the tag that all spellings of a call share, or no tag if they share their key.
+
+        Above a wrapper, each spelling has its own default key, because it may be another call. The tag
+        assumes nothing about the wrapper. Calls that share it by chance only cost further loads.
+        """
+        if not self._tags_spellings:
+            return []
+        args, kwargs = self._arguments.spread(args, kwargs)
+        receivers = [self._receiver_text(each) for each in (*self._receivers, *args[: self._start])]
+        values = self._arguments.common_text((*args[self._start :], *kwargs.values()))
+        return [digest(f"{self._prefix}{receivers}{values}")]
 
     def _receiver_text(self, receiver: object) -> str:
         """Return the text of a method's `self` or `cls`: its content if possible, or else its identity."""

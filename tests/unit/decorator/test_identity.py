@@ -184,10 +184,15 @@ def test_a_template_needs_the_signature_of_the_wrapper() -> None:
     assert cached(STORE, key="orders:{user}")(wrapper).key_for(7) == "orders:7"
 
 
-def test_a_wrapped_method_has_one_key_for_both_spellings_of_a_required_argument() -> None:
-    price, shop = cached(STORE)(traced(Priced.plain)), Shop(1)
+def test_invalidating_a_wrapped_method_leaves_other_instances_and_arguments() -> None:
+    price, shop, other = cached(STORE)(traced(Priced.plain)), Shop(1), Shop(1)
+    for instance in (shop, other):
+        assert [3, 3, 4] == [price(instance, 3), price(instance, count=3), price(instance, 4)]
+    size = STORE.size()
 
-    assert price.key_for(shop, 3) == price.key_for(shop, count=3) != price.key_for(Shop(1), 3)
+    assert price.invalidate(shop, 3)
+    assert size - 2 == STORE.size()
+    assert not price.invalidate(shop, count=3)
 
 
 def with_default_account(function: Any) -> Any:
@@ -222,6 +227,28 @@ async def test_a_request_reaches_both_spellings_of_a_wrapped_call(verb: str, lef
             assert await awaited(2) == await awaited(account=2)
             assert await getattr(awaited, verb)(*args, **kwargs)
             assert store.clear() == left
+
+
+def test_invalidate_reaches_a_wrapped_call_that_spells_out_a_default() -> None:
+    with SyncCache.open("local://") as store:
+        read = cached(store)(traced(invoices))
+        assert read(2) == read(2, 1) == read(page=1, account=2) != read(2, 3)
+
+        assert read.invalidate(2)
+        assert list(store.scan()) == [read.key_for(2, 3)]
+
+
+def test_a_wrapper_may_reorder_arguments() -> None:
+    """No signature says what a position means to a wrapper."""
+    swapped = functools.wraps(divmod_of)(lambda *args, **kwargs: divmod_of(*args[::-1], **kwargs))
+    with SyncCache.open("local://") as store:
+        read = cached(store)(swapped)
+
+        assert [(0, 2), (3, 1)] == [read(7, 2), read(number=7, divisor=2)]
+
+
+def divmod_of(number: int, divisor: int) -> tuple[int, int]:
+    return divmod(number, divisor)
 
 
 def with_session(function: Any) -> Any:
