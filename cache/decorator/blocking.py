@@ -14,8 +14,9 @@ from typing import Any, Final, Protocol, runtime_checkable
 
 from cache.cached_factory import CachedFactory
 from cache.coroutines import run_at_once
-from cache.decorator.decisions import Args, Call, Decisions, Kwargs, Load, Plan, Work
+from cache.decorator.decisions import Args, Call, Decisions, Kwargs, Load, Plan
 from cache.decorator.policy import FAULTS, REFRESHES_MAX, Freshness
+from cache.decorator.tasks import Work
 from cache.durations import DEFAULT
 from cache.entries import ABSENT, CacheEntry
 from cache.exits import are_pools_stopping

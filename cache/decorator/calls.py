@@ -8,23 +8,22 @@ from collections.abc import Callable, Coroutine, Iterable
 from contextlib import nullcontext
 from contextvars import copy_context
 from functools import partial
-from typing import Any, Final, Protocol, TypeVar, runtime_checkable
+from typing import Any, Protocol, TypeVar, runtime_checkable
 
 from cache.cached_factory import CachedFactory
-from cache.decorator.decisions import Args, Call, Decisions, Kwargs, Load, Plan, Work
-from cache.decorator.policy import FAULTS, REFRESHES_MAX, Freshness
+from cache.decorator.decisions import Args, Call, Decisions, Kwargs, Load, Plan
+from cache.decorator.policy import FAULTS, Freshness
 from cache.decorator.pools import load_pool
+from cache.decorator.tasks import BackgroundTasks, Work
 from cache.decorator.waiting import within
 from cache.entries import ABSENT, CacheEntry
 from cache.flights import Loaded, SingleFlight
 from cache.keys import Key, Ttl
 from cache.sharing import IMMUTABLE, private_copy
 from cache.threads import in_thread
-from cache.waits import Waits, detached_context
+from cache.waits import Waits
 
 T = TypeVar("T")
-
-TASK_NAME: Final = "cache.refresh"
 
 
 @runtime_checkable
@@ -72,7 +71,7 @@ class AsyncCalls(Decisions[asyncio.Task[Any]]):
         entry_nowait = getattr(cache, "get_entry_nowait", None)
         self._get_entry_nowait: Callable[[Key], CacheEntry[Any] | None] | None = entry_nowait
         self._is_async = is_async
-        self._refreshes: dict[asyncio.AbstractEventLoop, dict[Key | None, asyncio.Task[Any]]] = {}
+        self._tasks = BackgroundTasks()
 
     async def value(self, call: Call) -> Any:
         """Return the value of a call, from the cache or from the function."""
@@ -180,17 +179,7 @@ class AsyncCalls(Decisions[asyncio.Task[Any]]):
     # -- in the background -------------------------------------------------------------------
 
     def _run_soon(self, key: Key | None, work: Work) -> asyncio.Task[Any] | None:
-        loop = asyncio.get_running_loop()
-        for other in self._refreshes.copy():
-            if other.is_closed():
-                self._refreshes.pop(other, None)
-        refreshes = self._refreshes.setdefault(loop, {})
-        task = refreshes.get(key)
-        if task is None and len(refreshes) < REFRESHES_MAX:
-            context = detached_context()
-            task = refreshes[key] = loop.create_task(work(), name=TASK_NAME, context=context)
-            task.add_done_callback(partial(_forget, refreshes, key))
-        return task
+        return self._tasks.start(key, work)
 
     async def _wait_for(self, refresh: asyncio.Task[Any], seconds: float) -> Any:
         await asyncio.wait([refresh], timeout=seconds)
@@ -199,11 +188,7 @@ class AsyncCalls(Decisions[asyncio.Task[Any]]):
     async def close(self) -> None:
         """Cancel background reloads and loads that bypass a failing cache, and wait until they stop."""
         flights, self._flights = self._flights, SingleFlight()
-        tasks = list(self._refreshes.pop(asyncio.get_running_loop(), {}).values())
-        for task in tasks:
-            task.cancel()
-        if tasks:
-            await asyncio.wait(tasks)
+        await self._tasks.cancel()
         await flights.close()
 
 
@@ -218,10 +203,3 @@ def _run_blocking(function: Callable[..., Any], /, *args: Any, **kwargs: Any) ->
         if isinstance(error, Exception) and not isinstance(error, StopIteration):
             raise
         raise RuntimeError(f"the function raised {type(error).__name__}") from error
-
-
-def _forget(
-    refreshes: dict[Key | None, asyncio.Task[Any]], key: Key | None, task: asyncio.Task[Any]
-) -> None:
-    if refreshes.get(key) is task:
-        del refreshes[key]

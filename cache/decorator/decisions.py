@@ -16,7 +16,7 @@ from __future__ import annotations
 import inspect
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -28,8 +28,9 @@ from cache.decorator.identity import Definition
 from cache.decorator.keys import KeyMaker, Template
 from cache.decorator.options import Settings
 from cache.decorator.policy import FAULTS, CacheInfo, Freshness, Policy
+from cache.decorator.tasks import Work
 from cache.entries import ABSENT, CacheEntry
-from cache.errors import NO_RESPONSE, CodecError, ConfigError
+from cache.errors import CodecError, ConfigError
 from cache.flights import Loaded, SingleFlight
 from cache.keys import Key
 from cache.sharing import check_reusable, private_copy
@@ -42,7 +43,6 @@ Kwargs = dict[str, Any]
 
 Refresh = TypeVar("Refresh")
 """A reload in the background: a task, or the future of a thread."""
-Work = Callable[[], Coroutine[Any, Any, Any]]
 
 
 @dataclass(slots=True)
@@ -309,12 +309,9 @@ class Decisions(ABC, Generic[Refresh]):
         with self._lock:
             self.counts.misses += 1
             self.counts.failures += 1
-        self._probe_if_due(call.key)
+        if self._policy.is_probe_due():
+            self._run_soon(None, partial(self._probe, call.key))
         return self._unstored(await self._call_without_cache(call))
-
-    def _probe_if_due(self, key: Key) -> None:
-        if self.plan.settings.clock.monotonic() >= self._policy.probe_at:
-            self._run_soon(None, partial(self._probe, key))
 
     def _unstored(self, value: Any) -> Any:
         """Return a result that did not pass through the cache, with the type that a hit has."""
@@ -359,21 +356,8 @@ class Decisions(ABC, Generic[Refresh]):
         return self._unstored(await self._call_without_cache(call))
 
     async def _probe(self, key: Key) -> None:
-        """Read `key`, and stop skipping the cache unless the read gets no response.
-
-        A cancelled probe also stops the skipping. Otherwise a program that runs each call in its own event
-        loop would never use the cache again.
-        """
-        is_silent = False
-        try:
+        with self._policy.probing(self._lock):
             await self._read(key)
-        except Exception as error:  # noqa: BLE001  # The next call reports other errors.
-            is_silent = isinstance(error, NO_RESPONSE)
-            with self._lock:
-                self._policy.cache_failed(error)
-                self._policy.skip_cache()
-        finally:
-            self._policy.is_skipping = is_silent
 
     async def _serve_old(self, call: Call, entry: CacheEntry[Any], freshness: Freshness) -> Any:
         """Reload a value that is due. Return the new value if the caller gets one in time, else the old.

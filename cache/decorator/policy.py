@@ -15,6 +15,8 @@ from __future__ import annotations
 import enum
 import logging
 import math
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -100,7 +102,7 @@ class Policy:
         """How long the last load in this process took."""
         self.is_skipping = False
         """Whether calls skip the cache until it responds to a probe."""
-        self.probe_at = 0.0
+        self._probe_at = 0.0
         self._unanswered_count = 0
         self._unanswered_call = 0  # The number of the last call whose read got no response.
         self._has_logged_unstorable = False
@@ -201,12 +203,33 @@ class Policy:
             self._unanswered_count = self._unanswered_count + 1 if is_next else 1
             self._unanswered_call = call
             if self._unanswered_count >= UNANSWERED_MAX:
-                self.skip_cache()
+                self._skip_cache()
 
-    def skip_cache(self) -> None:
-        """Make calls skip the cache, and allow the next probe after `PROBE_PAUSE`."""
+    def _skip_cache(self) -> None:
         self.is_skipping = True
-        self.probe_at = self.settings.clock.monotonic() + PROBE_PAUSE
+        self._probe_at = self.settings.clock.monotonic() + PROBE_PAUSE
+
+    def is_probe_due(self) -> bool:
+        """Return whether `PROBE_PAUSE` has passed since the last failed read of a skipped cache."""
+        return self.settings.clock.monotonic() >= self._probe_at
+
+    @contextmanager
+    def probing(self, lock: AbstractContextManager[object]) -> Iterator[None]:
+        """Stop skipping the cache unless the read in the block gets no response. `lock` guards the counts.
+
+        A cancelled probe also stops the skipping. Otherwise a program that runs each call in its own event
+        loop would never use the cache again.
+        """
+        is_silent = False
+        try:
+            yield
+        except Exception as error:  # noqa: BLE001  # The next call reports other errors.
+            is_silent = isinstance(error, NO_RESPONSE)
+            with lock:
+                self.cache_failed(error)
+                self._skip_cache()
+        finally:
+            self.is_skipping = is_silent
 
     def reload_failed(self, key: Key, error: Exception) -> None:
         """Pause reloads of `key` for `RETRY_PAUSE` seconds."""

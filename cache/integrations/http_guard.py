@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import logging
+from contextlib import nullcontext
 from functools import partial
 from typing import Any  # Stored records mix types.
 
-from cache.decorator.calls import AsyncCalls
-from cache.decorator.decisions import Plan, Work
 from cache.decorator.options import check_options
+from cache.decorator.policy import Policy
+from cache.decorator.tasks import BackgroundTasks, Work
 from cache.decorator.waiting import within
 from cache.errors import CacheError
 from cache.interface import Cache
@@ -16,30 +17,34 @@ from cache.interface import Cache
 logger = logging.getLogger(__name__)
 
 
-class Guard(AsyncCalls):
+class Guard:
     """Runs the cache operations of one `HttpCache`, and logs their errors instead of raising them."""
 
     def __init__(self, cache: Cache[Any]) -> None:
-        # The plan's function is never called. It only names this guard in the log.
-        plan = Plan(Guard.attempt, check_options({"key": str}), is_method=False, cache=cache)
-        super().__init__(cache, plan, is_async=True)
+        self._cache = cache
+        self._policy = Policy(check_options({}), "HttpCache")
+        self._tasks = BackgroundTasks()
 
     async def attempt(self, key: str, work: Work) -> Any:
         """Return the result of `work`, or None if the cache fails, is slow or is being skipped."""
-        if self._policy.is_skipping:
-            self._probe_if_due(key)
-            return None
-        return await self._counted(work, self._timeout)
+        if not self._policy.is_skipping:
+            return await self._counted(work, self._policy.settings.timeout)
+        if self._policy.is_probe_due():
+            self._tasks.start(None, partial(self._probe, key))
+        return None
 
     async def discard(self, key: str) -> None:
         """Remove `key`. A skipped cache gets the removal in the background, because the owner may respond."""
         # Only the cache's own timeout applies, because giving up would leave an old response.
-        work = partial(self._counted, partial(self.cache.delete, key), None)
+        work = partial(self._counted, partial(self._cache.delete, key), None)
         if self._policy.is_skipping:
-            self._probe_if_due(key)
-            self._run_soon(key, work)
+            self._tasks.start(key, work)
         else:
             await work()
+
+    async def _probe(self, key: str) -> None:
+        with self._policy.probing(nullcontext()):
+            await within(self._cache._peek_again(key, None), self._policy.settings.timeout)
 
     async def _counted(self, work: Work, seconds: float | None) -> Any:
         try:
@@ -48,5 +53,5 @@ class Guard(AsyncCalls):
             logger.warning("http_cache.failed error=%s", error)
             self._policy.read_failed(error)
             return None
-        self.counts.hits += 1  # `Policy.read_failed` then restarts its count of failures.
+        self._policy.counts.hits += 1  # `Policy.read_failed` then restarts its count of failures.
         return result

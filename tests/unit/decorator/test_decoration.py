@@ -11,8 +11,8 @@ import pytest
 
 from cache import SyncCache
 from cache.decorator import cached
-from cache.decorator.calls import AsyncCalls
 from cache.decorator.options import CachedOptions
+from cache.decorator.tasks import BackgroundTasks
 from cache.errors import (
     ConfigError,
 )
@@ -135,19 +135,19 @@ def test_no_loop_is_needed_at_decoration_and_several_may_follow() -> None:
 def test_a_reload_of_a_loop_that_was_torn_down_is_not_waited_for() -> None:
     """Its task will never end: another loop starts its own."""
     here = World()
-    calls = AsyncCalls(here.cache, reading(here)._calls.plan, is_async=True)
+    tasks = BackgroundTasks()
     lost = asyncio.new_event_loop()
 
     async def reload() -> object:
-        task = calls._run_soon("read:it", here.source.read)
+        task = tasks.start("read:it", here.source.read)
         assert task is not None
         return await task
 
-    calls._refreshes[lost] = {"read:it": lost.create_future()}  # type: ignore[dict-item]  # as a task
+    tasks._tasks[lost] = {"read:it": lost.create_future()}  # type: ignore[dict-item]  # as a task
     lost.close()
 
     assert asyncio.run(reload()) == "it#1"
-    assert lost not in calls._refreshes
+    assert lost not in tasks._tasks
 
 
 async def test_the_fast_path_of_a_local_cache_is_the_clear_one(here: World) -> None:

@@ -197,7 +197,7 @@ async def test_an_expired_none_does_not_hide_an_error(here: World, option: str) 
 
 async def test_background_reloads_are_bounded(here: World, monkeypatch: pytest.MonkeyPatch) -> None:
     """Beyond the limit, stale values are given without one."""
-    monkeypatch.setattr("cache.decorator.calls.REFRESHES_MAX", 3)
+    monkeypatch.setattr("cache.decorator.tasks.REFRESHES_MAX", 3)
     read = reading(here, ttl="1m", stale="1h")
     for name in range(5):
         await read(name)
