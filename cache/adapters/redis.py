@@ -442,9 +442,10 @@ class RedisCache(ConnectedCache[V]):
             CodecError: the value works only once, or `min_ttl` is infinite and the value cannot be stored.
         """
         check_factory(factory)
-        raw = await limit_of(factory)(self._get(key)) if min_ttl <= 0 else None
+        # `cached` has just read the key.
+        raw = await self._get(key) if min_ttl <= 0 and is_counted(factory) else None
         if (value := self._unusable.read(self._values.decode, raw)) is not ABSENT:
-            self._hits += is_counted(factory)
+            self._hits += 1
             return cast(V, value)
         checked_tags, state = check_tags(tags), self._here()
         seconds = self._ttl if isinstance(ttl, Default) else parse_ttl(ttl)

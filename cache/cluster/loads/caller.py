@@ -57,7 +57,8 @@ class Loader:
     ) -> object:
         """Return the value of a key. If it is absent, one caller in the cluster loads it."""
         until = _patience_ends(self._access)
-        if min_ttl < math.inf:
+        # `cached` has just read the key. It reads again only if a store may have the row.
+        if min_ttl < math.inf and (is_counted(factory) or self._access.is_loaded):
             # A row from a store gets `ttl` and `tags` only if it is loaded under this call's lease.
             read = self._access.peek if tags or ttl != NEVER else self._access.read
             try:

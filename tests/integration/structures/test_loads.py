@@ -9,6 +9,7 @@ import sys
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -16,6 +17,7 @@ from cache.cluster import MutableEntry, NearCache
 from cache.cluster.loads.caller import LOAD_PATIENCE
 from cache.cluster.maps.messages import Execute
 from cache.cluster.replication.entries import Entry
+from cache.cluster.routing.access import MapAccess
 from cache.cluster.transport.rpc import Peer
 from cache.cluster.wire.messages import NEVER
 from cache.codec import encode_key, encode_value
@@ -644,3 +646,16 @@ async def test_the_error_of_an_abandoned_load_reaches_no_member(cluster: TestClu
 
     assert await asyncio.gather(*waiters) == ["loaded"] * 2
     assert len(working.started) == 1
+
+
+@cluster_test("simulated", size=2, partition_count=8)
+async def test_a_cached_call_that_misses_reads_once(cluster: TestCluster) -> None:
+    """The request for the lease returns a value that has arrived since that read."""
+    _, _, (caller,) = await _placed(cluster)
+    users = node_of(cluster, caller).map("users")
+    read = users.cached(key=lambda: KEY)(Loads().on(caller))
+
+    with patch.object(MapAccess, "read", autospec=True, side_effect=MapAccess.read) as second_read:
+        assert "loaded" == await run_on(cluster, caller, read)
+
+    assert (0, 1) == (second_read.call_count, users.stats().misses)
