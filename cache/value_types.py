@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import dataclasses
 import enum
+import functools
 import inspect
 import typing
-from collections.abc import Callable
+from collections import OrderedDict, defaultdict, deque
+from collections.abc import Callable, Iterable
 from contextlib import suppress
-from functools import partial
 from types import SimpleNamespace
 from typing import Any, Final
 
@@ -95,7 +96,7 @@ class ValueType:
         if data is None:
             return None
         try:
-            return msgspec.convert(data, self._annotation, dec_hook=_rebuild_model)
+            return msgspec.convert(data, self._annotation, dec_hook=_rebuild_other)
         except Exception as error:  # The validators of a class may raise anything.
             raise CodecError(f"the value does not fit the type {self._name}: {error}") from error
 
@@ -103,7 +104,7 @@ class ValueType:
 def annotated_function(function: Callable[..., Any]) -> Any:
     """Return the function that has the annotations of a wrapper, a `partial` or a callable object."""
     inner = inspect.unwrap(function)
-    while isinstance(inner, partial):
+    while isinstance(inner, functools.partial):
         inner = inspect.unwrap(inner.func)
     return inner if inspect.isroutine(inner) else type(inner).__call__
 
@@ -122,7 +123,11 @@ def names_class(annotation: Any, seen: tuple[object, ...] = ()) -> bool:
     parts = typing.get_args(annotation)
     if typing.is_typeddict(kind) or hasattr(kind, "__required_keys__"):
         parts += tuple(typing.get_type_hints(kind).values())
-    elif isinstance(kind, enum.Enum) or any(hasattr(kind, mark) for mark in CLASS_MARKS):
+    elif (
+        kind is deque
+        or isinstance(kind, enum.Enum)
+        or any(hasattr(kind, mark) for mark in CLASS_MARKS)
+    ):
         return True
     # `NewType` and the `type` statement wrap another type.
     parts += tuple(getattr(kind, at) for at in ("__supertype__", "__value__") if hasattr(kind, at))
@@ -169,7 +174,7 @@ def _to_data(value: Any) -> Any:
         return value
     if isinstance(value, enum.Enum):
         return _to_data(value.value)
-    has_items = isinstance(value, (dict, list, tuple, set, frozenset))
+    has_items = isinstance(value, (dict, list, tuple, deque, set, frozenset))
     if (fields := _fields(value)) is not None:
         if has_items:
             raise TypeError(f"{kind.__name__} would lose its items")
@@ -184,17 +189,35 @@ def _items_to_data(value: Any) -> Any:
     if isinstance(value, dict):
         return {_to_data(key): _to_data(item) for key, item in plain_dict(value).items()}
     items = [_to_data(item) for item in value]
-    if isinstance(value, (list, tuple)):
-        return items if isinstance(value, list) else tuple(items)
+    if isinstance(value, (list, tuple, deque)):
+        return tuple(items) if isinstance(value, tuple) else items
     try:
         return set(items) if isinstance(value, set) else frozenset(items)
     except TypeError:  # A set cannot hold the dicts of frozen instances.
         return sorted(items, key=encode_value)
 
 
+def _rebuild_other(annotation: Any, data: Any) -> object:
+    """Convert `data` to a type that msgspec does not know. msgspec checks the class of the result."""
+    kind = typing.get_origin(annotation) or annotation
+    if kind in (defaultdict, OrderedDict):
+        made = kind()
+        made.update(_container_type(dict, annotation).rebuild(data))
+        return made
+    if kind is deque or (kind is Iterable and names_class(annotation)):
+        container: Any = deque if kind is deque else tuple if type(data) is tuple else list
+        return container(_container_type(list, annotation).rebuild(data))
+    return _rebuild_model(annotation, data) if hasattr(kind, "__pydantic_fields_set__") else data
+
+
+@functools.cache
+def _container_type(container: Any, annotation: Any) -> ValueType:
+    """Return the type of a list or dict that has the items of `annotation`."""
+    parts = typing.get_args(annotation)
+    return ValueType(container[parts] if parts else container)
+
+
 def _rebuild_model(kind: Any, data: object) -> object:
-    if not hasattr(kind, "__pydantic_fields_set__"):
-        return data  # msgspec checks that this is an instance of `kind`.
     try:
         with suppress(TypeError):  # SQLModel overrides the method without the last two options.
             return kind.model_validate(data, strict=False, by_alias=False, by_name=True)
@@ -239,4 +262,6 @@ def _parts(value: Any) -> dict[Any, Any] | None:
         return fields | (getattr(value, "__pydantic_private__", None) or {})
     if isinstance(value, (list, tuple)):
         return dict(enumerate(value))
+    if isinstance(value, deque):
+        return {**dict(enumerate(value)), "maxlen": value.maxlen}
     return value if isinstance(value, dict) else None

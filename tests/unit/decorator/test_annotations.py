@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import OrderedDict, defaultdict, deque
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any
 
@@ -124,3 +126,35 @@ async def test_an_unstorable_result_is_returned_in_place_of_an_unreadable_one() 
 def test_an_ambiguous_annotation_is_rejected_at_once() -> None:
     with pytest.raises(ConfigError, match="either: its return annotation"):
         cache.open(STRICT).cached()(either)
+
+
+@pytest.mark.parametrize(
+    ("annotation", "result"),
+    [
+        (Iterable[User], [User("Ada")]),
+        (Iterable[User], (User("Ada"),)),
+        (deque[User] | None, deque([User("Ada")])),
+        (deque[int], deque([1])),
+        (deque, deque([1])),
+        (defaultdict[str, list[User]], defaultdict(list, a=[User("Ada")])),
+        (OrderedDict[str, User], OrderedDict(b=User("Bo"), a=User("Ada"))),
+    ],
+)
+def test_a_result_in_another_standard_container_is_stored(annotation: Any, result: Any) -> None:
+    def load() -> Any:
+        return result
+
+    load.__annotations__["return"] = annotation
+    read = SyncCache.open(STRICT).cached(key="k")(load)
+
+    assert [result, result, 1] == [read(), read(), read.cache_info().loads]
+    assert type(result) is type(read())
+
+
+@pytest.mark.parametrize(
+    ("annotation", "result"),
+    [(deque[int], deque([1], maxlen=2)), (list[User], deque([User("Ada")]))],
+)
+def test_a_deque_that_would_change_is_not_stored(annotation: Any, result: object) -> None:
+    with pytest.raises(CodecError, match="maxlen"):
+        cache.ValueType(annotation).encode(result)
