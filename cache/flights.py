@@ -13,7 +13,7 @@ from typing import Any, Generic, TypeVar, cast
 from weakref import WeakKeyDictionary
 
 from cache.asyncio_cleanup import cancel_and_wait
-from cache.durations import DEFAULT
+from cache.durations import DEFAULT, Default, parse_ttl
 from cache.entries import CacheEntry
 from cache.errors import CacheError, ClosedError
 from cache.forks import watch
@@ -36,6 +36,15 @@ class Loaded(Generic[V]):
     """Tags to add to those given to `get_or_set`."""
     store: bool = True
     """If False, the waiting callers get the value but the cache does not store it."""
+
+    def __post_init__(self) -> None:
+        try:
+            if not isinstance(self.ttl, Default):
+                parse_ttl(self.ttl)
+        except ValueError as error:
+            raise ValueError(
+                f"Loaded: {error}; to store nothing, return Loaded(value, store=False)"
+            ) from None
 
     def _tags_with(self, given: tuple[str, ...]) -> tuple[str, ...]:
         """Return the tags given to `get_or_set` and the value's own, validated."""

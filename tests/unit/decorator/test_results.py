@@ -23,7 +23,7 @@ from aiohttp import web
 from pydantic import BaseModel
 from starlette.responses import JSONResponse, StreamingResponse
 
-from cache import Cache, SyncCache
+from cache import Cache, Loaded, SyncCache
 from cache.errors import CodecError
 from cache.local import LocalCache
 from tests.unit.decorator.support import UNAVAILABLE, reading, turns, world
@@ -305,3 +305,8 @@ async def test_hits_of_a_custom_cache_are_copied() -> None:
     (await rows()).append(2)
 
     assert [1] == await rows()
+
+
+def test_a_result_without_time_to_live_names_the_remedy() -> None:
+    with pytest.raises(ValueError, match=r"^Loaded: ttl=0: .*store=False"):
+        Loaded("token", ttl=0)
