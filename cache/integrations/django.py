@@ -33,8 +33,9 @@ class Cache(BaseCache):
         # Django constructs a backend for each thread, and under ASGI for each request.
         self._cache = SyncCache.shared(location, blocking="allow")
 
-    def _ttl(self, timeout: Any) -> Any:
-        return self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout
+    def _ttl(self, timeout: Any) -> float | None:
+        timeout = self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout
+        return None if timeout is None else float(timeout)  # Django's Redis backend accepts "60".
 
     def get(self, key: str, default: object = None, version: Version = None) -> Any:
         return read(self._cache, self.make_and_validate_key(key, version), pickle.loads, default)

@@ -25,3 +25,14 @@ def test_async_views_may_block_and_lose_no_increment() -> None:
         asyncio.run(serve())
 
         assert 20 == Cache(URLS["cluster"], {}).get("n")
+
+
+def test_a_timeout_may_be_text_as_in_the_redis_backend() -> None:
+    """Settings often come from the environment."""
+    with SyncCache.shared("local://") as shared:
+        backend = Cache("local://", {})
+        backend.set("k", 1, "60")
+
+        assert 0 < (shared.ttl(backend.make_key("k")) or 0) <= 60
+        assert backend.touch("k", "0")
+        assert not backend.has_key("k")
