@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, MutableMapping
+from contextlib import suppress
 from types import TracebackType
 from typing import (
     TYPE_CHECKING,
@@ -379,6 +380,8 @@ class SyncLock:
         self._wait = wait
         # Holds are kept by thread, so a thread that lost the lock cannot release its successor's hold.
         self._holds: dict[int, DistributedLock | _ConsistentHold] = {}
+        self._blocks: list[int] = []
+        """The thread that began each open `with` block. The block ends only that thread's hold."""
 
     def acquire(self, *, wait: float | None = None) -> LockToken:
         """Wait for the lock, and return its fencing token. The lock is renewed until `release`.
@@ -398,7 +401,8 @@ class SyncLock:
     def release(self) -> bool:
         """Release the lock; return False if it was lost or not held."""
         try:
-            return self._leave(None, None, None)
+            threads = (threading.get_ident(), *self._holds)
+            return any(self._leave(thread, None, None, None) for thread in threads)
         except (LockLostError, SessionLostError):
             return False
 
@@ -407,17 +411,22 @@ class SyncLock:
         return self._run(self._run(self._make, 0.0).locked)
 
     def __enter__(self) -> LockToken:
-        return self.acquire()
+        token = self.acquire()
+        self._blocks.append(threading.get_ident())
+        return token
 
     def __exit__(self, *outcome: object) -> None:
-        self._leave(*outcome)
+        thread = threading.get_ident()
+        if thread not in self._blocks:  # The block began in another thread.
+            thread = next(iter(self._blocks), thread)
+        with suppress(ValueError):
+            self._blocks.remove(thread)
+        self._leave(thread, *outcome)
 
-    def _leave(self, *outcome: object) -> bool:
-        for thread in (threading.get_ident(), *self._holds):
-            if (hold := self._holds.pop(thread, None)) is not None:
-                self._run(hold.__aexit__, *outcome)
-                return True
-        return False
+    def _leave(self, thread: int, *outcome: object) -> bool:
+        if (hold := self._holds.pop(thread, None)) is not None:
+            self._run(hold.__aexit__, *outcome)
+        return hold is not None
 
 
 def _is_allowed(blocking: Blocking) -> bool:

@@ -882,6 +882,26 @@ def test_another_thread_may_release_a_lock(cluster: SyncCache[Any], kind: str) -
     assert not other.locked()
 
 
+def test_a_block_that_released_early_leaves_the_next_holder_alone(cluster: SyncCache[Any]) -> None:
+    lock = cluster.lock("k")
+
+    with lock:
+        lock.release()
+        together(lock.acquire, 1)
+
+    assert lock.release()
+
+
+def test_a_block_of_a_lock_may_end_in_another_thread(cluster: SyncCache[Any]) -> None:
+    """FastAPI runs the two halves of a dependency in any threads of its pool."""
+    lock = cluster.lock("k")
+
+    together(lock.__enter__, 1)
+    lock.__exit__(None, None, None)
+
+    assert not lock.locked()
+
+
 def test_a_thread_releases_its_own_hold_of_a_shared_lock(cluster: SyncCache[Any]) -> None:
     """A lock has two holds after one was lost. Two keys stand for them here."""
     theirs, ours = cluster.lock("theirs"), cluster.lock("ours")
