@@ -15,6 +15,7 @@ import inspect
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from pathlib import PosixPath, PurePosixPath, PureWindowsPath, WindowsPath
+from types import FunctionType
 from typing import Any, Final
 from uuid import UUID
 from zoneinfo import ZoneInfo
@@ -134,12 +135,24 @@ def _called_signature(function: Callable[..., object], receiver: str | None) -> 
     """Return the signature that callers use. `receiver` names the first parameter of a method."""
     # Only caches, ours and those of `functools`, are known to pass their arguments on unchanged.
     called = inspect.unwrap(function, stop=lambda layer: not hasattr(type(layer), "cache_info"))
+    if _borrows_signature(getattr(called, "__func__", called)):
+        called = lambda *args, **kwargs: None  # noqa: E731  # Only its signature is used.
     signature = inspect.signature(called, follow_wrapped=False)
     parameters = list(signature.parameters.values())
     if receiver and parameters and parameters[0].kind is inspect.Parameter.VAR_POSITIONAL:
         name = "self" if receiver in signature.parameters else receiver
         parameters.insert(0, inspect.Parameter(name, inspect.Parameter.POSITIONAL_ONLY))
     return signature.replace(parameters=parameters)
+
+
+def _borrows_signature(wrapper: object) -> bool:
+    """Return whether a wrapper shows the signature of its function, although it may take other arguments."""
+    if (wrapped := getattr(wrapper, "__wrapped__", None)) is None:
+        return False
+    # `functools.wraps` copies a `__signature__`. A proxy, such as one from `wrapt`, forwards all attributes.
+    if (shown := getattr(wrapper, "__signature__", None)) is not None:
+        return shown is getattr(wrapped, "__signature__", None)
+    return type(wrapper) is not FunctionType and hasattr(wrapper, "__code__")
 
 
 def canonical_text(value: object, depth: int = 0) -> str:

@@ -174,6 +174,26 @@ def test_a_wrapper_that_passes_an_argument_gets_the_right_values() -> None:
     assert [read(), read(7), read(7, 1), read(page=7)] == [(1, 2), (7, 2), (7, 1), (1, 7)]
 
 
+def proxy_with_db() -> Any:
+    wrapt = pytest.importorskip("wrapt")
+    return wrapt.FunctionWrapper(orders, lambda f, _, args, kwargs: f("db", *args, **kwargs))
+
+
+def with_db_and_copied_signature() -> Any:
+    inner = traced(orders)
+    inner.__signature__ = inspect.signature(orders)
+    return with_db(inner)
+
+
+@pytest.mark.parametrize("make", [proxy_with_db, with_db_and_copied_signature])
+def test_a_signature_that_a_wrapper_only_borrows_does_not_count(make: Any) -> None:
+    read = cached(STORE)(make())
+
+    assert [(7, 2), (7, 1)] == [read(7), read(7, 1)]
+    with pytest.raises(ConfigError, match="hides 'user'"):
+        cached(STORE, key="orders:{user}")(make())
+
+
 def test_a_template_needs_the_signature_of_the_wrapper() -> None:
     wrapper = with_db(orders)
     with pytest.raises(ConfigError, match="hides 'user'"):
