@@ -193,7 +193,8 @@ class Cached(Decorated[AsyncCalls], Generic[P, R]):
         """Reload, store and return the value for these arguments. Until then, other calls get the old one.
 
         If a load is already running, this call shares it. That load may have read old data, so use
-        `invalidate` after changing the source.
+        `invalidate` after changing the source. With a default key above a wrapper that takes `*args` or
+        `**kwargs`, it removes the old value first.
         """
         value: R = await self._calls.refresh(self._bound + args, kwargs)
         return value

@@ -262,7 +262,7 @@ def test_a_wrapper_may_reorder_arguments() -> None:
     """No signature says what a position means to a wrapper."""
     swapped = functools.wraps(divmod_of)(lambda *args, **kwargs: divmod_of(*args[::-1], **kwargs))
     with SyncCache.open("local://") as store:
-        read = cached(store)(swapped)
+        read: Any = cached(store)(swapped)
 
         assert [(0, 2), (3, 1)] == [read(7, 2), read(number=7, divisor=2)]
 
