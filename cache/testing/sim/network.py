@@ -201,7 +201,7 @@ class SimStream(asyncio.Transport):
         super().__init__()
         self._network = network
         self._loop = loop
-        self._local, self._remote = local, remote
+        self._local, self._remote = parse_address(local), parse_address(remote)
         self._protocol: asyncio.Protocol | None = None
         self.peer: SimStream | None = None
         self._outbox: deque[bytes | str] = deque()
@@ -300,9 +300,9 @@ class SimStream(asyncio.Transport):
         """Return "peername" or "sockname", and `default` for any other name."""
         match name:
             case "peername":
-                return parse_address(self._remote)
+                return self._remote
             case "sockname":
-                return parse_address(self._local)
+                return self._local
             case _:
                 return default
 
@@ -321,7 +321,7 @@ class SimStream(asyncio.Transport):
     def _pump(self) -> None:
         """Send as many segments as the link and the window allow."""
         network, kernel = self._network, self._network.kernel
-        here, there = parse_address(self._local)[0], parse_address(self._remote)[0]
+        here, there = self._local[0], self._remote[0]
         while self._outbox and not self._waiting and self._unread_bytes < WINDOW_BYTES:
             if network.blocked(here, there):
                 self._waiting = True
