@@ -175,8 +175,8 @@ class Connection(asyncio.Protocol):
         """Called instead of `established` after a handshake that requests a tunnel to `to`."""
 
     @abstractmethod
-    def receive(self, kind: int, request_id: int, body: bytes) -> None:
-        """Handle a frame after the handshake. Raising `RemoteProtocolError` closes the connection."""
+    def handle(self, received: list[frames.Frame]) -> None:
+        """Handle frames after the handshake, in order. A `RemoteProtocolError` closes the connection."""
 
     @abstractmethod
     def on_end(self, ending: Ending) -> None:
@@ -233,13 +233,6 @@ class Connection(asyncio.Protocol):
                 self._flush_is_due = False
         if self._parser.body is not None and not self.ended:
             self._begin_large()
-
-    def handle(self, received: list[frames.Frame]) -> None:
-        """Handle frames after the handshake, in order."""
-        for kind, request_id, body in received:
-            if self.ended:
-                return
-            self.receive(kind, request_id, body)
 
     def _begin_large(self) -> None:
         """Receive the large body that has begun in place, if the stream supports that."""

@@ -293,21 +293,24 @@ class Link(Connection):
         self._unsent_notices.clear()
         self._unsent_bytes = 0
 
-    def receive(self, kind: int, request_id: int, body: bytes) -> None:
-        """Settle the call that this reply answers."""
-        if kind != frames.REPLY:
-            self._receive_rare(kind, request_id, body)
-            return
-        reply = decode_reply(body)
-        if self._detached:
-            reply = self.attached(reply)
-        entry = self._pending.pop(request_id, None)
-        if entry is None or entry[0].done():
-            self.context.late_replies.add()
-        elif type(reply) is Failure:
-            entry[0].set_exception(failure_to_exception(reply))
-        else:
-            entry[0].set_result(reply)
+    def handle(self, received: list[frames.Frame]) -> None:
+        """Settle the calls that these replies answer."""
+        for kind, request_id, body in received:
+            if self.ended:
+                return
+            if kind != frames.REPLY:
+                self._receive_rare(kind, request_id, body)
+                continue
+            reply = decode_reply(body)
+            if self._detached:
+                reply = self.attached(reply)
+            entry = self._pending.pop(request_id, None)
+            if entry is None or entry[0].done():
+                self.context.late_replies.add()
+            elif type(reply) is Failure:
+                entry[0].set_exception(failure_to_exception(reply))
+            else:
+                entry[0].set_result(reply)
 
     def _receive_rare(self, kind: int, request_id: int, body: bytes) -> None:
         if kind == frames.PONG and request_id <= self._notice_count:
