@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Awaitable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final, Generic, TypeVar
@@ -56,11 +56,8 @@ BATCH_BYTES_MAX: Final = 64 * 1024
 ALONE_BYTES: Final = 256 * 1024
 """Size of a value that stops the batching of its map's reads."""
 
-Waiter = asyncio.Future[Any]  # Any: an encoded value or None; the reply itself for a lone request
+Waiter = asyncio.Future[Any]  # Any: an encoded value or None; the reply itself for a lone write
 """The outcome of one key's read or write."""
-
-Reading = asyncio.Future[bytes | None] | asyncio.Future[Reply]
-"""One attempt to read a key. `Reads.value_of` converts its result to the encoded value."""
 
 P = TypeVar("P")
 
@@ -135,13 +132,12 @@ class Reads(_Gatherer[tuple[Address, str]]):
         self._settled.set_result(None)
         self._queue_timeout = max(operation_timeout - timeout, operation_timeout / 2)
 
-    def begin(self, address: Address, map_name: str, partition: int, key: bytes) -> Reading:
-        """Start reading a key from its owner at `address`."""
-        lone = self._lone
-        if self._was_alone and (lone is None or lone.done()):
-            request = Get(map_name, partition, key, False)
-            lone = self._lone = self._rpc.call(address, request, timeout=self._timeout)
-            return lone
+    def read(
+        self, address: Address, map_name: str, partition: int, key: bytes
+    ) -> Awaitable[bytes | None]:
+        """Read a key's encoded value from its owner at `address`, once. Await the result at once."""
+        if self._was_alone and (self._lone is None or self._lone.done()):
+            return self._read_alone(address, Get(map_name, partition, key, False))
         place = (address, map_name)
         batch = self._gathering.get(place) or self._open(place, address)
         reading: Waiter = self._loop.create_future()
@@ -150,23 +146,16 @@ class Reads(_Gatherer[tuple[Address, str]]):
         batch.waiters.append(reading)
         return reading
 
-    def value_of(self, answer: bytes | Reply | None) -> bytes | None:
-        """Return the encoded value from the result of a `Reading`.
-
-        Raises:
-            RemoteProtocolError: the response has the wrong type.
-        """
-        if answer is None or type(answer) is bytes:
-            return answer
-        self.forget_lone()
-        if type(answer) is not Value:
+    async def _read_alone(self, address: Address, request: Get) -> bytes | None:
+        self._lone = self._rpc.call(address, request, timeout=self._timeout)
+        try:
+            reply = await self._lone
+        finally:
+            if self._lone is not None and self._lone.done():  # A later read may have replaced it.
+                self._lone = None  # Releases a large value, or the frames of an error.
+        if type(reply) is not Value:
             raise RemoteProtocolError("a read got an unexpected response")
-        return answer.value
-
-    def forget_lone(self) -> None:
-        """Release the result or error of a finished lone read."""
-        if self._lone is not None and self._lone.done():
-            self._lone = None
+        return reply.value
 
     def _send_batch(self, place: tuple[Address, str], batch: _Batch) -> None:
         rows = range(len(batch.keys))

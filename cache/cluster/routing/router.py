@@ -256,12 +256,9 @@ class Router:
         route = (self._routes or self._find_routes())[partition]
         if route is not None and not self._closed:
             self.site.check_member_quorum()
-            reads = self._reads
             try:  # The first attempt bypasses the retry loop, and may join a batch.
-                answer = await reads.begin(route.address, map_name, partition, key)
-                return answer if type(answer) is bytes else reads.value_of(answer)
+                return await self._reads.read(route.address, map_name, partition, key)
             except RETRIED:
-                reads.forget_lone()
                 self._retries.add()
                 attempt = 1
         if deadline is None:

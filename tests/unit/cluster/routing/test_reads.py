@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
+import weakref
 from collections.abc import Coroutine
 from contextlib import suppress
 from typing import Any, cast
@@ -73,7 +74,7 @@ async def ask(
     reads: Reads, address: Address, map_name: str, partition: int, key: bytes
 ) -> bytes | None:
     """Read as the router does, which awaits at once."""
-    return reads.value_of(await reads.begin(address, map_name, partition, key))
+    return await reads.read(address, map_name, partition, key)
 
 
 async def begin(*readings: Coroutine[Any, Any, bytes | None]) -> list[asyncio.Task[bytes | None]]:
@@ -130,22 +131,19 @@ async def test_what_a_lone_read_brought_is_not_kept(peers: Peers, reads: Reads) 
 
 async def test_a_lone_read_that_failed_is_not_kept(peers: Peers, reads: Reads) -> None:
     """Nor the frames of its caller, which its error refers to."""
-    reads.begin(ANN, "users", 3, b"k")
-    attempt = peers.answers.pop()
-    error = NotOwnerError("moved")
-    attempt.set_exception(error)
-    assert attempt.exception() is error
-    del attempt
-    held_by = sys.getrefcount(error)
-    reads.forget_lone()
+    (reading,) = await begin(ask(reads, ANN, "users", 3, b"k"))
+    attempt = weakref.ref(peers.answers[0])
+    peers.answers.pop().set_exception(NotOwnerError("moved"))
+    with pytest.raises(NotOwnerError):
+        await reading
+    await asyncio.sleep(0)  # The loop, too, lets go of the task.
 
-    assert held_by - 1 == sys.getrefcount(error)
+    assert attempt() is None
 
 
 async def test_a_lone_read_under_way_is_not_forgotten(peers: Peers, reads: Reads) -> None:
     """The next one is gathered."""
     await begin(ask(reads, ANN, "users", 3, b"k"))
-    reads.forget_lone()
     await begin(ask(reads, ANN, "users", 4, b"k"), ask(reads, ANN, "users", 5, b"k"))
 
     assert GetMany("users", [4, 5], [b"k", b"k"], False) == peers.asked[-1][1]
