@@ -183,7 +183,7 @@ MUTATIONS: Final = (
     Mutation(
         "send a copy later writes than one that it missed",
         "Sender._send",
-        (skip("backlog pending"), skip("return", at=(1, 2))),
+        never("backlog"),
         "tests/integration/cluster/test_repeated_writes.py::test_a_copy_that_missed_a_write_gets_no_later_one_first[simulated]",
     ),
     Mutation(

@@ -45,7 +45,7 @@ WRITE_MUTATIONS: Final[tuple[Mutation, ...]] = (
     Mutation(
         "send a write with a later stamp to those copies only that have not confirmed it",
         "Sender._reconcile",
-        skip("waiting"),
+        skip("waiting holders"),
         f"{SENT}::test_a_write_with_a_later_stamp_is_sent_to_every_holder",
     ),
     Mutation(

@@ -9,7 +9,7 @@ so that the holder receives writes in order.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from typing import Final
 
@@ -164,14 +164,11 @@ class Sender:
 
     def send(self, pending: PendingWrite, *, is_plain: bool) -> None:
         """Send a write to every holder it waits for. A plain write is one new entry and nothing else."""
-        if is_plain and (self._is_due or self._in_flight or not self._was_alone):
-            name, _, entry = pending.changes[0]
-            if (size := len(entry.value or b"")) < BATCH_BYTES_MAX:
-                self._add(pending, name, 1, size)
-            else:
-                self._send_all(pending)
+        may_join = is_plain and (self._is_due or self._in_flight or not self._was_alone)
+        if may_join and (size := len(pending.changes[0][2].value or b"")) < BATCH_BYTES_MAX:
+            self._add(pending, pending.changes[0][0], 1, size)
         else:
-            self._send_all(pending)
+            self._send(pending, pending.waiting)
         if pending.needed is not None:
             pending.settle()
 
@@ -267,13 +264,10 @@ class Sender:
 
     # -- single writes ---------------------------------------------------------------------------
 
-    def _send_all(self, pending: PendingWrite) -> None:
-        message = self._message(pending)
-        for holder in list(pending.waiting):
-            self._send(holder, pending, message)
-
-    def _message(self, pending: PendingWrite, transit: float = 0.0) -> Replicate:
-        """Return the message of a write, with its times to live shortened by `transit` seconds."""
+    def _send(
+        self, pending: PendingWrite, holders: Iterable[MemberId], transit: float = 0.0
+    ) -> None:
+        """Send a write in a message of its own, with its times to live shortened by `transit` seconds."""
         now, ownership = self._clock.monotonic() + transit, pending.ownership
         operations, plain, entries = [*pending.operations], pending.operation, []
         for name, key, entry in pending.changes:  # A comprehension costs a call before Python 3.12.
@@ -284,19 +278,16 @@ class Sender:
             operations[-1].id if operations else plain
         )
         partition, epoch, evicted = ownership.partition, ownership.epoch, [*pending.evicted]
-        return Replicate(partition, epoch, entries, operations, evicted, plain, finished_below)
-
-    def _send(self, holder: MemberId, pending: PendingWrite, message: Replicate) -> None:
-        if self._gathered:
-            self._flush(holder)
-        if holder in self._backlog:
-            self._backlog[holder][pending] = None
-            return
-        address = self._replication.address_of(holder)
-        if address is None:
-            self._missed(holder, pending)
-            return
-        self._call(holder, address, message, (pending,), (message.epoch,))
+        message = Replicate(partition, epoch, entries, operations, evicted, plain, finished_below)
+        for holder in list(holders):
+            if self._gathered:
+                self._flush(holder)
+            if holder in self._backlog:
+                self._backlog[holder][pending] = None
+            elif (address := self._replication.address_of(holder)) is None:
+                self._missed(holder, pending)
+            else:
+                self._call(holder, address, message, (pending,), (epoch,))
 
     def _is_owned(self, ownership: Ownership) -> bool:
         return self._owned.get(ownership.partition) is ownership
@@ -463,7 +454,7 @@ class Sender:
     def _resend(self, holder: MemberId, pending: PendingWrite, transit: float = 0.0) -> None:
         if self._is_awaited(holder, pending):
             self._resent.add()
-            self._send(holder, pending, self._message(pending, transit))
+            self._send(pending, (holder,), transit)
 
     def _report_unreachable(self, holder: MemberId) -> None:
         """Report `holder` to the coordinator as unreachable, at most once per `CONFIRM_TIMEOUT`."""
@@ -496,7 +487,7 @@ class Sender:
                 changes[record.map, record.key] = current
         pending.changes = [(name, key, entry) for (name, key), entry in changes.items()]
         pending.waiting = dict.fromkeys(ownership.holders)
-        self._send_all(pending)
+        self._send(pending, pending.waiting)
         pending.settle()
 
     def _restamp(self, ownership: Ownership, newer: Sequence[EntryRecord]) -> None:
