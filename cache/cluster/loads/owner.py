@@ -18,10 +18,10 @@ from cache.cluster.loads.messages import (
     LoadTurn,
     RenewLoad,
 )
-from cache.cluster.owner.answers import Answer, Handler, after
+from cache.cluster.owner.answers import Answer, Handler
 from cache.cluster.owner.long_poll import LongPoll
 from cache.cluster.replication.commits import Commits
-from cache.cluster.replication.ownership import Ownership
+from cache.cluster.replication.ownership import Ownership, after
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.transport.rpc import Peer
 from cache.cluster.wire.messages import Done

@@ -37,15 +37,7 @@ from cache.cluster.maps.messages import (
     is_touch,
 )
 from cache.cluster.near.owner import NearOwner
-from cache.cluster.owner.answers import (
-    Answer,
-    Handler,
-    after,
-    after_each,
-    outcome,
-    outcomes,
-    settle_each,
-)
+from cache.cluster.owner.answers import Answer, Handler, after_each, outcome, outcomes, settle_each
 from cache.cluster.owner.changes import ChangeFeed
 from cache.cluster.owner.committed import once_committed, read_committed
 from cache.cluster.owner.operations import Outcome, modify, pack_reply, unpack_reply
@@ -54,7 +46,7 @@ from cache.cluster.owner.quorum import read_quorum
 from cache.cluster.replication.commits import Commits
 from cache.cluster.replication.entries import Entry, Stamper, expiry_of, is_loaded
 from cache.cluster.replication.messages import OperationRecord
-from cache.cluster.replication.ownership import Ownership
+from cache.cluster.replication.ownership import Ownership, after
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.stores.behind import WriteBehind

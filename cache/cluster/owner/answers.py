@@ -10,7 +10,7 @@ from typing import Any
 
 from cache.cluster.maps.messages import Outcomes, Value
 from cache.cluster.replication.commits import Written
-from cache.cluster.replication.ownership import PendingWrite, Unconfirmed
+from cache.cluster.replication.ownership import PendingWrite
 from cache.cluster.transport.failures import exception_to_failure
 from cache.cluster.transport.rpc import Peer
 from cache.cluster.wire.messages import Failure
@@ -26,27 +26,6 @@ later request may overtake it.
 
 Handler = Callable[[Any, Peer | None], Answer]  # Any: the request type that it is registered for
 """Handles one type of request on the owner. The peer is None for this member's own requests."""
-
-
-def after(reply: Reply, *writes: Unconfirmed) -> asyncio.Future[Reply]:
-    """Return a future that gives `reply` once all `writes` are confirmed, and fails if one of them fails."""
-    answer: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
-    left = len(writes)
-
-    def finish(error: CacheError | None) -> None:
-        nonlocal left
-        left -= 1
-        if answer.done():
-            return
-        if error is not None:
-            answer.set_exception(error)
-            answer.exception()  # Mark it as retrieved, because the caller may have left.
-        elif not left:
-            answer.set_result(reply)
-
-    for write in writes:
-        write.watch(finish)
-    return answer
 
 
 def after_each(written: Written) -> Reply | asyncio.Future[Reply]:

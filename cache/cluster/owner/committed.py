@@ -15,8 +15,8 @@ from typing import get_args
 
 from cache.cluster.loads.messages import BeginLoad
 from cache.cluster.maps.messages import Execute, Get, GetEntry, GetMany, Modify, TimeToLive
-from cache.cluster.owner.answers import Answer, Handler, after
-from cache.cluster.replication.ownership import Unconfirmed
+from cache.cluster.owner.answers import Answer, Handler
+from cache.cluster.replication.ownership import Unconfirmed, after
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.transport.rpc import Peer
 from cache.cluster.wire.registry import Reply

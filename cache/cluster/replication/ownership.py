@@ -17,7 +17,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Callable, Sequence
-from typing import Final, Union
+from typing import Final, TypeVar, Union
 
 from cache.cluster.ids import MemberId
 from cache.cluster.partitions.table import Row
@@ -26,6 +26,8 @@ from cache.cluster.replication.entries import Entry
 from cache.cluster.replication.messages import KeyVersion, OperationRecord
 from cache.cluster.replication.replica import PartitionReplica
 from cache.errors import CacheError, IndeterminateError
+
+T = TypeVar("T")
 
 REPEATS_MAX: Final = 3
 """How often a write is resent after a slow confirmation. The next confirmation counts, however slow."""
@@ -128,19 +130,7 @@ class PendingWrite:
 
         Each waiter gets its own, because a cancelled task cancels the future that it awaits.
         """
-        future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-
-        def resolve(error: CacheError | None) -> None:
-            if future.done():
-                return
-            if error is None:
-                future.set_result(None)
-            else:
-                future.set_exception(error)
-                future.exception()  # Prevents asyncio's warning if the caller has left.
-
-        self.watch(resolve)
-        return future
+        return after(None, self)
 
     def _end(self, error: CacheError | None) -> None:
         self.is_over, self.error = True, error
@@ -360,6 +350,27 @@ class PendingBatch:
         self.is_over = True
         for ended in self._watchers:
             ended(self.error)
+
+
+def after(result: T, *writes: Unconfirmed) -> asyncio.Future[T]:
+    """Return a future that gives `result` once all `writes` are confirmed, and fails if one of them fails."""
+    answer: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+    left = len(writes)
+
+    def finish(error: CacheError | None) -> None:
+        nonlocal left
+        left -= 1
+        if answer.done():
+            return
+        if error is not None:
+            answer.set_exception(error)
+            answer.exception()  # Mark it as retrieved, because the caller may have left.
+        elif not left:
+            answer.set_result(result)
+
+    for write in writes:
+        write.watch(finish)
+    return answer
 
 
 class Ownership:

@@ -17,12 +17,12 @@ from typing import Any, Final, NamedTuple
 from cache.cluster.hlc import loaded_above
 from cache.cluster.loads.leases import Leases
 from cache.cluster.maps.messages import Execute, Modify, is_removal
-from cache.cluster.owner.answers import Answer, after, confirmed
+from cache.cluster.owner.answers import Answer, confirmed
 from cache.cluster.owner.committed import check_committed, once_committed
 from cache.cluster.replication.commits import Commits
 from cache.cluster.replication.entries import Entry, is_loaded
 from cache.cluster.replication.messages import OperationRecord
-from cache.cluster.replication.ownership import Change, Ownership, PendingWrite
+from cache.cluster.replication.ownership import Change, Ownership, PendingWrite, after
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.stores.intents import decided, finished, intended, intents_of
 from cache.cluster.stores.retries import Place

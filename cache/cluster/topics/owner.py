@@ -12,13 +12,13 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
-from cache.cluster.owner.answers import Answer, Handler, after
+from cache.cluster.owner.answers import Answer, Handler
 from cache.cluster.owner.changes import ChangeFeed
 from cache.cluster.owner.long_poll import LongPoll
 from cache.cluster.replication.commits import Commits
 from cache.cluster.replication.entries import Entry
 from cache.cluster.replication.messages import KeyVersion, OperationRecord
-from cache.cluster.replication.ownership import Ownership, PendingWrite
+from cache.cluster.replication.ownership import Ownership, PendingWrite, after
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.topics.messages import Appended, AppendMessage, Place, ReadTopic, TopicSlice
