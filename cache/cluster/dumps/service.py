@@ -452,7 +452,7 @@ class Dumps:
         entries = entries_of(
             block.values,
             block.hlcs,
-            [replication.shared_origin(origin) for origin in block.origins],
+            block.origins,
             self._ttls_left(block, written_at),
             now=now,
             tombstone_lifetime=self._config.tombstone_lifetime,

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
+from functools import lru_cache
 from itertools import repeat
 from typing import Final, Protocol, TypeVar
 
@@ -65,6 +66,9 @@ ENTRY_BYTES: Final = 240
 """Memory of an entry besides key and value: struct, timestamp, object headers and dictionary slot.
 Measured by `benchmarks/bench_memory.py`.
 """
+
+shared_origin: Final[Callable[[int], int]] = lru_cache(maxsize=1024)(int)
+"""Returns one integer object for equal origins, to save memory in each entry. A member has one origin."""
 
 
 class Stamper:
@@ -179,7 +183,7 @@ def entries_of(
     tombstone_lifetime: float,
 ) -> list[Entry]:
     """Build entries from columns, see `entry_of`. A single origin or time to live applies to all."""
-    origins = for_each(origins, len(values))
+    origins = for_each([*map(shared_origin, origins)], len(values))
     if len(ttls) == 1 and ttls[0] == NEVER and None not in values:
         return list(map(Entry, values, hlcs, origins, repeat(math.inf)))
     ttls = for_each(ttls, len(values))

@@ -120,7 +120,7 @@ class Holder:
         entries = entries_of(
             message.values,
             message.hlcs,
-            (replication.shared_origin(message.origin),),
+            (message.origin,),
             message.ttls,
             now=now,
             tombstone_lifetime=replication.config.tombstone_lifetime,
@@ -199,7 +199,7 @@ class Holder:
         entries = entries_of(
             message.values,
             message.hlcs,
-            [replication.shared_origin(origin) for origin in message.origins],
+            message.origins,
             message.ttls,
             now=now,
             tombstone_lifetime=replication.config.tombstone_lifetime,

@@ -19,7 +19,7 @@ from cache.cluster.loop_guard import LoopGuard
 from cache.cluster.partitions.service import PartitionService
 from cache.cluster.partitions.table import Table
 from cache.cluster.replication.budget import MemoryBudget
-from cache.cluster.replication.entries import Entry, Stamper, entry_of
+from cache.cluster.replication.entries import Entry, Stamper, entry_of, shared_origin
 from cache.cluster.replication.messages import EntryRecord, OperationRecord
 from cache.cluster.replication.operations import DROPPED, SPAN_BITS, Callers, Unsorted
 from cache.cluster.replication.owned import Validity
@@ -49,9 +49,6 @@ STALL_LIMIT: Final = 1.0
 This is less than the shortest time in which others can declare it dead and promote its backups.
 """
 
-ORIGINS_MAX: Final = 1024
-"""Maximum number of shared origin objects. There is approximately one origin for each writing member."""
-
 
 class ReplicationService:
     """Holds this member's replicas, follows the partition table, and admits operations."""
@@ -78,8 +75,7 @@ class ReplicationService:
         self.hlc = HybridClock()
         self.delayed_ttls = DelayedTtls()
         self.round_trips = RoundTrips()
-        self.origin = origin_hash(member)
-        self._origins = {self.origin: self.origin}
+        self.origin = shared_origin(origin_hash(member))
         self.policies = Policies(config.maps)
         self.budget = MemoryBudget(
             config.limits.memory_bytes_max,
@@ -398,15 +394,9 @@ class ReplicationService:
 
     # -- received entries --------------------------------------------------------------------
 
-    def shared_origin(self, origin: int) -> int:
-        """Return one shared integer object for equal origins, to save memory in each entry."""
-        if len(self._origins) >= ORIGINS_MAX:
-            self._origins.clear()
-        return self._origins.setdefault(origin, origin)
-
     def received(self, record: EntryRecord, at: float) -> Entry:
         """Return the entry of a record, whose time to live counts from the instant `at`."""
-        origin, lifetime = self.shared_origin(record.origin), self.config.tombstone_lifetime
+        origin, lifetime = shared_origin(record.origin), self.config.tombstone_lifetime
         return entry_of(
             record.value, record.hlc, origin, record.ttl, now=at, tombstone_lifetime=lifetime
         )
