@@ -191,8 +191,12 @@ class InboundConnection(Connection):
             return
         if isinstance(result, msgspec.Struct):
             self._reply(request_id, result, may_wait=True)
+            return
+        self._waiting_count += 1
+        if asyncio.isfuture(result):
+            result.add_done_callback(partial(self._future_done, request_id, request))
         else:
-            self._await(request_id, request, result)
+            self._spawn(request_id, request, result)
 
     def on_end(self, ending: Ending) -> None:
         """Deregister this connection. Running handlers finish, and their replies are dropped."""
@@ -413,11 +417,7 @@ class InboundConnection(Connection):
         except Exception:
             logger.exception("rpc.notice_failed notice=%s", type(notice).__name__)
 
-    def _await(self, request_id: int, request: object, result: Awaitable[Reply]) -> None:
-        self._waiting_count += 1
-        if asyncio.isfuture(result):
-            result.add_done_callback(partial(self._future_done, request_id, request))
-            return
+    def _spawn(self, request_id: int, request: object, result: Awaitable[Reply]) -> None:
         try:
             task = self.context.scope.spawn(
                 self._finish(request_id, request, result), name=f"rpc.{type(request).__name__}"
