@@ -6,6 +6,7 @@ from typing import Final
 
 from tests.mutations.catalogue import Mutation
 from tests.mutations.faults import (
+    assign,
     drop,
     never,
     skip,
@@ -48,7 +49,7 @@ COPYING_MUTATIONS: Final[tuple[Mutation, ...]] = (
     Mutation(
         "copying: a chunk that was long on the way counts as taken",
         "Copier._confirmed",
-        never("TRANSIT_MAX"),
+        assign("is_late", "False"),
         "tests/integration/cluster/test_ttl_in_transit.py::test_over_a_narrow_link_only_what_was_late_is_sent_again[simulated]",
     ),
     Mutation(

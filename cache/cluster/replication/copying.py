@@ -25,7 +25,7 @@ from cache.cluster.replication.messages import (
 from cache.cluster.replication.operations import in_chunks
 from cache.cluster.replication.ownership import Ownership
 from cache.cluster.replication.service import ReplicationService
-from cache.cluster.replication.transit import TRANSIT_MAX, expiring_keys
+from cache.cluster.replication.transit import TRANSIT_MAX, expiring_keys, is_expiring
 from cache.cluster.wire.registry import Reply
 from cache.metrics import Metrics
 
@@ -138,17 +138,20 @@ class Copier:
     ) -> None:
         """Send entries, with their times to live shortened by `round_trip` seconds.
 
-        Entries of a delayed chunk are resent, shortened by the time that the chunk took.
+        Entries of a delayed chunk are resent. After two delays in a row, the shorter one replaces
+        `round_trip`. A single delay may be a stall, and subtracting it would end leases early.
 
         Raises:
             CacheError: some were not confirmed. Keys that may expire late are recorded in `DelayedTtls`.
         """
         owed: dict[Key, None] = {}
         late: dict[Key, None] = {}
+        before = round_trip
         try:
             while keys:
                 late = {}
-                round_trip = await self._send_once(ownership, keys, address, round_trip, late)
+                slowest = await self._send_once(ownership, keys, address, round_trip, late)
+                round_trip, before = min(before, slowest), slowest
                 owed, keys = late, by_map(late)
         finally:
             self._replication.delayed_ttls.note(ownership.partition, address, {**owed, **late})
@@ -233,9 +236,12 @@ class Copier:
         answer = await call
         assert isinstance(answer, Replicated)
         seconds = self._clock.monotonic() - sent_at
-        if seconds > round_trip + TRANSIT_MAX:
+        is_late = seconds > round_trip + TRANSIT_MAX
+        if is_late:
             late.update(dict.fromkeys(expiring_keys(message)))
-        if answer.newer:
+        if is_late and any(is_expiring(one.value, one.ttl) for one in answer.newer):
+            late.update(dict.fromkeys((one.map, one.key) for one in answer.newer))
+        elif answer.newer:
             self._on_newer(ownership, answer.newer, answer.operations, sent_at)
         sent.popleft()
         return seconds

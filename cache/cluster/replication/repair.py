@@ -50,7 +50,7 @@ from cache.cluster.replication.ownership import Ownership
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.sending import CONFIRM_TIMEOUT, FRAME_RESERVE_BYTES
 from cache.cluster.replication.service import ReplicationService
-from cache.cluster.replication.transit import TRANSIT_MAX
+from cache.cluster.replication.transit import TRANSIT_MAX, is_expiring
 from cache.cluster.transport.rpc import Peer
 from cache.cluster.wire.registry import Reply
 from cache.errors import CacheError, UnavailableError
@@ -228,14 +228,8 @@ class Repair:
         message = FetchDigests(
             partitions=[owned.partition for owned in batch], epochs=[owned.epoch for owned in batch]
         )
-        asked_at = self._clock.monotonic()
-        answer = await self._rpc.call(address, message, timeout=timeout)
+        answer = await self._measure(address, message, timeout)
         assert isinstance(answer, Digests)
-        round_trips = self._replication.round_trips
-        is_first = not round_trips.to(address)
-        round_trips.note(address, self._clock.monotonic() - asked_at)
-        if is_first and round_trips.to(address) > TRANSIT_MAX:  # It may have included a stall.
-            return await self._compare(address, batch, timeout=timeout)
         theirs = {partition: (count, digest) for partition, count, digest in answer.digests}
         found = [(owned, *theirs.get(owned.partition, (0, 0))) for owned in batch]
         return [
@@ -244,6 +238,18 @@ class Repair:
             if (count, digest) != (owned.replica.entry_count, owned.replica.digest())
             or self._delayed_ttls.has(owned.partition, address)
         ]
+
+    async def _measure(
+        self, address: Address, message: FetchDigests | FetchBuckets, timeout: float
+    ) -> Reply:
+        """Send a small request, and record its round-trip time."""
+        round_trips, asked_at = self._replication.round_trips, self._clock.monotonic()
+        is_first = not round_trips.to(address)
+        answer = await self._rpc.call(address, message, timeout=timeout)
+        round_trips.note(address, asked_at, self._clock.monotonic())
+        if is_first and round_trips.to(address) > TRANSIT_MAX:  # It may have included a stall.
+            return await self._measure(address, message, timeout)
+        return answer
 
     # -- settling ----------------------------------------------------------------------------
 
@@ -323,14 +329,12 @@ class Repair:
         """Make the replica at `address` and the local one equal."""
         self._differences.add()
         async with self._slots:
-            ownership, round_trips = found.ownership, self._replication.round_trips
+            ownership = found.ownership
             partition, replica, send = ownership.partition, ownership.replica, self._copier.send
             buckets: list[list[int]] = []
             if not found.is_empty:
-                asked_at = self._clock.monotonic()
                 buckets = await self._differing_buckets(partition, replica, address)
-                round_trips.note(address, self._clock.monotonic() - asked_at)
-            round_trip = round_trips.to(address)
+            round_trip = self._replication.round_trips.to(address)
             late = self._delayed_ttls.take(partition, address)
             try:
                 await send(ownership, by_map(late), address, round_trip)
@@ -352,9 +356,7 @@ class Repair:
         self, partition: int, replica: PartitionReplica, address: Address
     ) -> list[list[int]]:
         """Return the buckets in which the replica at `address` differs, in batches for `_versions`."""
-        answer = await self._rpc.call(
-            address, FetchBuckets(partition=partition), timeout=CALL_TIMEOUT
-        )
+        answer = await self._measure(address, FetchBuckets(partition=partition), CALL_TIMEOUT)
         assert isinstance(answer, Buckets)
         pairs = zip(replica.bucket_digests(), answer.digests, strict=False)
         buckets = [bucket for bucket, (mine, theirs) in enumerate(pairs) if mine != theirs]
@@ -370,12 +372,16 @@ class Repair:
 
     async def _fetch(self, ownership: Ownership, keys: Sequence[Key], address: Address) -> None:
         """Merge the entries of `keys` from the replica at `address`, one chunk for each request."""
-        start, count = 0, FETCH_KEYS_FIRST
+        start, count, was_late = 0, FETCH_KEYS_FIRST, False
         while asked := list(keys[start : start + count]):
             message = FetchEntries(partition=ownership.partition, keys=asked)
             sent_at = self._clock.monotonic()
             answer = await self._rpc.call(address, message, timeout=CALL_TIMEOUT)
             assert isinstance(answer, Entries)
+            transit = self._clock.monotonic() - sent_at - self._replication.round_trips.to(address)
+            is_first_delay, was_late = transit > TRANSIT_MAX and not was_late, transit > TRANSIT_MAX
+            if is_first_delay and any(is_expiring(one.value, one.ttl) for one in answer.entries):
+                continue  # It may have been a stall, which must not shorten the times to live.
             self._keys_fetched.add(len(answer.entries))
             self._merge(ownership, answer.entries, answer.operations, sent_at)
             last = answer.entries[-1] if answer.entries else None
@@ -520,9 +526,8 @@ class Repair:
             return
         replica = self._replication.copies[partition]
         comparisons = self._replication.comparisons[partition]
-        asked_at = self._clock.monotonic()
         buckets = await self._differing_buckets(partition, replica, address)
-        round_trip = self._clock.monotonic() - asked_at
+        round_trip = self._replication.round_trips.to(address)
         for batch in buckets:
             theirs = await self._versions(partition, batch, address)
             mine = replica.versions(batch)

@@ -5,6 +5,7 @@ A time to live is sent as seconds remaining, so every delay extends it. Rules:
 * The sender subtracts its round-trip time to the same member.
 * If a message takes much longer, the sender resends it. The same version with less time left shortens the
   receiver's time to live.
+* A time counts only if the next request is slow, too. A single one may include a stall of either member.
 * The sender records unconfirmed keys, because a comparison sees versions but not expiry times.
 * A member that fetches entries counts from the start of its request, so they never live too long.
 """
@@ -54,17 +55,22 @@ class DelayedTtls:
 class RoundTrips:
     """Round-trip times of small requests to other members.
 
-    The shorter of the last two counts, because a single measurement may include a stall.
+    The shorter of the last two counts, because a single measurement may include a stall. Requests that
+    overlap count as one, because one stall delays them all.
     """
 
     def __init__(self) -> None:
-        self._last: dict[Address, tuple[float, float]] = {}
-        """For each address: the time that counts, and the last measurement."""
+        self._last: dict[Address, tuple[float, float, float]] = {}
+        """For each address: the time that counts, the last measurement, and the instant of its end."""
 
-    def note(self, address: Address, seconds: float) -> None:
-        """Record the duration of a request to `address`."""
-        _, before = self._last.get(address, (seconds, seconds))
-        self._last[address] = (min(before, seconds), seconds)
+    def note(self, address: Address, asked_at: float, now: float) -> None:
+        """Record a request to `address` that was sent at `asked_at` and is answered `now`."""
+        seconds = now - asked_at
+        counted, before, ended_at = self._last.get(address, (seconds, seconds, asked_at))
+        if asked_at < ended_at:
+            self._last[address] = (min(counted, seconds), min(before, seconds), ended_at)
+        else:
+            self._last[address] = (min(before, seconds), seconds, now)
 
     def to(self, address: Address | None) -> float:
         """Return the round-trip time in seconds, or 0 if it is unknown."""

@@ -299,7 +299,7 @@ async def test_a_hand_over_waits_for_writes_that_have_a_long_way(cluster: TestCl
     address = replication.address_of(node_of(cluster, HOLDER).id)
     assert address is not None
     replication.round_trips = RoundTrips()
-    replication.round_trips.note(address, 1.2)
+    replication.round_trips.note(address, 0.0, 1.2)
     forbid_tunnels(cluster)
     cluster.link(OWNER, HOLDER, latency=1.2)
 

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+from unittest.mock import patch
 
 import pytest
 
+from cache.cluster.replication.messages import CopyEntries, FetchBuckets, FetchEntries
 from cache.cluster.replication.transit import TRANSIT_MAX
-from cache.testing import TestCluster, cluster_test
+from cache.testing import TestCluster, cluster_test, run_cluster
 from tests.integration.inside import node_of
 
 KEYS = [f"key-{n}" for n in range(50)]
@@ -180,3 +182,60 @@ async def test_writes_that_reach_a_removed_backup_late_are_corrected(cluster: Te
         left = await cluster.member(1 - owner).map("users").ttl(key)
         assert left is not None
         assert cluster.now() + left <= written_at + TTL + TRANSIT_MAX
+
+
+async def _pause_during(cluster: TestCluster, index: int, kind: type) -> None:
+    """Pause a member while its next requests of this type await their responses."""
+    rpc = node_of(cluster, index)._rpc
+    with patch.object(rpc, "call", wraps=rpc.call) as call:
+
+        async def is_sent() -> bool:
+            return any(isinstance(one.args[1], kind) for one in call.call_args_list)
+
+        await cluster.eventually(is_sent)
+    await cluster.pause(index)
+    await cluster.sleep(0.9)
+    await cluster.resume(index)
+
+
+@cluster_test("simulated", size=1, partition_count=4)
+async def test_a_pause_during_a_copy_shortens_no_time_to_live(cluster: TestCluster) -> None:
+    """A lock's lease is a time to live, so the new owner would grant a lock that is still held."""
+    written_at = cluster.now()
+    await cluster.member(0).map("users").set_many(dict.fromkeys(KEYS, 1), ttl=TTL)
+    await cluster.add_member()
+    await cluster.kill(1)
+    await cluster.wait_for_convergence()
+    cluster.link(0, 1, latency=0.03)
+
+    await asyncio.gather(cluster.restart(1), _pause_during(cluster, 0, CopyEntries))
+
+    await cluster.wait_for_convergence()
+    earliest, _ = await _ends(cluster, 1)
+    assert written_at + TTL - EARLY_MAX <= earliest
+
+
+@pytest.mark.parametrize(
+    ("size", "kind"), [(2, FetchBuckets), (2, FetchEntries), (2, CopyEntries), (3, FetchBuckets)]
+)
+@pytest.mark.sim
+def test_a_pause_during_a_merge_shortens_no_time_to_live(size: int, kind: type) -> None:
+    """The last of two members copies and fetches entries. The last of three offers them."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        last = size - 1
+        cluster.isolate(last)
+        await cluster.sleep(3.0)
+        written_at = cluster.now()
+        for writer, keys in ((0, KEYS[:30]), (last, KEYS[20:])):
+            await cluster.member(writer).map("users").set_many(dict.fromkeys(keys, 1), ttl=TTL)
+        cluster.link(0, last, latency=0.03)
+        cluster.heal()
+
+        await _pause_during(cluster, last, kind)
+
+        await cluster.wait_for_convergence()
+        earliest, _ = await _ends(cluster, 0)
+        assert written_at + TTL - EARLY_MAX <= earliest
+
+    run_cluster(scenario, world="simulated", size=size, partition_count=8)
