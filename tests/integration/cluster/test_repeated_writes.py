@@ -549,3 +549,37 @@ async def test_a_removal_of_long_keys_fits_into_small_frames(cluster: TestCluste
 
     assert 300 == await users.clear()
     assert {} == await cluster.key_copies("users")
+
+
+def test_a_removal_without_any_count_is_not_called_rejected() -> None:
+    """The only owner removes the key, and the caller receives no response at all."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        client = await cluster.client(operation_timeout=1.0)
+        await client.map("users").set("key", 1)
+        cluster.cut(0, client.index)
+
+        with pytest.raises(IndeterminateError, match="were removed, or may have been"):
+            await client.map("users").clear()
+
+        assert [] == await cluster.copies("users", "key")
+
+    run_cluster(scenario, size=1, partition_count=1)
+
+
+def test_later_writes_do_not_declare_a_failed_set_over() -> None:
+    """The next owner would discard its record, and answer the retry with `IndeterminateError`."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        client, owner = await cluster.client(), await cluster.owner_of(0)
+        users = client.map("users")
+        await users.get("a")
+        await cluster.pause(owner)
+        writes = asyncio.gather(*(users.set(key, 1) for key in "abcdefgh"))
+        await cluster.sleep(0.01)
+
+        await cluster.kill(owner)
+
+        assert all(await writes)
+
+    run_cluster(scenario, size=2, partition_count=1)

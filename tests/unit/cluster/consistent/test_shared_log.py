@@ -205,3 +205,19 @@ def test_a_log_of_another_user_is_refused(tmp_path: Path, monkeypatch: pytest.Mo
 
     with pytest.raises(PermissionError, match="another user"):
         log.open(1)
+
+
+def test_a_record_that_was_written_in_part_raises(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A disk that fills up takes some bytes without an error. Readers skip them, so the call has failed."""
+    log = SharedLog(tmp_path, "main", "boot")
+    log.make(1, b"head", b"state")
+    assert log.open(1) is not None
+    write = os.write
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "write", lambda file, data: write(file, data[:-1]))
+        with pytest.raises(OSError, match="No space"):
+            log.append(b"record")
+    log.close()
