@@ -11,13 +11,24 @@ FAR, NEAR = Address("far:1"), Address("near:1")
 def test_a_member_that_stood_still_once_is_not_far_away() -> None:
     """Nor is one that is not known; two slow answers in a row tell of a slow link."""
     ways = RoundTrips()
-    ways.note(NEAR, 0.1)
-    ways.note(NEAR, 3.0)
-    ways.note(FAR, 2.0)
-    ways.note(FAR, 1.5)
+    ways.note(NEAR, 0.0, 0.1)
+    ways.note(NEAR, 10.0, 13.0)
+    ways.note(FAR, 20.0, 22.0)
+    ways.note(FAR, 30.0, 31.5)
 
     assert (0.1, 1.5, 0.0) == (ways.to(NEAR), ways.to(FAR), ways.to(None))
 
     ways.keep([NEAR])
 
     assert (0.1, 0.0) == (ways.to(NEAR), ways.to(FAR))
+
+
+def test_requests_that_overlap_count_as_one() -> None:
+    """One stall delays every request that is in flight."""
+    ways = RoundTrips()
+    ways.note(NEAR, 0.0, 0.1)
+
+    for _ in range(3):
+        ways.note(NEAR, 10.0, 13.0)
+
+    assert 0.1 == ways.to(NEAR)
