@@ -20,9 +20,10 @@ def _address(request: Request) -> str:
     return request.client.host if request.client else ""
 
 
-def _place(scope: MutableMapping[str, Any]) -> tuple[object, ...]:
-    """Identify the route, and the running limiter by its turn among the route's limiters."""
-    turn = scope["cache.limiter_count"] = scope.get("cache.limiter_count", 0) + 1
+def _place(scope: MutableMapping[str, Any], counts: Limiter) -> tuple[object, ...]:
+    """Identify the route, and the position of `counts` among the limiters that the request has passed."""
+    turns = scope.setdefault("cache.limiters", {})
+    turn = turns.setdefault(counts, len(turns) + 1)
     route = scope["route"]
     # Recent versions of FastAPI keep the prefix of `include_router` out of the route's path.
     included = scope.get("fastapi", {}).get("effective_route_context")
@@ -71,7 +72,7 @@ def limiter(
                 "request.headers.get('x-api-key') or request.client.host"
             )
         if name is None:
-            caller = f"{_place(request.scope)}{check_plain_key(caller)!r}"
+            caller = f"{_place(request.scope, counts)}{check_plain_key(caller)!r}"
         if not (verdict := await counts.hit(caller)):
             raise HTTPException(429, headers={"Retry-After": str(math.ceil(verdict.retry_after))})
 

@@ -32,6 +32,18 @@ async def test_each_limiter_of_a_route_has_its_own_counts() -> None:
     assert [200, 200, 429] == await statuses(app, "/", "/", "/")
 
 
+async def test_repeated_calls_of_a_limiter_in_one_request_share_a_count() -> None:
+    """A route may call its limiter for each item of a batch, or each message of a WebSocket."""
+    app, check = FastAPI(), limiter(LocalCache(), "3/h")
+
+    @app.get("/")
+    async def batch(request: Request) -> None:
+        await check(request)
+        await check(request)
+
+    assert [200, 429] == await statuses(app, "/", "/")
+
+
 async def test_a_router_has_its_own_counts_under_each_prefix() -> None:
     app, router = FastAPI(), APIRouter(dependencies=[Depends(limiter(LocalCache(), "1/h"))])
     router.get("/{item}")(respond)
