@@ -58,7 +58,7 @@ class Decorated(Generic[Calls]):
                 setattr(self, name, getattr(function, name))
         # Frameworks mark functions with attributes, such as Django's `csrf_exempt`.
         for name, value in getattr(function, "__dict__", {}).items():
-            if not name.startswith("_") and not hasattr(self, name):
+            if not name.startswith("__") and not hasattr(self, name):
                 setattr(self, name, value)
 
     def __repr__(self) -> str:

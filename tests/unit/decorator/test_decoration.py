@@ -225,8 +225,10 @@ async def test_a_namespace_and_a_null_cache_decorate_too() -> None:
 def test_attributes_that_other_decorators_set_are_kept_unless_they_would_hide_ours() -> None:
     async def view() -> None: ...
 
-    vars(view).update(csrf_exempt=True, cache_info="theirs")
+    vars(view).update(csrf_exempt=True, _non_atomic_requests={"default"})
+    vars(view).update(cache_info="theirs", _calls="theirs", _bound="theirs")
     decorated = cached(LocalCache(), key=lambda: "view")(view)
 
     assert getattr(decorated, "csrf_exempt", False)
+    assert {"default"} == getattr(decorated, "_non_atomic_requests", None)
     assert 0 == decorated.cache_info().hits
