@@ -24,6 +24,7 @@ from cache.keys import K, Key, Ttl
 # ruff: noqa: D102  (`DistributedMap` documents the methods of `Draft`)
 
 RUN: Final = "cache.resp.run"
+ONE_DATABASE: Final = "ERR a transaction has one database; send COPY with DB outside MULTI"
 
 WORK_BYTES_MAX: Final = 256 * 2**20
 """Bytes of values that one run may read, because it cannot be interrupted."""
@@ -55,7 +56,7 @@ class Draft:
         return self
 
     def map_of(self, database: int) -> Database:
-        raise CommandError("ERR a transaction has one database; send COPY with DB outside MULTI")
+        raise CommandError(ONE_DATABASE)
 
     def read_here(self, key: Key, missing: object) -> object:
         entry = self._charge(self.entries[key])

@@ -13,7 +13,7 @@ from collections.abc import Coroutine, Iterator, Mapping
 from functools import partial
 from typing import Any, Final
 
-from cache.cluster.resp.atomic import RUN, unpack
+from cache.cluster.resp.atomic import ONE_DATABASE, RUN, unpack
 from cache.cluster.resp.client import Client
 from cache.cluster.resp.command import ALL_KEYS, CommandHandler, RespCommand, command
 from cache.cluster.resp.commands import connection, pubsub, scripts, server
@@ -108,9 +108,7 @@ def enqueue(client: Client, row: RespCommand, words: list[bytes]) -> Reply:
                 f"ERR '{row.name}' cannot be in a transaction; send it outside MULTI"
             )
         if _names_database(row, words):
-            raise CommandError(
-                "ERR a transaction has one database; send COPY with DB outside MULTI"
-            )
+            raise CommandError(ONE_DATABASE)
         _add(client, client.transaction, row, words)
     return QUEUED
 
