@@ -77,7 +77,7 @@ class Attempt(ABC):
         return raw
 
     async def load(self, codec: Codec, unusable: Unusable) -> LoadResult:
-        """Run the factory under the lease, and send its value. `fault` of the result says why that failed."""
+        """Run the factory under the lease, and send its value. A failure to send is the result's `fault`."""
         loaded = await self._run_factory()
         tags = loaded._tags_with(self._tags)
         ttl = loaded.ttl if isinstance(loaded.ttl, Default) else parse_ttl(loaded.ttl)

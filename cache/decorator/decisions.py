@@ -417,9 +417,8 @@ class Decisions(ABC, Generic[Refresh]):
         """Reload a value that has under `min_ttl` seconds left. The old one stays during the load."""
         call = load.call
         value = await self._fetch(call, load, min_ttl)
-        if (
-            load.loaded is not None and not load.loaded.store
-        ):  # Nothing replaces the outdated value.
+        # A result that is not stored would leave the outdated value in place.
+        if load.loaded is not None and not load.loaded.store:
             await self._request(self._timeout, self.cache.delete, call.key)
         return value
 
@@ -467,7 +466,7 @@ class Decisions(ABC, Generic[Refresh]):
     def _run_soon(self, key: Key | None, work: Work) -> Refresh | None:
         """Run the reload of `key`, or the probe for None, in the background unless it already runs.
 
-        Returns that work, or None if `REFRESHES_MAX` reloads are running.
+        Returns its task or future, or None if `REFRESHES_MAX` reloads are running.
         """
 
     @abstractmethod

@@ -165,6 +165,7 @@ class Template:
 
 
 def _key_text(value: object) -> str:
+    """Return a value's f-string if that identifies it, and otherwise its canonical text."""
     if type(value) in ATOMS and type(value) not in (datetime, time):
         return str(value)
     exact = canonical_text(value)

@@ -138,7 +138,7 @@ class Loader:
 
 
 class OwnerAttempt(Attempt):
-    """An attempt whose lease the key's owner grants. The owner has until `until` for its first response."""
+    """An attempt whose lease the key's owner grants. `until` is the deadline of the first response."""
 
     def __init__(
         self,
