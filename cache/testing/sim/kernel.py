@@ -8,6 +8,7 @@ same seed gives the same trace.
 from __future__ import annotations
 
 import heapq
+import struct
 from collections import deque
 from collections.abc import Callable
 from random import Random
@@ -39,8 +40,8 @@ class Lane:
 
     __slots__ = (
         "_kernel",
-        "_queued",
         "dead",
+        "is_queued",
         "name",
         "on_enter",
         "paused",
@@ -60,23 +61,21 @@ class Lane:
         """Seconds that each piece of work takes."""
         self.resting = False
         """Whether a slow process is still busy with its last piece of work."""
-        self._queued = False
+        self.is_queued = False
+        """Whether the kernel has this lane in its list."""
 
     def add(self, work: Runnable) -> None:
         """Queue work to run now."""
         if not self.dead:
             self.ready.append(work)
-            self.offer()
+            if not self.is_queued:
+                self.offer()
 
     def offer(self) -> None:
         """Schedule this lane in the kernel if it has work and can run."""
-        if self.ready and not (self._queued or self.resting or self.paused or self.dead):
-            self._queued = True
+        if self.ready and not (self.is_queued or self.resting or self.paused or self.dead):
+            self.is_queued = True
             self._kernel.lanes.append(self)
-
-    def withdrawn(self) -> None:
-        """Record that the kernel has removed this lane from its list."""
-        self._queued = False
 
 
 class Kernel:
@@ -87,7 +86,6 @@ class Kernel:
         self.now = 0.0
         """Seconds since the start of the world."""
         self.lanes: list[Lane] = []
-        self.step_count = 0
         self._timers: list[tuple[float, int, Lane, Runnable]] = []
         self._sequence = 0
         self._entered: Lane | None = None
@@ -124,6 +122,7 @@ class Kernel:
     def _advance(self) -> None:
         timers = self._timers
         self.now = timers[0][0]
+        self._trace.update(struct.pack("d", self.now))
         while timers and timers[0][0] <= self.now:
             _, _, lane, work = heapq.heappop(timers)
             if not (lane.dead or work.cancelled()):
@@ -140,30 +139,26 @@ class Kernel:
         if not lane.ready or lane.slowness:
             self._withdraw(index)
         if work.cancelled():
-            self._rest(lane, 0.0)
+            lane.offer()
             return
-        self.step_count += 1
-        self._trace.update(f"{self.now:.9f} {lane.name} {_label(work)}".encode())
+        self._trace.update(f"{lane.name} {_label(work)}".encode())
         if lane is not self._entered:
             self._entered = lane
             lane.on_enter()
         work._run()
         # Tracebacks of tasks keep this frame, which would keep the task: its exception would go unreported.
         del work
-        self._rest(lane, lane.slowness)
+        if lane.slowness > 0:
+            lane.resting = True
+            self.at(self.now + lane.slowness, lane, _Offer(lane))
+        elif lane.ready and not lane.is_queued:
+            lane.offer()
 
     def _withdraw(self, index: int) -> None:
         lane = self.lanes[index]
         self.lanes[index] = self.lanes[-1]
         self.lanes.pop()
-        lane.withdrawn()
-
-    def _rest(self, lane: Lane, seconds: float) -> None:
-        if seconds > 0:
-            lane.resting = True
-            self.at(self.now + seconds, lane, _Offer(lane))
-        else:
-            lane.offer()
+        lane.is_queued = False
 
     def trace_hash(self) -> str:
         """Return the hash over every step so far: time, process and what ran."""

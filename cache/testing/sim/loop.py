@@ -11,6 +11,7 @@ import contextvars
 import math
 from asyncio import events
 from collections.abc import Callable, Coroutine, Generator
+from functools import partial
 from typing import Any, TypeVar
 
 from cache.testing.sim.kernel import Kernel, Lane
@@ -36,16 +37,13 @@ class SimTask(asyncio.Task[T]):
     def __hash__(self) -> int:
         return self._number
 
-    def __eq__(self, other: object) -> bool:
-        return self is other
-
 
 class SimLoop(asyncio.AbstractEventLoop):
     """The event loop of one simulated process. Methods not listed here raise `NotImplementedError`."""
 
     def __init__(self, kernel: Kernel, name: str) -> None:
         self._kernel = kernel
-        self.lane = Lane(kernel, name, self._enter)
+        self.lane = Lane(kernel, name, partial(events._set_running_loop, self))
         self.name = name
         self.drift = 0.0
         """Fraction by which this process's clocks run fast, or slow if negative."""
@@ -54,10 +52,6 @@ class SimLoop(asyncio.AbstractEventLoop):
         self._task_count = 0
         self._origin = 1000.0 + kernel.random(f"origin/{name}").uniform(0, 1000)
         self._anchor = (kernel.now, self._origin)
-
-    def _enter(self) -> None:
-        if events._get_running_loop() is not self:
-            events._set_running_loop(self)
 
     # -- time --------------------------------------------------------------------------------
 
