@@ -63,8 +63,8 @@ class WriteBehind:
 
     def start(self) -> None:
         """Start flushing in the background."""
-        for store in self._stores.writing.values():
-            self._replication.scope.spawn(self._run(store), name=f"behind.{store.map}")
+        if self._stores.writing:
+            self._replication.scope.spawn(self._watch(), name="behind")
 
     def queued(self) -> int:
         """Return how many writes are queued on this member, including backups."""
@@ -102,19 +102,36 @@ class WriteBehind:
                     found.append((ownership, key, entry))
         return found
 
-    async def _run(self, store: Store) -> None:
+    async def _watch(self) -> None:
+        """Start a task for each queue that holds writes, so that all idle maps share one timer."""
+        clock, usage = self._replication.clock, self._replication.budget.usage
+        queues = [(queue_of(name), store) for name, store in self._stores.writing.items()]
+        interval = min(store.config.delay for _, store in queues)
+        if any(name not in self._stores.through for name in self._stores.writing):
+            interval = min(interval, CHECK_INTERVAL)
+        due_at = {store.map: clock.monotonic() + store.config.delay for _, store in queues}
+        while True:
+            await asyncio.sleep(interval)
+            now = clock.monotonic()
+            for queue, store in queues:
+                if store.map not in due_at:
+                    continue  # Its task is running.
+                if usage.of(queue).pending:
+                    run = self._run(store, due_at.pop(store.map), due_at)
+                    self._replication.scope.spawn(run, name=f"behind.{store.map}")
+                elif due_at[store.map] <= now:
+                    due_at[store.map] = now + store.config.delay
+
+    async def _run(self, store: Store, deadline: float, due_at: dict[str, float]) -> None:
+        """Flush at `deadline` and then periodically. Return the map to `due_at` when it is idle."""
         config, clock = store.config, self._replication.clock
         backoff = 0.0
         queue, usage = queue_of(store.map), self._replication.budget.usage
-        while True:
-            if store.map in self._stores.through and not usage.of(queue).pending:
-                await asyncio.sleep(config.delay)
-                continue
-            deadline = clock.monotonic() + (backoff or config.delay)
+        while usage.of(queue).pending or self._retries[store.map].aside:
             while clock.monotonic() < deadline:
-                await asyncio.sleep(min(CHECK_INTERVAL, config.delay))
                 if not backoff and self._has_full_batch(store):
                     break
+                await asyncio.sleep(min(CHECK_INTERVAL, config.delay))
             try:
                 await self._flush(store, clock.monotonic())
                 backoff = 0.0
@@ -124,6 +141,9 @@ class WriteBehind:
                 logger.warning(
                     "store.behind map=%s retry_in=%.1f error=%s", store.map, backoff, error
                 )
+            deadline = clock.monotonic() + (backoff or config.delay)
+            await asyncio.sleep(min(CHECK_INTERVAL, config.delay))
+        due_at[store.map] = deadline
 
     async def flush(self, deadline: float, *, is_last_chance: bool) -> None:
         """Flush all queued writes to the stores, retrying until `deadline`.

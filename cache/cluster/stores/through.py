@@ -327,7 +327,8 @@ class WriteThrough:
         """Finish abandoned writes, each in its own call, so that a rejected row blocks no other."""
         while True:
             await asyncio.sleep(CHECK_INTERVAL)
-            places = self._with_intents(map_name)
+            if not (places := self._with_intents(map_name)):
+                continue
             places = [one for one in places if not self._stores.is_locked(map_name, one[1])]
             # An intent may expire before its turn comes, and the old value must not outlive it.
             with suppress(CacheError):  # `turn` reports a damaged intent.

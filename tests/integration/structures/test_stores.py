@@ -1181,3 +1181,23 @@ async def test_each_single_row_write_has_its_own_timeout(cluster: TestCluster) -
     await _flushed(cluster)
 
     assert not any([(await one.inspect("stats"))["stores.failures"] for one in cluster.members])
+
+
+@pytest.mark.sim
+def test_idle_write_behind_maps_share_one_task() -> None:
+    """A map has a task, and so a timer, only while its queue holds writes."""
+    rows = {name: RecordingStore() for name in "abc"}
+    stores = {name: StoreConfig(store=store, write="behind") for name, store in rows.items()}
+
+    async def flushers(_: Node) -> int:
+        return sum(".behind" in task.get_name() for task in asyncio.all_tasks())
+
+    async def scenario(cluster: TestCluster) -> None:
+        for value in (1, 2):
+            await cluster.member(0).map("b").set("key", value)
+            await cluster.sleep(1.2)
+
+            assert value == rows["b"].last("key")
+            assert 1 == await cluster.member(0).run(flushers)
+
+    run_cluster(scenario, size=1, stores=stores, partition_count=8)
