@@ -4,19 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import gc
-import itertools
 import os
 import pickle
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from typing import BinaryIO, Final, NamedTuple, NoReturn
 
 from cache import forks
 from cache.cluster import StoreConfig
 from cache.testing import TestCluster, run_cluster
 from tests.simulations.small_worlds.operations import register
-from tests.simulations.small_worlds.scene import Scene, Verdict
-from tests.simulations.small_worlds.schedules import SETTINGS, Schedule, Setting
+from tests.simulations.small_worlds.scene import Calls, Scene, Verdict
+from tests.simulations.small_worlds.schedules import FAULT_AT_MS, SETTINGS, Schedule
 from tests.simulations.small_worlds.stage import set_up
 from tests.simulations.small_worlds.store import STORE_TIMEOUT
 
@@ -27,30 +26,32 @@ STORE_DELAY: Final = 0.05
 
 
 def explore(schedules: Sequence[Schedule], tell: Callable[[Verdict], None], *, jobs: int) -> None:
-    """Run schedules, `jobs` at once, and report their verdicts in order."""
-    for (name, is_present), group in itertools.groupby(
-        schedules, lambda schedule: (schedule.setting, schedule.is_present)
-    ):
-        _explore_setting(SETTINGS[name], group, tell, is_present=is_present, jobs=jobs)
+    """Run schedules, `jobs` at once, and report their verdicts."""
+    by_prefix: dict[tuple[str, bool, float], list[Schedule]] = {}
+    for one in schedules:
+        by_prefix.setdefault((one.setting, one.is_present, one.second_at_ms), []).append(one)
+    for group in by_prefix.values():
+        _explore_faults(group, tell, jobs=jobs)
+        gc.unfreeze()  # Otherwise every later fork would inherit the garbage of this cluster.
 
 
-def _explore_setting(
-    setting: Setting,
-    schedules: Iterable[Schedule],
-    tell: Callable[[Verdict], None],
-    *,
-    is_present: bool,
-    jobs: int,
+def _explore_faults(
+    schedules: Sequence[Schedule], tell: Callable[[Verdict], None], *, jobs: int
 ) -> None:
-    """Build the cluster once, and run each schedule in a fork of this process."""
+    """Run the calls once without a fault, and fork this process at the instant of each schedule's fault.
 
+    The schedules differ only in their fault and its instant.
+    """
+    common = schedules[0]
+    setting = SETTINGS[common.setting]
     stores = setting.stores()
+    delay = STORE_DELAY if setting.write == "behind" else 1.0  # Other queues stay empty.
 
     async def scenario(cluster: TestCluster) -> None:
         stage = await set_up(cluster, callers=setting.callers, is_group=setting.is_consistent)
         scene = Scene(setting, stage, stores)
         starts_at = cluster.now() + 1.0
-        if is_present:
+        if common.is_present:
             await scene.fill(starts_at)
         await cluster.sleep(starts_at - cluster.now() if setting.troubles else 0.2)
         # Members normally close in a forked child. These continue, because the child has the whole world.
@@ -58,12 +59,19 @@ def _explore_setting(
         gc.collect()
         gc.freeze()
         under_way: deque[_Child] = deque()
-        for schedule in schedules:
-            if len(under_way) == jobs:
-                tell(_verdict(under_way.popleft()))
-            under_way.append(await _fork(scene, schedule))
+        began_at, calls = cluster.now(), scene.begin(common)
+        # The run stops at unused instants too, so that a schedule takes the same steps when it is replayed.
+        for instant in sorted({*FAULT_AT_MS, *(one.fault_at_ms for one in schedules)}):
+            if instant > max(one.fault_at_ms for one in schedules):
+                break
+            await cluster.sleep(began_at + instant / 1000 - cluster.now())
+            for schedule in (one for one in schedules if one.fault_at_ms == instant):
+                if len(under_way) == jobs:
+                    tell(_verdict(under_way.popleft()))
+                under_way.append(await _fork(scene, schedule, calls))
         for child in under_way:
             tell(_verdict(child))
+        calls.cancel()
         cluster.set_cuts([])
 
     run_cluster(
@@ -73,9 +81,7 @@ def _explore_setting(
         partition_count=PARTITIONS,
         setup=f"{register.__module__}:{register.__name__}",
         stores={
-            name: StoreConfig(
-                store=store, write=setting.write, delay=STORE_DELAY, timeout=STORE_TIMEOUT
-            )
+            name: StoreConfig(store=store, write=setting.write, delay=delay, timeout=STORE_TIMEOUT)
             for name, store in stores.items()
         },
         **setting.config,
@@ -88,22 +94,22 @@ class _Child(NamedTuple):
     answer: BinaryIO
 
 
-async def _fork(scene: Scene, schedule: Schedule) -> _Child:
-    """Start a child that runs the schedule. The parent's simulated time does not advance."""
+async def _fork(scene: Scene, schedule: Schedule, calls: Calls) -> _Child:
+    """Start a child that finishes the schedule. The parent's simulated time does not advance."""
     loop = asyncio.get_running_loop()
     reader, writer = os.pipe()
     process = os.fork()
     if process == 0:
         asyncio._set_running_loop(loop)  # asyncio resets the running loop in a child.
-        await _be_a_child(scene, schedule, os.fdopen(writer, "wb"))
+        await _be_a_child(scene, schedule, calls, os.fdopen(writer, "wb"))
     os.close(writer)
     return _Child(schedule, process, os.fdopen(reader, "rb"))
 
 
-async def _be_a_child(scene: Scene, schedule: Schedule, answer: BinaryIO) -> NoReturn:
+async def _be_a_child(scene: Scene, schedule: Schedule, calls: Calls, answer: BinaryIO) -> NoReturn:
     gc.disable()
     try:
-        verdict = await scene.run(schedule)
+        verdict = await scene.finish(schedule, calls)
     except BaseException as error:  # noqa: BLE001  (the parent reports any error)
         verdict = Verdict(schedule, error=f"{type(error).__name__}: {error}")
     with answer:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Final
@@ -34,6 +34,14 @@ EXPIRY: Final = 0.001
 
 CALM: Final = 0.5
 """Seconds between the last call and the final reads; write-behind stores are flushed by then."""
+
+User = Node | ClusterClient
+
+Histories = list[list[Operation]]
+"""The operations on the key of each pair, in the order of the pairs."""
+
+Calls = asyncio.Future[Histories]
+"""The calls of both callers, which may still be running."""
 
 
 @dataclass(slots=True)
@@ -77,24 +85,24 @@ class Scene:
 
         await self._cluster.member(0).run(fill)
 
-    async def run(self, schedule: Schedule) -> Verdict:
-        """Run all pairs and the fault, wait until the cluster is whole, and judge each history."""
-        start = START if schedule.is_present else None
+    def begin(self, schedule: Schedule) -> Calls:
+        """Start the calls of all pairs. The fault of the schedule makes no difference yet."""
         if troubles := self._setting.troubles:
             for store in self._stores.values():
                 store.trouble(troubles)
-        calls = [
-            asyncio.ensure_future(self._call_both(pair, start, schedule.second_at_ms / 1000))
-            for pair in self._keys
-        ]
-        await self._cluster.sleep(schedule.fault_at_ms / 1000)
+        start = START if schedule.is_present else None
+        return asyncio.ensure_future(self._call_both(start, schedule.second_at_ms / 1000))
+
+    async def finish(self, schedule: Schedule, calls: Calls) -> Verdict:
+        """Inject the fault now, wait until the cluster is whole, and judge each history."""
+        start, troubles = START if schedule.is_present else None, self._setting.troubles
         await self._stage.play(schedule.fault)
-        histories = await asyncio.gather(*calls)
+        histories = await calls
         await self._cluster.sleep(CALM * (1 + len(troubles)))
         await self._cluster.wait_for_convergence()
         verdict = Verdict(schedule)
         may_fail = self._setting.write == "through" and "fails" in troubles
-        last_reads = await asyncio.gather(*map(self._last_reads, self._keys))
+        last_reads = await self._last_reads()
         for pair, called, reads in zip(self._keys, histories, last_reads, strict=True):
             verdict.count += 1
             longest = max((o.ended_at - o.started_at, o.name) for o in called)
@@ -107,47 +115,70 @@ class Scene:
                 verdict.failed[pair] = described(history)
         return verdict
 
-    async def _call_both(self, pair: Pair, start: int | None, second_at: float) -> list[Operation]:
-        """Run the operations of both callers; return their history."""
+    async def _call_both(self, start: int | None, second_at: float) -> Histories:
+        """Run the operations of both callers."""
         one, other = self._stage.callers
-        values = [_value(caller, pair[caller], start) for caller in (0, 1)]
+        if self._setting.is_pipelined:
+            return await self._each_pair(one, lambda user, pair: self._pipeline(user, pair, start))
 
-        async def first() -> list[Operation]:
-            if self._setting.is_pipelined:
-                return await self._pipeline(one, pair, values)
-            steps = (("get", None), (pair[0], values[0]), ("get", None))
-            return [await self._call(one, pair, *step) for step in steps]
+        async def first(user: User, pair: Pair) -> list[Operation]:
+            steps = (("get", None), (pair[0], _value(0, pair[0], start)), ("get", None))
+            return [await self._call(user, pair, *step) for step in steps]
 
-        async def second() -> list[Operation]:
+        async def second(user: User, pair: Pair) -> list[Operation]:
+            steps = ((pair[1], _value(1, pair[1], start)), ("get", None))
+            return [await self._call(user, pair, *step) for step in steps]
+
+        async def later() -> Histories:
             await self._cluster.sleep(second_at)
-            steps = () if self._setting.is_pipelined else ((pair[1], values[1]), ("get", None))
-            return [await self._call(other, pair, *step) for step in steps]
+            return await self._each_pair(other, second)
 
-        return [o for called in await asyncio.gather(first(), second()) for o in called]
+        return _joined(*await asyncio.gather(self._each_pair(one, first), later()))
 
-    async def _last_reads(self, pair: Pair) -> list[Operation]:
-        """Read the key on every member, whether it expires, and its value in the store."""
+    async def _last_reads(self) -> Histories:
+        """Read each key on every member in turn, whether it expires, and its value in the store."""
+
+        async def read(name: str, user: User, pair: Pair) -> list[Operation]:
+            return [await self._call(user, pair, name)]
+
         everybody = {one.index: one for one in (*self._cluster.members, *self._stage.callers)}
-        reads = [await self._call(one, pair, "get") for one in everybody.values()]
+        turns = [(one, "get") for one in everybody.values()]
         if not self._setting.is_consistent:
-            reads.append(await self._call(self._stage.callers[0], pair, "will_end"))
-        if (store := self._stores.get(map_of(pair))) is not None:
-            now, row = self._cluster.now(), store.rows.get(self._keys[pair])
-            reads.append(Operation("stored", "", None, now, now, Outcome.OK, row, client="store"))
-        return reads
+            turns.append((self._stage.callers[0], "will_end"))
+        reads = [await self._each_pair(one, functools.partial(read, name)) for one, name in turns]
+        if self._stores:
+            now = self._cluster.now()
+            rows = (self._stores[map_of(pair)].rows.get(key) for pair, key in self._keys.items())
+            stored = functools.partial(Operation, "stored", "", None, now, now, Outcome.OK)
+            reads.append([[stored(row, client="store")] for row in rows])
+        return _joined(*reads)
 
-    def _open_map(self, user: Node | ClusterClient, pair: Pair) -> Any:  # Any: maps of both kinds
+    async def _each_pair(
+        self, caller: Caller, calls: Callable[[User, Pair], Awaitable[list[Operation]]]
+    ) -> Histories:
+        """Run `calls` for all pairs at once. One visit to the caller's loop is cheaper than one per call."""
+
+        async def visit(user: User) -> Histories:
+            return await asyncio.gather(*(calls(user, pair) for pair in self._keys))
+
+        histories = await caller.run(visit)
+        for history in histories:
+            for operation in history:
+                operation.client = caller.index
+        return histories
+
+    def _open_map(self, user: User, pair: Pair) -> Any:  # Any: maps of both kinds
         if self._setting.is_consistent:
             assert isinstance(user, Node), "clients have no consistent structures"
             return user.consistent.map(map_of(pair))
         return user.map(map_of(pair))
 
-    async def _call(self, caller: Caller, pair: Pair, name: str, value: Any = None) -> Operation:
+    async def _call(self, user: User, pair: Pair, name: str, value: Any = None) -> Operation:
         # Any: the value of an operation, here and below.
         key = self._keys[pair]
 
-        async def call(node: Node | ClusterClient) -> Any:
-            entries = self._map(node, pair)
+        async def call() -> Any:
+            entries = self._map(user, pair)
             if name == "get":
                 return await entries.get(key)
             if name == "will_end":
@@ -160,32 +191,33 @@ class Scene:
             method = operation.consistent if self._setting.is_consistent else operation.method
             return await getattr(entries, method)(*operation.arguments(key, value))
 
-        noted = Operation(name, "", value, self._cluster.now(), client=caller.index)
-        noted.outcome, noted.result = await outcome_of(caller.run(call))
+        noted = Operation(name, "", value, self._cluster.now())
+        noted.outcome, noted.result = await outcome_of(call())
         noted.ended_at = self._cluster.now()
         return noted
 
-    async def _pipeline(self, caller: Caller, pair: Pair, values: Sequence[Any]) -> list[Operation]:
+    async def _pipeline(self, user: User, pair: Pair, start: int | None) -> list[Operation]:
         """Send both operations in one pipeline; nobody else calls, so the history has one after the other."""
         key, began_at = self._keys[pair], self._cluster.now()
-
-        async def call(node: Node | ClusterClient) -> list[tuple[Outcome, Any]]:
-            pending = []
-            with suppress(CacheError):  # Each result carries its own error.
-                async with node.map(map_of(pair)).pipeline() as batch:
-                    for name, value in zip(pair, values, strict=True):
-                        operation = OPERATIONS[name]
-                        add = getattr(batch, operation.method)
-                        pending.append(add(*operation.arguments(key, value)))
-            return [await outcome_of(_result(one)) for one in pending]
-
-        ends = await caller.run(call)
+        values = [_value(place, name, start) for place, name in enumerate(pair)]
+        pending = []
+        with suppress(CacheError):  # Each result carries its own error.
+            async with self._map(user, pair).pipeline() as batch:
+                for name, value in zip(pair, values, strict=True):
+                    operation = OPERATIONS[name]
+                    add = getattr(batch, operation.method)
+                    pending.append(add(*operation.arguments(key, value)))
+        ends = [await outcome_of(_result(one)) for one in pending]
         ended_at = self._cluster.now()
         between = (began_at + ended_at) / 2
         return [
-            Operation(pair[0], "", values[0], began_at, between, *ends[0], client=caller.index),
-            Operation(pair[1], "", values[1], between, ended_at, *ends[1], client=caller.index),
+            Operation(pair[0], "", values[0], began_at, between, *ends[0]),
+            Operation(pair[1], "", values[1], between, ended_at, *ends[1]),
         ]
+
+
+def _joined(*parts: Histories) -> Histories:
+    return [[o for history in of_pair for o in history] for of_pair in zip(*parts, strict=True)]
 
 
 def _is_about_memory(operation: Operation) -> bool:
