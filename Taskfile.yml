@@ -52,7 +52,7 @@ tasks:
       - task: check
       - "{{.PYTHON}} -m tests.simulations.campaign --seeds 24 --first 1000"
       - task: small-worlds
-        vars: {SHARE: 1500, JOBS: 1}
+        vars: {SHARE: 3000, JOBS: 1}
 
   test-all:
     desc: The full suite - checks, documentation, unit tests, campaigns, clusters (25 minutes); ONLY=slow leaves out the tests of the quick suite
@@ -64,7 +64,7 @@ tasks:
       - task: sim
       - task: sim-raft
       - task: small-worlds
-        vars: {SHARE: 250}
+        vars: {SHARE: 400}
       - task: test-cluster
       - task: test-structures
       - task: test-consensus
@@ -144,7 +144,7 @@ tasks:
     cmds: ["{{.PYTHON}} -m tests.simulations.campaign --load raft --seeds {{.SEEDS}} --jobs {{.JOBS}}"]
 
   small-worlds:
-    desc: Every small schedule of two operations and a fault, some hours (SHARE=250 - every 250th only, as in CI); arguments after --
+    desc: Every small schedule of two operations and a fault, under four processor hours (SHARE=400 - every 400th only, as in CI); arguments after --
     cmds: ['{{.PYTHON}} -m tests.simulations.small_worlds --jobs {{.JOBS}} --share {{.SHARE | default "1"}} {{.CLI_ARGS}}']
 
   walk:

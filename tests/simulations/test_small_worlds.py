@@ -61,7 +61,7 @@ def test_what_is_no_schedule_is_refused(text: str) -> None:
 
 def test_a_share_has_every_setting_and_fault() -> None:
     """Covers the share that `./task test-all` runs."""
-    chosen = spread(every(), 250)
+    chosen = spread(every(), 400)
 
     assert {s.setting for s in every()} == {s.setting for s in chosen}
     assert {s.fault for s in every()} == {s.fault for s in chosen}

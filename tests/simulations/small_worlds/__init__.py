@@ -1,12 +1,12 @@
 """Every small schedule of two callers, one key and one fault, on the real code.
 
 Random campaigns rarely put a retry, a second caller and a death into the same millisecond. Here nothing is
-left to chance. A simulated cluster is built once and forked for each schedule: a setting, a fault, and the
-instants at which the fault and the second call happen. In every fork all pairs of operations run at the same
-time, each on a key of its own, and the linearizability checker judges each history.
+left to chance. A schedule has a setting, a fault, and the instants at which the fault and the second call
+happen. All pairs of operations run at the same time, each on a key of its own. They run once without a fault,
+and the process forks at the instant of each fault. The linearizability checker judges each history.
 
 ```
-./task small-worlds                                         every schedule, for hours
+./task small-worlds                                         all, under four processor hours
 ./task small-worlds -- --share 100                          one of a hundred
 ./task small-worlds -- --replay maps/kill/1.2/0.3/present/set+incr
 ```
