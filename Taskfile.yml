@@ -59,12 +59,23 @@ tasks:
     cmds:
       - task: check
       - task: docs
+      - task: suites-and-campaigns
+
+  suites-and-campaigns:
+    internal: true
+    deps: [suites, campaigns]
+
+  # These need no real time. At the lowest priority, they use the cores while the suites wait for processes.
+  campaigns:
+    internal: true
+    cmds:
+      - nice -n 19 {{.TASK_EXE}} --taskfile {{.ROOT_DIR}}/Taskfile.yml sim sim-raft sim-work small-worlds SHARE=400 SEEDS={{.SEEDS}} JOBS={{.JOBS}}
+
+  suites:
+    internal: true
+    cmds:
       - task: test-unit
       - task: test-accelerated
-      - task: sim
-      - task: sim-raft
-      - task: small-worlds
-        vars: {SHARE: 400}
       - task: test-cluster
       - task: test-structures
       - task: test-consensus
@@ -97,9 +108,12 @@ tasks:
     cmds: ["{{.PYTHON}} -m pytest tests/integration/consensus -m '{{.ONLY}}' -n {{.JOBS}} --dist worksteal {{.CLI_ARGS}}"]
 
   test-durable:
-    desc: Tasks, workflows and entities over real processes, and under random faults in virtual time; arguments after -- go to pytest
+    desc: Tasks, workflows and entities over real processes; arguments after -- go to pytest
+    cmds: ["{{.PYTHON}} -m pytest tests/integration/durable -m '{{.ONLY}}' -n {{.JOBS}} --dist worksteal {{.CLI_ARGS}}"]
+
+  sim-work:
+    desc: Tasks, workflows and entities under random faults in virtual time (SEEDS=300)
     cmds:
-      - "{{.PYTHON}} -m pytest tests/integration/durable -m '{{.ONLY}}' -n {{.JOBS}} --dist worksteal {{.CLI_ARGS}}"
       - "{{.PYTHON}} -m tests.simulations.work --seeds {{div (int .SEEDS) 30}}"
       - "{{.PYTHON}} -m tests.simulations.placement --first 3 --seeds {{div (int .SEEDS) 60}}"
       - "{{.PYTHON}} -m tests.simulations.work --cluster --first 2 --seeds {{div (int .SEEDS) 60}}"
