@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import itertools
 import os
 import statistics
 import sys
@@ -23,6 +24,7 @@ import msgspec
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from benchmarks.support import print_table, resident_bytes
+from cache.cluster.config.raft import RaftConfig
 from cache.cluster.consistent.machine import ConsistentMachine
 from cache.cluster.consistent.state.commands import (
     ClaimShards,
@@ -93,19 +95,47 @@ async def takeover_seconds(folder: Path, urls: Sequence[str]) -> float:
     return max(times)
 
 
-def snapshot_milliseconds() -> float:
-    """Return the time for which a snapshot of 300,000 records of 100 bytes stops the event loop."""
+def snapshot_rows(count: int) -> list[tuple[str, str, str]]:
+    """Return the processor time of a snapshot of `count` records of 100 bytes, as medians of five."""
     machine = ConsistentMachine()
     commands: list[Command] = [JoinOwners(b"app", "a", b"")]
     for shard in range(250):
-        records = {os.urandom(25): os.urandom(100) for _ in range(1200)}
+        records = {os.urandom(25): os.urandom(100) for _ in range(count // 250)}
         data = msgspec.msgpack.encode([(shard, 1, records)])
         commands.append(ClaimShards(b"app", [(shard, 0, 1, "a")]))
         commands.append(WriteShards(b"app", "a", shard + 1, 0, data, is_last=True))
     for index, command in enumerate(commands, 1):
         machine.apply(encode(command), index=index, time=0.0, session=1)
-    assert len(machine.snapshot()) > 300_000 * 125
-    return 1000 * min(timeit.repeat(AppliedState(machine).snapshot, number=1))
+    assert len(machine.snapshot()) > count * 125
+    state = AppliedState(machine)
+    steps = [snapshot_steps(state) for _ in range(5)]
+    seconds = {
+        "in one piece": timeit.repeat(state.snapshot, timer=time.thread_time, number=1),
+        "longest step": [max(one[:-1]) for one in steps],
+        "all steps": [sum(one[:-1]) for one in steps],
+        "freeing it": [one[-1] for one in steps],
+    }
+    return [
+        (
+            f"Raft snapshot of {count:,} records, {name}",
+            f"{1000 * statistics.median(it):.1f} ms",
+            "",
+        )
+        for name, it in seconds.items()
+    ]
+
+
+def snapshot_steps(state: AppliedState) -> list[float]:
+    """Return the processor seconds of each step of a snapshot, and of freeing it, as its successor does."""
+    times = [time.thread_time()]
+    pending = state.freeze(RaftConfig().snapshot_chunk_bytes)
+    times.append(time.thread_time())
+    while pending.advance() is None:
+        times.append(time.thread_time())
+    times.append(time.thread_time())
+    del pending
+    times.append(time.thread_time())
+    return [after - before for before, after in itertools.pairwise(times)]
 
 
 async def main(timers: int, folder: Path) -> None:
@@ -113,7 +143,8 @@ async def main(timers: int, folder: Path) -> None:
     rows = [
         ("submit, median, in memory", f"{await submit_milliseconds('local://'):.2f} ms", "1.5 ms"),
         ("submit, median, on the disk", f"{await submit_milliseconds(url):.2f} ms", ""),
-        ("snapshot of a Raft group with 300,000 records", f"{snapshot_milliseconds():.0f} ms", ""),
+        *snapshot_rows(30_000),
+        *snapshot_rows(300_000),
     ]
     with ExitStack() as stack:
         stores = {"folder": [""] * WORKERS, "Raft": raft_urls(folder)}

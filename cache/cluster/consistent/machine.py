@@ -6,6 +6,8 @@ exception: every replica rejects malformed bytes in the same way and stores noth
 
 from __future__ import annotations
 
+import itertools
+from collections.abc import Iterator
 from typing import Final, assert_never
 
 import msgspec
@@ -222,6 +224,15 @@ class ConsistentMachine:
 
     def snapshot(self) -> bytes:
         """Return the whole state; equal states give equal bytes."""
+        return self._encode(self._shards.state())
+
+    def freeze(self, piece_bytes: int) -> tuple[int, Iterator[bytes]]:
+        """See `StateMachine.freeze`. This call encodes the structures; the iterator encodes the shards."""
+        structures = self._encode({})[:-1]  # The shards come last, and an empty dict is one byte.
+        size_bytes_max, pieces = self._shards.freeze(piece_bytes)
+        return len(structures) + size_bytes_max, itertools.chain((structures,), pieces)
+
+    def _encode(self, work: shards.State) -> bytes:
         return msgspec.msgpack.encode(
             (
                 VERSION,
@@ -232,7 +243,7 @@ class ConsistentMachine:
                 self._ids.state(),
                 self._grants.state(),
                 self._logs.state(),
-                self._shards.state(),
+                work,
             )
         )
 

@@ -2,7 +2,7 @@
 
 The shell finishes each output before it starts the next, and a `Persist` is finished when it is *durable*.
 So a vote is on disk before the reply that grants it, and an entry before it is acknowledged or applied.
-A shell that cannot perform an output stops the replica; it never skips one.
+A shell that cannot perform an output stops the replica; it skips none but `MakeSnapshot`.
 """
 
 from __future__ import annotations
@@ -180,7 +180,10 @@ class Failed:
 
 @dataclass(frozen=True, slots=True)
 class MakeSnapshot:
-    """Save the state as applied now, up to `index`, and answer with `SnapshotMade`, at any later time."""
+    """Save the state as applied now, up to `index`, and answer with `SnapshotMade`, at any later time.
+
+    A shell that is still making an earlier snapshot may ignore this output.
+    """
 
     index: int
 

@@ -43,7 +43,7 @@ from cache.cluster.raft.outputs import (
     SnapshotMade,
     Transfer,
 )
-from cache.cluster.raft.sessions import Applied, AppliedState, Effect
+from cache.cluster.raft.sessions import Applied, AppliedState, Effect, PendingSnapshot
 from cache.cluster.raft.status import Status
 from cache.cluster.scope import Scope
 from cache.errors import (
@@ -116,6 +116,8 @@ class ReplicaRunner:
         self._queue: deque[Output] = deque()
         self._writing = False
         self._write_task: asyncio.Task[None] | None = None
+        self._snapshot_task: asyncio.Task[None] | None = None
+        self._piece_bytes = config.snapshot_chunk_bytes
         self._machine = Consensus(group, me, config, persisted, rng=rng, now=clock.monotonic())
         self._driver: Driver[Event, Output] = Driver(
             self._machine, clock=clock, perform=self._enqueue, inbox_max=INBOX_MAX
@@ -282,10 +284,11 @@ class ReplicaRunner:
             case Failed(request, reason, leader):
                 self._fail(request, _error_of(self.group, reason, leader))
             case Restore(snapshot):
+                self._abandon_snapshot()
                 self._state.restore(snapshot.data)
                 self._notify_applied()
             case MakeSnapshot(index):
-                self._driver.post(SnapshotMade(index, self._state.snapshot()))
+                self._begin_snapshot(index)
             case RoleChanged():
                 if self._on_role is not None:
                     self._on_role(output)
@@ -293,6 +296,23 @@ class ReplicaRunner:
                 raise AssertionError("a write waits; it is not performed")
             case _:
                 assert_never(output)
+
+    def _begin_snapshot(self, index: int) -> None:
+        """Begin a snapshot, unless one is under way. Restarting that one might never finish any."""
+        if self._snapshot_task is None:
+            making = self._make_snapshot(index, self._state.freeze(self._piece_bytes))
+            self._snapshot_task = self._scope.spawn(making, name=f"raft.snapshot.{self.group}")
+
+    async def _make_snapshot(self, index: int, pending: PendingSnapshot) -> None:
+        while (data := pending.advance()) is None:  # noqa: ASYNC110  # It does not poll.
+            await asyncio.sleep(0)
+        self._snapshot_task = None
+        self._driver.post(SnapshotMade(index, data))
+
+    def _abandon_snapshot(self) -> None:
+        if self._snapshot_task is not None:
+            self._snapshot_task.cancel()
+            self._snapshot_task = None
 
     def _apply(self, output: Apply) -> None:
         for entry in output.entries:
@@ -322,6 +342,7 @@ class ReplicaRunner:
         self.halted = reason
         self._driver.close()
         self._queue.clear()
+        self._abandon_snapshot()
         for request in list(self._requests):
             text = f"group {self.group}: this replica stopped: {reason}"
             self._fail(request, IndeterminateError(text))

@@ -14,8 +14,9 @@ Source: Ongaro's dissertation, 2014, §6.3.
 
 from __future__ import annotations
 
+import io
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from enum import Enum
 from typing import Final, Protocol
@@ -61,6 +62,14 @@ class StateMachine(Protocol):
         """Return the whole state; equal states give equal bytes."""
         ...
 
+    def freeze(self, piece_bytes: int) -> tuple[int, Iterator[bytes]]:
+        """Return an upper bound of the size of the present `snapshot`, and that snapshot in pieces.
+
+        A piece has approximately `piece_bytes`, and is encoded on demand. Later commands do not change the
+        pieces. The iterator is invalid after the next `freeze` or `restore`.
+        """
+        ...
+
     def restore(self, data: bytes) -> None:
         """Replace the state by one that `snapshot` returned."""
         ...
@@ -96,6 +105,35 @@ class _Session:
     answered: int = 0
     """All commands up to this sequence number are finished."""
     answers: dict[int, bytes] = field(default_factory=dict)
+
+
+class PendingSnapshot:
+    """Assembles a snapshot piece by piece.
+
+    Args:
+        empty: the snapshot with an empty machine state, which takes its last two bytes.
+        size_bytes_max: an upper bound of the size of the machine state.
+        pieces: the machine state.
+    """
+
+    def __init__(self, empty: bytes, size_bytes_max: int, pieces: Iterator[bytes]) -> None:
+        self._pieces = pieces
+        # MessagePack's "bin 32" has four bytes of length, which are known only at the end.
+        head = empty[:-2] + b"\xc6" + bytes(4)
+        # A final `join`, or a buffer that grows, would copy all pieces in one step. `BytesIO` copies neither
+        # its initial nor its final value, and the system provides the zeroed pages at their first use.
+        self._buffer = io.BytesIO(bytes(len(head) + size_bytes_max))
+        self._start = self._buffer.write(head)
+
+    def advance(self) -> bytes | None:
+        """Encode one piece, or return the snapshot if it is complete."""
+        if (piece := next(self._pieces, None)) is not None:
+            self._buffer.write(piece)
+            return None
+        size = self._buffer.truncate() - self._start
+        self._buffer.seek(self._start - 4)
+        self._buffer.write(size.to_bytes(4, "big"))
+        return self._buffer.getvalue()
 
 
 class AppliedState:
@@ -149,11 +187,18 @@ class AppliedState:
 
     def snapshot(self) -> bytes:
         """Return sessions and state; equal on all replicas that applied the same entries."""
+        return self._encode(self._machine.snapshot())
+
+    def freeze(self, piece_bytes: int) -> PendingSnapshot:
+        """Begin a snapshot of the present state. Entries may be applied while it is encoded."""
+        return PendingSnapshot(self._encode(b""), *self._machine.freeze(piece_bytes))
+
+    def _encode(self, state: bytes) -> bytes:
         sessions = [
             (number, one.lifetime, one.ends_at, one.answered, sorted(one.answers.items()))
             for number, one in sorted(self._sessions.items())
         ]
-        return msgspec.msgpack.encode((self.index, sessions, self._machine.snapshot()))
+        return msgspec.msgpack.encode((self.index, sessions, state))
 
     def restore(self, data: bytes) -> None:
         """Replace sessions and state with a result of `snapshot`."""

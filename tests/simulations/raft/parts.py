@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import math
+from collections.abc import Iterator
 
 import msgspec
 
@@ -77,6 +78,11 @@ class Registers:
         return msgspec.msgpack.encode(
             (self.chain, sorted(self.values.items()), sorted(self.applied.items()))
         )
+
+    def freeze(self, piece_bytes: int) -> tuple[int, Iterator[bytes]]:
+        """Return the size of the present snapshot, and its pieces."""
+        data = self.snapshot()
+        return len(data), (data[at : at + piece_bytes] for at in range(0, len(data), piece_bytes))
 
     def restore(self, data: bytes) -> None:
         """Replace the state with a snapshot."""

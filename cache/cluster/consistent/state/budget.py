@@ -37,6 +37,12 @@ def _array_head(count: int) -> bytes:
     return b"\xdd" + count.to_bytes(4, "big")
 
 
+def map_head(count: int) -> bytes:
+    """Return the MessagePack header of a dict of `count` items."""
+    head = _array_head(count)
+    return bytes((0x80 | count if count < 1 << 4 else head[0] + 2,)) + head[1:]
+
+
 def topic_of(kind: StructureKind, name: bytes, key: bytes = b"") -> bytes:
     """Return the topic under which long polls wait for an object, or for one key of a map."""
     return _ENCODER.encode((int(kind), name, key))

@@ -8,11 +8,13 @@ raises the tokens of its shards, so none of its writes counts after that.
 from __future__ import annotations
 
 import itertools
+from collections.abc import Iterator
 from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
-from cache.cluster.consistent.state.budget import StateBudget
+from cache.cluster.consistent.state.budget import StateBudget, map_head
 from cache.cluster.consistent.state.commands import (
     BATCH_BYTES_MAX,
     COST,
@@ -40,6 +42,7 @@ Writes = list[tuple[int, int, dict[bytes, bytes | None]]]
 """Shards, each with its token and its new values by key. None deletes the key."""
 
 _decode_writes: Final = exact_decoder(msgspec.msgpack.Decoder(Writes), "the writes of shards")
+_ENCODER: Final = msgspec.msgpack.Encoder()
 _UNOWNED: Final = (0, "")
 
 
@@ -65,6 +68,36 @@ class _Application(msgspec.Struct, array_like=True):
 State = dict[bytes, _Application]
 
 
+class _Overlay:
+    """Collects the changes of a shard whose records are frozen, because a snapshot has yet to encode them."""
+
+    def __init__(self, frozen: dict[bytes, bytes]) -> None:
+        self.frozen = frozen
+        self._written: dict[bytes, bytes] = {}
+        self._deleted: dict[bytes, None] = {}
+        """Frozen keys that were deleted. Such a key loses its position, even if it is written again."""
+
+    def change(self, changes: dict[bytes, bytes | None]) -> int:
+        """Record `changes`; return by how many bytes the shard grew."""
+        for key, value in changes.items():
+            if key in self.frozen and key not in self._deleted:
+                self._written.setdefault(key, self.frozen[key])
+                if value is None:
+                    self._deleted[key] = None
+        return _change(self._written, changes)
+
+    def merge(self, records: dict[bytes, bytes]) -> dict[bytes, bytes]:
+        """Apply the changes to the frozen records or to a copy of them; return those."""
+        for key in self._deleted:
+            del records[key]
+        records.update(self._written)
+        return records
+
+
+_Overlays = dict[tuple[bytes, int], _Overlay]
+"""Overlays by application and shard."""
+
+
 class Shards:
     """The durable work of all applications in a group.
 
@@ -75,6 +108,7 @@ class Shards:
     def __init__(self, budget: StateBudget) -> None:
         self._budget = budget
         self._applications: State = {}
+        self._overlays: _Overlays = {}
 
     # -- commands --------------------------------------------------------------------------------
 
@@ -84,7 +118,7 @@ class Shards:
         """Apply a command of a session."""
         application = self._applications.get(command.name) or _Application()
         if isinstance(command, WriteShards):
-            return _write(application, command)
+            return _write(application, command, self._overlays)
         if isinstance(command, JoinOwners):
             if not session:
                 return CommandFailure(Code.NO_SESSION)
@@ -132,7 +166,7 @@ class Shards:
         found: list[tuple[int, int, dict[bytes, bytes]]] = []
         size, before = 0, query.before
         for shard in query.shards:
-            records = application.records.get(shard, {})
+            records = self._records(query.name, shard)
             left, part = min(len(records), before or len(records)), dict[bytes, bytes]()
             found.append((shard, application.grants.get(shard, _UNOWNED)[0], part))
             for key, value in itertools.islice(
@@ -145,14 +179,53 @@ class Shards:
             before = 0
         return ShardPage(found, 0)
 
+    def _records(self, name: bytes, shard: int) -> dict[bytes, bytes]:
+        """Return the current records of a shard, for reading."""
+        if overlay := self._overlays.get((name, shard)):
+            return overlay.merge(overlay.frozen.copy())
+        return (self._applications.get(name) or _Application()).records.get(shard, {})
+
     # -- snapshots -------------------------------------------------------------------------------
 
     def state(self) -> State:
-        """Return the state. Its dicts are in the order of insertion, which is the same on all replicas.
+        """Return the state. Its dicts are in the order of insertion, which is the same on all replicas."""
+        return {
+            name: replace(one, records={shard: self._records(name, shard) for shard in one.records})
+            for name, one in self._applications.items()
+        }
 
-        Plain dicts of bytes are encoded without a step in Python, so a snapshot barely delays the event loop.
-        """
-        return self._applications
+    def freeze(self, piece_bytes: int) -> tuple[int, Iterator[bytes]]:
+        """Return the encoding of the present `state` in pieces; see `StateMachine.freeze`."""
+        for overlay in self._overlays.values():  # An abandoned snapshot left these.
+            overlay.merge(overlay.frozen)
+        self._overlays, size_bytes_max = {}, COST
+        heads: list[tuple[bytes, bytes, list[int]]] = []
+        for name, one in self._applications.items():
+            self._overlays |= {(name, shard): _Overlay(it) for shard, it in one.records.items()}
+            # The records are the last field, and an empty dict is one byte.
+            head = _ENCODER.encode(name) + _ENCODER.encode(replace(one, records={}))[:-1]
+            heads.append((name, head, list(one.records)))
+            size_bytes_max += len(head) + COST * (1 + len(one.records)) + one.size_bytes
+        return size_bytes_max, self._encode(heads, piece_bytes)
+
+    def _encode(
+        self, heads: list[tuple[bytes, bytes, list[int]]], piece_bytes: int
+    ) -> Iterator[bytes]:
+        """Yield the frozen records, and thaw each shard as soon as it is encoded."""
+        piece, encode_into = bytearray(map_head(len(heads))), _ENCODER.encode_into
+        for name, head, shards in heads:
+            piece += head + map_head(len(shards))
+            for shard in shards:
+                records = self._overlays[name, shard].frozen
+                piece += _ENCODER.encode(shard) + map_head(len(records))
+                for key, value in records.items():
+                    encode_into(key, piece, -1)
+                    encode_into(value, piece, -1)
+                    if len(piece) >= piece_bytes:
+                        yield bytes(piece)
+                        piece.clear()
+                self._overlays.pop((name, shard)).merge(records)
+        yield bytes(piece)
 
     def restore(self, state: State) -> None:
         """Load a result of `state` into this empty instance."""
@@ -181,7 +254,7 @@ def _claim(application: _Application, command: ClaimShards) -> bool:
     return has_changed
 
 
-def _write(application: _Application, command: WriteShards) -> Answer:
+def _write(application: _Application, command: WriteShards, overlays: _Overlays) -> Answer:
     member = application.members.get(command.member)
     if member is None:
         return CommandResult(False)
@@ -201,7 +274,9 @@ def _write(application: _Application, command: WriteShards) -> Answer:
     if fenced := [one for one, token, _ in writes if grants.get(one) != (token, command.member)]:
         return FencedShards(fenced)
     for shard, _, changes in writes:
-        if changes:
+        if overlays and (overlay := overlays.get((command.name, shard))):
+            application.size_bytes += overlay.change(changes)
+        elif changes:
             application.size_bytes += _change(application.records.setdefault(shard, {}), changes)
     return CommandResult(True)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import tracemalloc
 from random import Random
 
 import msgspec
@@ -181,3 +182,47 @@ def test_a_restored_replica_stays_equal_to_the_original() -> None:
         one.write("a", (0, 10, {b"a": None, b"b": b"4", b"z": b"5"}), number=200)
 
     assert work.machine.snapshot() == restored.machine.snapshot() == work.replay().snapshot()
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_a_snapshot_in_pieces_ignores_later_commands_and_does_not_disturb_them(seed: int) -> None:
+    """The twin takes its snapshots in one piece. Some snapshots are abandoned half-way."""
+    work, twin, rng = Work(), Work(), Random(seed)
+
+    def change() -> None:
+        values = (None, b"", rng.randbytes(3))
+        changes = {bytes([rng.randrange(24)]): rng.choice(values) for _ in range(6)}
+        shard, name, offer = rng.randrange(2), rng.choice((APP, b"other")), rng.randbytes(1)
+        for one in (work, twin):
+            one.write("a", (shard, 10, changes))
+            one.tell(JoinOwners(name, "b", offer), session=2)
+        assert list(twin.records().items()) == list(work.records().items())
+        assert twin.machine.snapshot() == work.machine.snapshot()
+
+    for limit in (None, 2, None, None, 5, 0, None, None):
+        expected, data = twin.machine.snapshot(), b""
+        size_bytes_max, pieces = work.machine.freeze(8)
+        change()
+        for piece in itertools.islice(pieces, limit):
+            data += piece
+            change()
+        assert limit is not None or expected == data
+        assert len(expected) <= size_bytes_max
+
+
+@pytest.mark.parametrize(("count", "value_bytes"), [(100, 100), (10_000, 100), (100, 3000)])
+def test_a_step_of_a_snapshot_encodes_a_bounded_number_of_records(
+    count: int, value_bytes: int
+) -> None:
+    """All records are in one shard. Each is encoded only when its piece is requested."""
+    work = Work()
+    work.write("a", (0, 10, {b"key%d" % n: bytes(value_bytes) for n in range(count)}))
+
+    tracemalloc.start()
+    counts = [piece.count(b"key") for piece in work.machine.freeze(4096)[1]]
+    _, peak_bytes = tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+
+    assert count == sum(counts)
+    assert max(counts) <= 4096 // value_bytes + 1
+    assert peak_bytes < 100_000
