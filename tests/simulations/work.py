@@ -21,6 +21,8 @@ from pathlib import Path
 from random import Random
 from unittest import mock
 
+from cache.cluster.config.consistent import ConsistentConfig
+from cache.cluster.config.raft import RaftConfig
 from cache.durable import (
     App,
     AppConfig,
@@ -45,6 +47,7 @@ from cache.retries import BACKGROUND
 from cache.testing.sim.world import ProcessKilledError
 from tests.unit.durable.worlds import Cluster, Host, Worker, simulate_cluster, simulate_host
 
+FREQUENT_SNAPSHOTS = RaftConfig(snapshot_interval=50, snapshot_trailing=5, snapshot_chunk_bytes=500)
 CONFIG = AppConfig(
     session_ttl=1.0, operation_timeout=3.0, leave_timeout=0.5, crashes_max=100, bodies_max=4
 )
@@ -272,7 +275,13 @@ def run_seed(seed: int, *, on_cluster: bool = False) -> None:
     try:
         if on_cluster:
             simulate_cluster(
-                load, lambda one: ClusterCampaign(one, ledger).run(), size=4, seed=seed
+                load,
+                lambda one: ClusterCampaign(one, ledger).run(),
+                size=4,
+                seed=seed,
+                consistent=ConsistentConfig.local(
+                    raft=FREQUENT_SNAPSHOTS if seed % 2 else RaftConfig.local()
+                ),
             )
         else:
             with tempfile.TemporaryDirectory() as folder:
