@@ -73,6 +73,13 @@ class LogStorage(Protocol):
         """
         ...
 
+    async def write_ahead(self, group: GroupId, index: int, data: bytes) -> None:
+        """Store a snapshot's data invisibly, so that the `write` of that snapshot is short.
+
+        It runs beside the group's writes. The caller cancels it before any write that has a snapshot.
+        """
+        ...
+
 
 class ReplicaRunner:
     """Runs one replica of one group, on one event loop.
@@ -257,7 +264,10 @@ class ReplicaRunner:
             output = self._queue.popleft()
             if not isinstance(output, Persist):
                 self._perform(output)
-            elif self._storage is not None:
+                continue
+            if output.snapshot is not None:  # A leader's snapshot comes here before its `Restore`.
+                self._abandon_snapshot()
+            if self._storage is not None:
                 self._writing = True
                 writing = self._write(self._storage, output)
                 self._write_task = self._scope.spawn(writing, name=f"raft.write.{self.group}")
@@ -266,12 +276,15 @@ class ReplicaRunner:
     async def _write(self, storage: LogStorage, persist: Persist) -> None:
         try:
             await storage.write(self.group, persist)
-        except Exception as error:
-            logger.exception("raft.halted group=%s", self.group)
-            self._stop(f"a write failed: {error}")
+        except Exception as error:  # noqa: BLE001  # `_halt` logs it.
+            self._halt(error)
             return
         self._writing = False
         self._perform_all()
+
+    def _halt(self, error: Exception) -> None:
+        logger.error("raft.halted group=%s", self.group, exc_info=error)
+        self._stop(f"a write failed: {error}")
 
     def _perform(self, output: Output) -> None:
         match output:
@@ -284,7 +297,6 @@ class ReplicaRunner:
             case Failed(request, reason, leader):
                 self._fail(request, _error_of(self.group, reason, leader))
             case Restore(snapshot):
-                self._abandon_snapshot()
                 self._state.restore(snapshot.data)
                 self._notify_applied()
             case MakeSnapshot(index):
@@ -306,6 +318,12 @@ class ReplicaRunner:
     async def _make_snapshot(self, index: int, pending: PendingSnapshot) -> None:
         while (data := pending.advance()) is None:  # noqa: ASYNC110  # It does not poll.
             await asyncio.sleep(0)
+        if self._storage is not None:
+            try:
+                await self._storage.write_ahead(self.group, index, data)
+            except Exception as error:  # noqa: BLE001  # `_halt` logs it.
+                self._halt(error)
+                return
         self._snapshot_task = None
         self._driver.post(SnapshotMade(index, data))
 

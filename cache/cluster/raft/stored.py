@@ -9,7 +9,8 @@
 | sole voter | the group's value in `SOLE_VOTERS`, while one replica commits alone |
 
 A `Persist` is atomic. The chunks of a snapshot go ahead in separate commits, but stay invisible until the
-final commit marks them as complete.
+final commit marks them as complete. A replica's own snapshot is written beside its entries (`write_ahead`),
+because all outputs of a replica, even heartbeats, wait for a `Persist`.
 
 Loading raises `CorruptStorageError` if a record is damaged or missing. The member must then `forget` the log
 and rejoin as a new replica, without the old one's vote.
@@ -63,7 +64,7 @@ class StoredLog:
 class StoredLogs:
     """The `LogStorage` of all replicas of a node, in one open store.
 
-    Calls for one group come one at a time; those for several share the store's syncs. When the store
+    Writes for one group come one at a time; those for several share the store's syncs. When the store
     stops, every call raises its error.
     """
 
@@ -73,6 +74,8 @@ class StoredLogs:
         self._known: set[GroupId] = set()
         """Groups whose log was created here, or loaded without a fault."""
         self._under_way: dict[asyncio.Future[None], None] = {}
+        self._ahead: dict[GroupId, tuple[bytes, int]] = {}
+        """The data that `write_ahead` has completely stored for a group, and its number of chunks."""
 
     # -- whole logs ------------------------------------------------------------------------------
 
@@ -163,6 +166,7 @@ class StoredLogs:
     async def forget(self, group: GroupId) -> None:
         """Remove the log of a group, damaged or not; returns when that is durable."""
         self._known.discard(group)
+        self._ahead.pop(group, None)
         values = (store.Delete(space, group.encode()) for space in (NAMESPACE, SOLE_VOTERS))
         await self._commit(store.Forget(group), *values)
 
@@ -177,6 +181,14 @@ class StoredLogs:
             raise ValueError(f"group {group!r} has no log here; load it, or create it")
         await self._persist(group, persist, [])
 
+    async def write_ahead(self, group: GroupId, index: int, data: bytes) -> None:
+        """See `LogStorage.write_ahead`."""
+        stored = self._storage.group(group).snapshot
+        if stored is None or stored.index < index:
+            self._ahead.pop(group, None)
+            term = await self._term(group, index)
+            self._ahead[group] = data, await self._write_chunks(group, index, term, data)
+
     # -- writing ---------------------------------------------------------------------------------
 
     async def _persist(self, group: GroupId, persist: Persist, beside: list[Write]) -> None:
@@ -184,21 +196,27 @@ class StoredLogs:
         if (hard := persist.hard_state) is not None:
             writes.append(store.SetHardState(group, store.HardState(hard.term, hard.vote)))
         if (snapshot := persist.snapshot) is not None:
-            writes.append(await self._write_chunks(group, snapshot))
+            writes.append(await self._write_snapshot(group, snapshot))
         writes += await self._plan_log(group, persist)
         if writes:
             await self._commit(*writes)
 
-    async def _write_chunks(self, group: GroupId, snapshot: Snapshot) -> Write:
+    async def _write_snapshot(self, group: GroupId, snapshot: Snapshot) -> Write:
         """Store the data of `snapshot`; return the write that finishes it."""
-        count = 0
-        for number, data in enumerate(_chunks(snapshot.data, self._chunk_bytes)):
-            chunk = store.SnapshotChunk(group, snapshot.index, snapshot.term, number, data)
-            await self._commit(chunk)
-            count = number + 1
+        data, count = self._ahead.pop(group, (None, 0))
+        if data is not snapshot.data:
+            count = await self._write_chunks(group, snapshot.index, snapshot.term, snapshot.data)
         rest = encode(msgspec.structs.replace(snapshot, data=b""))
         finished = store.Snapshot(snapshot.index, snapshot.term, count, rest)
         return store.FinishSnapshot(group, finished)
+
+    async def _write_chunks(self, group: GroupId, index: int, term: int, data: bytes) -> int:
+        """Store the chunks of a snapshot, one in each commit; return their number."""
+        count = 0
+        for chunk in _chunks(data, self._chunk_bytes):
+            await self._commit(store.SnapshotChunk(group, index, term, count, chunk))
+            count += 1
+        return count
 
     async def _plan_log(self, group: GroupId, persist: Persist) -> list[Write]:
         """Return the writes that apply `persist` to the stored entries."""

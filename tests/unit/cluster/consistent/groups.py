@@ -152,6 +152,9 @@ class Storage:
         await pause(0.001)
         self._disk.write(persist)
 
+    async def write_ahead(self, group: GroupId, index: int, data: bytes) -> None:
+        await pause(0.001)
+
 
 class Replicas:
     """Some replicas on one loop, and the links between them."""

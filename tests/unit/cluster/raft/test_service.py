@@ -47,6 +47,8 @@ class SlowDisk(Disk):
     def __init__(self, persisted: Persisted) -> None:
         super().__init__(persisted)
         self.error: OSError | None = None
+        self.ahead: asyncio.Future[None] | None = None
+        """The end of `write_ahead`; None if it takes no time."""
 
     async def write_later(self, persist: Persist) -> None:
         loop = asyncio.get_running_loop()
@@ -134,6 +136,10 @@ class Storage:
     async def write(self, group: GroupId, persist: Persist) -> None:
         assert group == GROUP
         await self._disk.write_later(persist)
+
+    async def write_ahead(self, group: GroupId, index: int, data: bytes) -> None:
+        if self._disk.ahead is not None:
+            await self._disk.ahead
 
 
 def play(scene: Callable[[Trio], Awaitable[None]]) -> None:
@@ -313,6 +319,30 @@ def test_a_snapshot_takes_one_piece_in_each_turn_of_the_loop(
 
         assert 0 == trio.scope.task_count
         assert {"finish": 6, "install": 30, "close": 0}[then] == replica.status().snapshot_index
+
+    play(scene)
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_a_leader_commits_while_its_snapshot_is_written(fails: bool) -> None:
+    """The log is compacted only after that write. A failure halts the replica."""
+
+    async def scene(trio: Trio) -> None:
+        leader = await trio.leader()
+        disk = trio.disks[leader.status().replica]
+        disk.ahead = asyncio.get_running_loop().create_future()
+        for value in range(12):
+            await leader.propose(f"x={value}".encode(), timeout=1.0)
+        assert (0, 1) == (disk.snapshot.index, leader.status().first_index)
+
+        if fails:
+            disk.ahead.set_exception(OSError("no space left"))
+            await turns(2)
+            assert "a write failed: no space left" == leader.halted
+        else:
+            disk.ahead.set_result(None)
+            await leader.propose(b"y=1", timeout=1.0)
+            assert 5 == disk.snapshot.index
 
     play(scene)
 

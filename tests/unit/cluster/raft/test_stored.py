@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 from random import Random
 from typing import ClassVar, Final
+from unittest import mock
 
 import msgspec
 import pytest
@@ -169,6 +171,39 @@ async def test_a_log_is_begun_with_a_snapshot(tmp_path: Path) -> None:
     snapshot = storage.group(MAIN).snapshot
     assert snapshot is not None
     assert 2 == snapshot.chunk_count
+
+
+@pytest.mark.parametrize(
+    ("later", "commits"),
+    [("nothing", 1), ("another", 11), ("a part of another", 11), ("an old one", 1)],
+)
+async def test_a_snapshot_that_was_written_ahead_takes_one_commit(later: str, commits: int) -> None:
+    """Until then it is invisible. If a later snapshot has taken its place, its chunks are written again."""
+    storage = await opened(SortedRecords())
+    logs = StoredLogs(storage, chunk_bytes=10)
+    before = Persisted(HardState(), Snapshot(1, 1), tuple(LogEntry(n, n) for n in range(1, 5)))
+    await logs.create(MAIN, before, uuid=UUID, log_id="abc")
+    snapshot = Snapshot(3, 3, data=bytes(range(100)))
+
+    await logs.write_ahead(MAIN, 3, snapshot.data)
+    if later == "a part of another":
+        with (
+            mock.patch.object(stored, "_chunks", first_chunk_only),
+            suppress(asyncio.CancelledError),
+        ):
+            await logs.write_ahead(MAIN, 4, bytes(100))
+    elif later != "nothing":
+        await logs.write_ahead(MAIN, 4 if later == "another" else 1, bytes(100))
+    assert before == await loaded(storage)
+    with mock.patch.object(storage, "commit", wraps=storage.commit) as commit:
+        await logs.write(MAIN, Persist(snapshot=snapshot))
+
+    assert (commits, snapshot) == (commit.call_count, (await loaded(storage)).snapshot)
+
+
+def first_chunk_only(data: bytes, size: int) -> Iterator[bytes]:
+    yield data[:size]
+    raise asyncio.CancelledError
 
 
 async def test_a_write_that_leaves_a_gap_is_refused(tmp_path: Path) -> None:
