@@ -350,6 +350,8 @@ class SqliteStorage(RecordedStorage):
             records.check_format(version, place)
             connection.execute("PRAGMA journal_mode = WAL")
             connection.execute("PRAGMA synchronous = FULL")
+            # Some builds overwrite freed pages, so a Raft group would wait while its old snapshot is zeroed.
+            connection.execute("PRAGMA secure_delete = FAST")
             if self._size_bytes_max is not None:
                 (page,) = connection.execute("PRAGMA page_size").fetchone()
                 connection.execute(f"PRAGMA max_page_count = {self._size_bytes_max // page}")
