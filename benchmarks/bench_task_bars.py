@@ -145,6 +145,7 @@ async def main(timers: int, folder: Path) -> None:
         ("submit, median, on the disk", f"{await submit_milliseconds(url):.2f} ms", ""),
         *snapshot_rows(30_000),
         *snapshot_rows(300_000),
+        *snapshot_rows(900_000),
     ]
     with ExitStack() as stack:
         stores = {"folder": [""] * WORKERS, "Raft": raft_urls(folder)}
