@@ -1,6 +1,6 @@
 """Processor time per task, beside other job runners: `./task bench-tasks` (Linux).
 
-All processes count: the submitter, the workers and the server. Twenty callers submit tasks that do nothing.
+All processes count: the submitter, the workers and the server. 64 callers submit tasks that do nothing.
 The contenders take turns, and each round starts its own server. Redis runs without persistence, whereas
 PostgreSQL and cachegrid flush to the disk. A contender that is not installed is left out.
 """
@@ -32,7 +32,7 @@ from benchmarks.support import print_table, redis_server  # noqa: E402
 from tests.integration.postgres_server import PROGRAMS, postgres_server  # noqa: E402
 from tests.ports import free_port  # noqa: E402
 
-CALLERS: Final = 20
+CALLERS: Final = 64
 TIMEOUT: Final = 300.0
 
 
