@@ -126,6 +126,8 @@ class Computations:
         is_open = workplace.is_worker and not self._keeper.is_cut_off
         if request.worker != workplace.member or spec is None or not is_open:
             return
+        if spec.version < request.version:
+            return
         # All slots take their resources in the order of the names, so none waits for another in a circle.
         gates = {workplace.suspects: 1} if request.is_suspect else {}
         gates |= {self._resources[name]: amount for name, amount in request.on.resources.items()}

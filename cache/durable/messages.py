@@ -133,6 +133,8 @@ class Reserve(_ToWorker, frozen=True, tag=7):
     """Whether the worker holds the request for a while if it has no free slot."""
     lease: float = 0.0
     """The owner's `reservation_lease`, which a deploy may have changed. With 0, the worker uses its own."""
+    version: int = 1
+    """The version of the run. A worker whose task has an earlier one refuses it."""
 
 
 class Compute(_ToWorker, frozen=True, tag=8):

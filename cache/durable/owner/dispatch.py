@@ -130,10 +130,10 @@ class Dispatcher:
         self._lanes: WeakValueDictionary[str, Lane] = WeakValueDictionary()
         self._remotes: dict[RemoteSlot, None] = {}
 
-    def lane(self, task: str, on: Workers, *, is_suspect: bool) -> Lane:
-        """Return the gate for the runs of a task with this selection."""
-        lease = self._workplace.config.reservation_lease
-        template = Reserve("", self._workplace.member, "", task, on, 0, is_suspect, lease=lease)
+    def lane(self, task: str, on: Workers, *, version: int, is_suspect: bool) -> Lane:
+        """Return the gate for the runs of a task with this selection and version."""
+        owner, lease = self._workplace.member, self._workplace.config.reservation_lease
+        template = Reserve("", owner, "", task, on, 0, is_suspect, lease=lease, version=version)
         if (lane := self._lanes.get(key := repr(template))) is None:
             lane = self._lanes[key] = Lane(template, self._ask_workers, self._release)
         return lane

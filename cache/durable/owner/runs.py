@@ -313,7 +313,9 @@ class Runs:
                 self._end_cleanup(run)
                 return
             on, is_suspect = record.on or spec.on, self._is_suspect(record)
-            lane = self._dispatcher.lane(spec.name, on, is_suspect=is_suspect)
+            lane = self._dispatcher.lane(
+                spec.name, on, version=record.version, is_suspect=is_suspect
+            )
             if record.why is not Why.WORKER:  # A takeover must not write the whole backlog again.
                 record.why = Why.WORKER
                 run.save()

@@ -431,6 +431,31 @@ def test_a_changed_run_continues_when_the_worker_with_old_code_is_replaced(tmp_p
     assert [RunState.CHANGED, RunState.DONE] == states
 
 
+def test_a_worker_with_an_earlier_version_gets_only_the_runs_of_that_version(
+    tmp_path: Path,
+) -> None:
+    class Release:
+        def __init__(self, number: int, tags: list[str]) -> None:
+            async def render() -> int:
+                return number
+
+            self.app = App("local://", AppConfig(tags=tags, weight=1 if tags else 100))
+            self.render = self.app.task(version=number, on=GPU, queue="q")(render)
+
+    async def scenario(host: Host[Release]) -> list[int]:
+        owner, old = await host.start(), await host.start()
+        await wait(1)
+        assert shard_of("q") in owner.owned()
+        later, earlier = [await one.run(one.code.render.submit()) for one in (owner, old)]
+        first = await old.run(earlier.result())
+        await host.start()
+        return [first, await owner.run(later.result())]
+
+    releases = [Release(2, []), Release(1, ["gpu"]), Release(2, ["gpu"])]
+
+    assert [1, 2] == simulate_host(tmp_path, lambda: releases.pop(0), scenario)
+
+
 @on_host
 async def test_a_workflow_calls_a_placed_task_as_a_step_and_cancels_it(site: Site) -> None:
     a = await site.start("a")
