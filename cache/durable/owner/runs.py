@@ -110,7 +110,7 @@ class Runs:
                 return
             grace = self._workplace.config.grace(is_keyed=record.is_keyed or record.needs_cleanup)
             self._forget_later(run, self._workplace.clock.wall() + grace)
-            if record.needs_cleanup and record.crashes < self._workplace.config.crashes_max:
+            if self._may_clean_up(record):
                 record.has_lost_worker = True
                 self._enqueue(run)
             else:
@@ -295,11 +295,11 @@ class Runs:
         elif record.due < math.inf:
             self._shard.at(run, record.due, partial(self._enqueue, run))
 
-    def _enqueue(self, run: _Run) -> None:
+    def _enqueue(self, run: _Run, *, is_last_chance: bool = False) -> None:
         record = run.record
         spec = self._workplace.catalog.tasks.get(record.task)
         # Older code would pass the steps of a later version, and no code would then match the run.
-        if spec is None or (spec.version < record.version and not record.needs_cleanup):
+        if spec is None or (spec.version < record.version and not is_last_chance):
             if record.why is not Why.CODE and self._workplace.is_worker:
                 text = "durable.unknown_task run=%s task=%s version=%d"
                 logger.warning(text, record.id, record.task, record.version)
@@ -386,6 +386,9 @@ class Runs:
         slot = Slot([gate], on_granted, self._priority(run.record), amounts)
         slot.request()
         await granted.wait()
+
+    def _may_clean_up(self, record: RunRecord) -> bool:
+        return record.needs_cleanup and record.crashes < self._workplace.config.crashes_max
 
     def _abort_cleanup(self, run: _Run) -> None:
         warn_of_cleanup(run, "it took longer than cleanup_timeout")
@@ -505,6 +508,8 @@ class Runs:
         self._shard.at(run, max(record.ended + keep, earliest), partial(self._forget, run))
 
     def _forget(self, run: _Run) -> None:
+        if run.seat is None and self._may_clean_up(run.record):  # Its version has not come.
+            self._enqueue(run, is_last_chance=True)
         if run.seat is not None:  # Its clean-up has not ended.
             self._forget_later(
                 run, self._workplace.clock.wall() + self._workplace.config.keep_finished

@@ -1274,30 +1274,39 @@ def test_older_code_does_not_execute_a_run_of_a_later_version(begins_in_new_code
     assert ["check", "charge"] == calls
 
 
-def test_older_code_still_cleans_up_a_cancelled_run_of_a_later_version() -> None:
-    """The run may be forgotten before newer code comes."""
-    old, new, calls = App("local://"), App("local://"), list[int]()
+@pytest.mark.parametrize(("seconds", "expected"), [(30, "new"), (90, "old")])
+def test_older_code_cleans_up_a_run_of_a_later_version_only_before_it_is_forgotten(
+    seconds: int, expected: str
+) -> None:
+    """Older code does not know what the later version has to undo."""
+    old, new, calls = App("local://"), App("local://"), list[str]()
 
-    async def flow() -> None:
+    async def flow(code: str) -> None:
         try:
             await sleep(100)
         finally:
             await now()
-            calls.append(version())
+            calls.append(code)
 
-    old.task(flow)
-    later = new.task(flow, version=2)
+    @old.task(name="later")
+    async def earlier() -> None:
+        await flow("old")
+
+    @new.task(name="later", version=2)
+    async def later() -> None:
+        await flow("new")
 
     async def scenario() -> None:
         run = await later.submit()
         await wait(1)
         await deploy(new, old)
         await old.run(run.id).cancel()
+        await wait(seconds)
+        await deploy(old, new)
         await wait(1)
-        await old.close()
 
     simulate(new, scenario)
-    assert [2] == calls
+    assert [expected] == calls
 
 
 def test_restart_takes_the_current_version() -> None:
