@@ -18,6 +18,24 @@ REPLAYED_STEPS_PER_TURN: Final = 100
 """Recorded steps of the replays that begin in one turn. A longer replay has its turn alone."""
 
 
+class LoopTurns:
+    """Shows whether a task has awaited something that let other tasks run."""
+
+    def __init__(self) -> None:
+        self.count = 0
+        self._is_marked = False
+
+    def mark(self) -> int:
+        """Return `count`, which changes as soon as the current task yields, and before it continues."""
+        if not self._is_marked:
+            self._is_marked = True
+            asyncio.get_running_loop().call_soon(self._advance)
+        return self.count
+
+    def _advance(self) -> None:
+        self.count, self._is_marked = self.count + 1, False
+
+
 async def for_each(items: Iterable[T], action: Callable[[T], object]) -> None:
     """Call `action` with each item, and let other tasks run after every `ITEMS_PER_TURN`."""
     for count, item in enumerate(items, 1):

@@ -101,6 +101,7 @@ class Branch(Frame):
         "_enclosing",
         "_is_interrupted",
         "_limits",
+        "_mark",
         "_origin",
         "_prefix",
         "_task",
@@ -138,7 +139,17 @@ class Branch(Frame):
         """Whether a cancellation has left a step without an outcome."""
         self._limits = limits
         """The timeouts of the enclosing bodies, and of this one, each with the mode in which it began."""
+        self._mark = execution.workplace.loop_turns.mark()
         execution.next_places.add(self.next_place)
+
+    @property
+    def _has_waited(self) -> bool:
+        """Whether this branch has yielded since its start or its last step, as in `asyncio.sleep`.
+
+        A replay can be cancelled in that wait, so the next step needs a record before it begins. Otherwise
+        the clean-up would not undo that step, or would repeat it with another id.
+        """
+        return self._mark != self.execution.workplace.loop_turns.count
 
     @property
     def is_root(self) -> bool:
@@ -210,6 +221,7 @@ class Branch(Frame):
         execution = self.execution
         place, record = self._next(kind, name, digest)
         if not record.has_ended:
+            has_waited = self._has_waited and execution.mode is Mode.FORWARD
             try:
                 if execution.mode is Mode.REPLAY and not execution.run.steps_below(f"{place}/"):
                     await self._hold()  # A step that has recorded steps of its own is replayed.
@@ -217,7 +229,7 @@ class Branch(Frame):
                 await execution.resume()
                 await self._keep_previous_failure()
                 step = Step(execution, place, record)
-                if execution.mode is Mode.CLEANUP:
+                if has_waited or execution.mode is Mode.CLEANUP:
                     # A replay must find the cancellation, and must notice if it cleans up in another way.
                     step.save()
                     await execution.commit()
@@ -230,6 +242,7 @@ class Branch(Frame):
             except asyncio.CancelledError:
                 self._is_interrupted = True
                 raise
+        self._mark = execution.workplace.loop_turns.mark()
         if record.failure is not None:  # The first pass raises the same exception as a replay.
             raise record.failure.rebuild()
         assert record.result is not None
@@ -432,6 +445,8 @@ class Branch(Frame):
 
         try:
             if is_new and execution.mode is not Mode.REPLAY:
+                if self._has_waited:
+                    await execution.commit()
                 await self._keep_previous_failure()
             execution.add_active(max(0, left - 1))
             async with asyncio.TaskGroup() as group:

@@ -20,7 +20,7 @@ from cache.durable.owner.committer import Committer
 from cache.durable.owner.gates import Gate
 from cache.durable.owner.stalls import SoftGate
 from cache.durable.owner.threads import Threads
-from cache.durable.pacing import REPLAYED_STEPS_PER_TURN
+from cache.durable.pacing import REPLAYED_STEPS_PER_TURN, LoopTurns
 from cache.errors import CacheError, NotOwnerError
 
 
@@ -44,6 +44,7 @@ class Workplace:
     """Admits, for each task, one step of a run that has no slot."""
     replays: Gate = field(default_factory=lambda: Gate(REPLAYED_STEPS_PER_TURN))
     """Has a unit for each recorded step that may be replayed in one turn of the event loop."""
+    loop_turns: LoopTurns = field(default_factory=LoopTurns)
     unfinished: Counter[str] = field(default_factory=Counter)
     """Number of runs, by queue or else by task."""
     attention: asyncio.Event = field(default_factory=asyncio.Event)

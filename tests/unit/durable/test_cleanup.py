@@ -60,6 +60,46 @@ def test_a_clean_up_takes_effect_once_if_the_cancellation_came_between_steps(whe
     assert 1 == len(ids)
 
 
+@pytest.mark.parametrize("is_in_gather", [False, True])
+@pytest.mark.parametrize("is_full", [False, True])
+def test_a_cancellation_in_a_replayed_wait_does_not_repeat_the_step_behind_it(
+    is_in_gather: bool, is_full: bool
+) -> None:
+    app, ids = App("local://"), list[str]()
+
+    @app.task
+    async def do() -> None:
+        ids.append(call_id())
+        await wait(2)
+
+    @app.task
+    async def flow() -> None:
+        try:
+            await wait(3)
+        finally:
+            await (gather(do()) if is_in_gather else do())
+
+    async def fail(writes: Sequence[ShardWrite]) -> None:
+        raise OSError("the disk is full")
+
+    async def scenario() -> None:
+        run = await flow.submit()
+        await wait(1)
+        assert isinstance(app._location, InMemory)
+        with pytest.MonkeyPatch.context() as patch:
+            if is_full:
+                patch.setattr(app._location.store, "write", fail)
+            await wait(3)
+        await crash(app)
+        await wait(1)
+        await run.cancel()
+        await wait(60)
+
+    simulate(app, scenario)
+
+    assert 1 == len(ids)
+
+
 def test_a_clean_up_that_differs_in_a_replay_does_not_reuse_a_call_id() -> None:
     app, lock, calls = App("local://"), asyncio.Lock(), list[str]()
 
