@@ -12,7 +12,7 @@ import functools
 import inspect
 import typing
 from collections import OrderedDict, defaultdict, deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from types import SimpleNamespace
 from typing import Any, Final
@@ -132,6 +132,23 @@ def names_class(annotation: Any, seen: tuple[object, ...] = ()) -> bool:
     # `NewType` and the `type` statement wrap another type.
     parts += tuple(getattr(kind, at) for at in ("__supertype__", "__value__") if hasattr(kind, at))
     return any(names_class(part, (*seen, annotation)) for part in parts)
+
+
+def instances(value: Any, data: Any) -> Iterator[tuple[object, dict[str, Any], dict[str, Any]]]:
+    """Yield each instance in a value, outside its sets, with its fields and its dict in the stored `data`."""
+    pairs: Any = ()
+    if getattr(type(value), "__pydantic_root_model__", False):
+        pairs = [(value.root, data)]
+    elif isinstance(data, dict) and (fields := _fields(value)) is not None:
+        yield value, fields, data
+        pairs = ((one, data.get(name)) for name, one in fields.items())
+    elif isinstance(data, dict) and isinstance(value, dict):
+        pairs = ((one, data.get(_to_data(key))) for key, one in value.items())
+    elif isinstance(data, (list, tuple)) and isinstance(value, (list, tuple)):
+        pairs = zip(value, data, strict=False)
+    for inner, stored in pairs:
+        if type(inner) not in IMMUTABLE:
+            yield from instances(inner, stored)
 
 
 def _reject_built_in_bases(part: Any, seen: set[int]) -> None:

@@ -18,7 +18,7 @@ import msgspec
 from cronsim import CronSim
 
 from cache.durable.placement import Workers
-from cache.durable.values import PLAIN, Codec, Signature, check_size, digest_of
+from cache.durable.values import PLAIN, Codec, Signature, UnknownFields, check_size, digest_of
 from cache.retries import doubled
 
 # Any: the application's functions and values, in this whole module.
@@ -140,7 +140,7 @@ class EntitySpec:
             or not (isinstance(value, Hashable) or name.startswith("__") or name.isupper())
         }
 
-    def build(self, entity_id: str, state: bytes | None) -> Any:
+    def build(self, entity_id: str, state: bytes | None, unknown: UnknownFields) -> Any:
         """Return an instance with the stored state. Attributes that it lacks have their defaults."""
         entity: Any = object.__new__(self.kind)
         entity.id = entity_id
@@ -150,15 +150,17 @@ class EntitySpec:
             if name not in stored:
                 values[name] = copy.deepcopy(value)
         for name, encoded in stored.items():
-            values[name] = self._codecs.get(name, PLAIN).decode(encoded)
+            values[name] = self._codecs.get(name, PLAIN).load(encoded, unknown)
         return entity
 
-    def state(self, entity: object, before: bytes | None, limit: int) -> bytes:
+    def state(
+        self, entity: object, before: bytes | None, unknown: UnknownFields, limit: int
+    ) -> bytes:
         """Encode all attributes of an instance that was built from `before`, or raise `CodecError`."""
         owner, stored = self.kind.__name__, {} if before is None else _STATES.decode(before)
         attributes = {
             name: self._codecs.get(name, PLAIN).update(
-                stored.get(name), value, f"{owner}.{name}", limit
+                stored.get(name), value, unknown, f"{owner}.{name}", limit
             )
             for name, value in vars(entity).items()
         }

@@ -17,7 +17,14 @@ from xxhash import xxh3_64_intdigest
 from cache.codec import decode_value, encode_value
 from cache.durable.errors import TaskFailedError, TooLargeError, is_final
 from cache.errors import CodecError, ConfigError
-from cache.value_types import UNRESOLVED, ValueType, annotated_function, evaluate, names_class
+from cache.value_types import (
+    UNRESOLVED,
+    ValueType,
+    annotated_function,
+    evaluate,
+    instances,
+    names_class,
+)
 
 # Any: values and annotations of every kind, in this whole module.
 
@@ -34,6 +41,13 @@ PACKAGE: Final = str(Path(__file__).parent)
 """The folder of this package, whose frames are left out of tracebacks and locations."""
 
 _ARGUMENTS: Final = msgspec.msgpack.Decoder(dict[str, bytes])
+
+
+class UnknownFields(dict[int, tuple[object, dict[str, Any]]]):
+    """The stored fields that only another version of a class declares, by the `id` of their instance.
+
+    Each entry also holds its instance, so that no other object gets that `id`.
+    """
 
 
 class Codec:
@@ -70,17 +84,37 @@ class Codec:
         check_size(encoded, what, bytes_max)
         return encoded
 
-    def update(self, stored: bytes | None, value: object, what: str, bytes_max: int) -> bytes:
-        """Like `encode`, but return `stored` if it is longer and decodes to this value.
+    def load(self, encoded: bytes, unknown: UnknownFields) -> Any:
+        """Like `decode`, but add the fields that the value's classes lack to `unknown`."""
+        data = decode_value(encoded)
+        if self._type is None:
+            return data
+        value = self._type.rebuild(data)
+        for instance, own, stored in instances(value, data):
+            if others := {name: one for name, one in stored.items() if name not in own}:
+                unknown[id(instance)] = instance, others
+        return value
 
-        It may have fields that only a later version of its class knows. A shorter one may lack a field,
-        whose default can differ in the next turn.
+    def update(
+        self, stored: bytes | None, value: object, unknown: UnknownFields, what: str, bytes_max: int
+    ) -> bytes:
+        """Like `encode`, but keep the fields that only another version of a class knows.
+
+        The result is `stored`, or else the value with its `unknown` fields, if that is longer and decodes
+        to this value. A shorter one may lack a field, whose default can differ in the next turn.
         """
-        encoded = self.encode(value, what, bytes_max)
-        if self._type is not None and stored is not None and len(stored) > len(encoded):
+        encoded = merged = self.encode(value, what, bytes_max)
+        if self._type is None:
+            return encoded
+        if unknown:
+            for instance, _, fields in instances(value, data := decode_value(encoded)):
+                if id(instance) in unknown:
+                    fields.update(unknown[id(instance)][1])
+            merged = encode_value(data)
+        for longer in (one for one in (stored, merged) if one and len(one) > len(encoded)):
             with suppress(CodecError):
-                if self._type.encode(self._type.decode(stored)) == encoded:
-                    return stored
+                if self._type.encode(self._type.decode(longer)) == encoded:
+                    return longer
         return encoded
 
     def decode(self, encoded: bytes) -> Any:

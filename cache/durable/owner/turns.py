@@ -12,12 +12,13 @@ from cache.durable.catalog import EntitySpec
 from cache.durable.errors import KeyConflictError
 from cache.durable.frames import CURRENT, Turn
 from cache.durable.messages import Answer, CallEntity, Submit
+from cache.durable.owner.execution import Changed
 from cache.durable.owner.replies import Replies
 from cache.durable.owner.runs import Runs
 from cache.durable.owner.shard import Shard
 from cache.durable.records import ENTITY, key_of
-from cache.durable.values import Failure, digest_of
-from cache.errors import OverloadedError, UnavailableError
+from cache.durable.values import Failure, UnknownFields, digest_of
+from cache.errors import CodecError, OverloadedError, UnavailableError
 
 
 class Turns:
@@ -59,6 +60,10 @@ class Turns:
             )
             outcome = await self._in_own_task(spec, request, turn)
             self._shard.check()
+            if isinstance(outcome, Changed):  # A step must not record that as its outcome.
+                raise UnavailableError(
+                    f"the worker that owns {request.target} has other code: {outcome.difference}"
+                )
             if isinstance(outcome, Failure):
                 return Answer(failure=outcome)
             has_changed = self._apply(request, turn, *outcome)
@@ -84,7 +89,7 @@ class Turns:
 
     async def _in_own_task(
         self, spec: EntitySpec, request: CallEntity, turn: Turn
-    ) -> tuple[bytes, bytes] | Failure:
+    ) -> tuple[bytes, bytes] | Failure | Changed:
         """Run the method apart from its caller's context variables, which a remote caller would not have."""
         self._shard.add_busy(1)
         try:
@@ -102,19 +107,22 @@ class Turns:
 
     async def _run(
         self, spec: EntitySpec, request: CallEntity, turn: Turn
-    ) -> tuple[bytes, bytes] | Failure:
+    ) -> tuple[bytes, bytes] | Failure | Changed:
         """Return the new state and the reply."""
         config, signature = self._shard.workplace.config, spec.methods[request.method]
         CURRENT.set(turn)
         limit, size = asyncio.timeout(config.operation_timeout / 2), config.payload_bytes_max
         try:
-            before = self._states.get(request.target)
-            entity = spec.build(request.target.partition("/")[2], before)
-            (_, *args), kwargs = signature.decode(request.arguments)
+            before, unknown = self._states.get(request.target), UnknownFields()
+            try:
+                entity = spec.build(request.target.partition("/")[2], before, unknown)
+                (_, *args), kwargs = signature.decode(request.arguments)
+            except CodecError as error:
+                return Changed(str(error))
             async with limit:
                 result = await getattr(entity, request.method)(*args, **kwargs)
             reply = signature.result.encode(result, f"the result of {request.method}", size)
-            return spec.state(entity, before, size), reply
+            return spec.state(entity, before, unknown, size), reply
         except (asyncio.CancelledError, KeyboardInterrupt):
             raise
         except BaseException as error:  # noqa: BLE001  # The root of the application's code.

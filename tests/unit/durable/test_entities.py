@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any
 
+import pydantic
 import pytest
 
 from cache.durable import (
@@ -20,9 +22,18 @@ from cache.durable import (
     task,
 )
 from cache.durable.store import MemoryStore, ShardWrite
-from cache.durable.values import Codec
+from cache.durable.values import Codec, UnknownFields
 from cache.errors import CodecError, ConfigError
-from tests.unit.durable.worlds import crash, deploy, elapsed, simulate, simulate_crashes, wait
+from tests.unit.durable.worlds import (
+    Host,
+    crash,
+    deploy,
+    elapsed,
+    simulate,
+    simulate_crashes,
+    simulate_host,
+    wait,
+)
 
 
 @dataclass
@@ -321,11 +332,84 @@ def test_older_code_keeps_new_fields_in_the_attributes_that_it_does_not_change()
     assert ["ada", "bob"] == simulate(new, scenario)
 
 
+def test_older_code_keeps_the_new_fields_of_each_instance_that_it_changes_or_moves() -> None:
+    old, new, unknown = (
+        Codec(dict[int, list[Change]]),
+        Codec(dict[int, list[SignedChange]]),
+        UnknownFields(),
+    )
+    stored = new.encode({1: [SignedChange(1, "ada"), SignedChange(1, "bob")]}, "changes", 100)
+    value = old.load(stored, unknown)
+
+    value[2] = [Change(1), value[1].pop(0)]
+    value[1][0].by = 5
+
+    expected = {1: [SignedChange(5, "bob")], 2: [SignedChange(1), SignedChange(1, "ada")]}
+    assert expected == new.decode(old.update(stored, value, unknown, "changes", 100))
+
+
+def test_a_kept_field_does_not_undo_a_change_through_a_validator() -> None:
+    class Renamed(pydantic.BaseModel):
+        amount: int
+
+        @pydantic.model_validator(mode="before")
+        @classmethod
+        def migrate(cls, data: dict[str, int]) -> dict[str, int]:
+            return {"amount": data["by"]} if "by" in data else data
+
+    codec, unknown = Codec(Renamed), UnknownFields()
+    stored = Codec(Change).encode(Change(1), "change", 100)
+    value = codec.load(stored, unknown)
+
+    value.amount = 2
+
+    assert 2 == codec.decode(codec.update(stored, value, unknown, "change", 100)).amount
+
+
+@pytest.mark.parametrize(("stored", "arguments"), [(None, ["a"]), ("a", [])])
+def test_a_call_waits_for_an_owner_whose_code_fits_its_arguments_and_the_state(
+    stored: str | None, arguments: list[str], tmp_path: Path
+) -> None:
+    class Old(Entity):
+        last: Change | None = None
+
+        async def put(self) -> None: ...
+
+    class New(Entity):
+        last: str | None = None
+
+        async def put(self, text: str | None = None) -> str | None:
+            before, self.last = self.last, text
+            return before
+
+    class Release:
+        def __init__(self) -> None:
+            self.app = App("local://")
+            self.entity = self.app.entity(kinds.pop(0))["a"]
+
+    async def scenario(host: Host[Release]) -> object:
+        caller = await host.start(worker=False)
+        await caller.run(caller.code.entity.put(stored))
+        old = await host.start()
+        await wait(1)
+        call = asyncio.ensure_future(caller.run(caller.code.entity.put(*arguments)))
+        await wait(1)
+        await old.close()
+        return await call
+
+    Old.__name__ = "New"
+    kinds: list[Any] = [New, Old]
+
+    assert stored == simulate_host(tmp_path, Release, scenario)
+
+
 def test_a_new_field_is_stored_even_if_it_has_its_default() -> None:
     codec, value = Codec(SignedChange), SignedChange(1)
     before = Codec(Change).encode(Change(1), "change", 100)
 
-    assert codec.encode(value, "change", 100) == codec.update(before, value, "change", 100)
+    assert codec.encode(value, "change", 100) == codec.update(
+        before, value, UnknownFields(), "change", 100
+    )
 
 
 def test_a_default_is_no_field_of_a_dataclass() -> None:
