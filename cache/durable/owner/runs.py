@@ -239,7 +239,7 @@ class Runs:
         execution = run.execution
         run.record.crashes = 0
         # A replay stops at a step. A body that has reached none would do its whole work again.
-        run.record.needs_cleanup = (bool(run.steps) and not run.record.difference) or (
+        run.record.needs_cleanup = bool(run.steps) or (
             execution is not None and execution.has_reached_step
         )
         self._end(run, RunState.CANCELLED)
@@ -372,7 +372,7 @@ class Runs:
             outcome = await execution.conclude(partial(self._dispatcher.compute, remote, run))
         if run.execution is execution and not self._shard.is_lost:
             self._detach(run)
-            self._conclude(run, execution.spec, outcome)
+            self._conclude(run, execution, outcome)
 
     async def _pace_replay(self, run: _Run) -> None:
         """Wait for a turn of the event loop with room for a replay, because a recorded step never yields."""
@@ -407,12 +407,16 @@ class Runs:
 
     # -- outcomes --------------------------------------------------------------------------------
 
-    def _conclude(self, run: _Run, spec: TaskSpec, outcome: Outcome) -> None:
-        record = run.record
+    def _conclude(self, run: _Run, execution: Execution, outcome: Outcome) -> None:
+        record, spec = run.record, execution.spec
         if record.state is RunState.CANCELLED:
+            self._end_cleanup(run)
             if isinstance(outcome, Changed):
                 warn_of_cleanup(run, outcome.difference)
-            self._end_cleanup(run)
+                if execution.mode is Mode.REPLAY:  # The next owner may have code that matches.
+                    record.needs_cleanup, record.difference = True, outcome.difference
+                    record.crashes -= 1
+                    run.save()
             return
         if not isinstance(outcome, Interrupted):
             record.crashes = 0
@@ -508,8 +512,8 @@ class Runs:
         self._shard.at(run, max(record.ended + keep, earliest), partial(self._forget, run))
 
     def _forget(self, run: _Run) -> None:
-        if run.seat is None and self._may_clean_up(run.record):  # Its version has not come.
-            self._enqueue(run, is_last_chance=True)
+        if run.seat is None and self._may_clean_up(run.record) and not run.record.difference:
+            self._enqueue(run, is_last_chance=True)  # No owner had the run's version.
         if run.seat is not None:  # Its clean-up has not ended.
             self._forget_later(
                 run, self._workplace.clock.wall() + self._workplace.config.keep_finished

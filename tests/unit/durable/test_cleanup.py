@@ -7,10 +7,10 @@ from collections.abc import Sequence
 
 import pytest
 
-from cache.durable import App, AppConfig, Entity, call_id, gather, signal
+from cache.durable import App, AppConfig, Entity, call_id, gather, signal, sleep
 from cache.durable.locations import InMemory
 from cache.durable.store import ShardWrite
-from tests.unit.durable.worlds import crash, elapsed, simulate, simulate_crashes, wait
+from tests.unit.durable.worlds import crash, deploy, elapsed, simulate, simulate_crashes, wait
 
 
 class Account(Entity):
@@ -133,6 +133,44 @@ def test_a_clean_up_that_differs_in_a_replay_does_not_reuse_a_call_id() -> None:
     simulate(app, scenario)
 
     assert ["book room", "release room"] == calls
+
+
+@pytest.mark.parametrize("delay", [1, 100], ids=["changed", "waiting"])
+@pytest.mark.parametrize(("seconds", "expected"), [(30, ["take", "undo"]), (90, ["take"])])
+def test_a_clean_up_waits_for_matching_code_while_its_run_is_remembered(
+    delay: int, seconds: int, expected: list[str]
+) -> None:
+    config, calls = AppConfig(crashes_max=1), list[str]()
+    old, new = App("local://", config), App("local://", config)
+
+    @new.task
+    async def do(name: str) -> None:
+        calls.append(name)
+
+    @new.task
+    async def flow(name: str = "") -> None:
+        await do(name)
+        try:
+            await sleep(delay)
+        finally:
+            await do("undo")
+
+    @old.task(name="flow")
+    async def old_flow() -> None: ...
+
+    async def scenario() -> None:
+        run = await flow.submit("take")
+        await wait(0.5)
+        await deploy(new, old)
+        await wait(1)
+        await old.run(run.id).cancel()
+        await wait(seconds)
+        await deploy(old, new)
+        await wait(1)
+
+    simulate(new, scenario)
+
+    assert expected == calls
 
 
 def test_a_clean_up_makes_no_step_before_the_cancellation_is_stored() -> None:
