@@ -1,6 +1,7 @@
 """Spreads the takeover of a large shard over many turns of the event loop.
 
 A member that blocks its loop for `session_ttl` loses its shards. Its successor would then do the same.
+`LoopTurns` notices the end of such a turn.
 """
 
 from __future__ import annotations

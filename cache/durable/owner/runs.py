@@ -299,6 +299,7 @@ class Runs:
         record = run.record
         spec = self._workplace.catalog.tasks.get(record.task)
         # Older code would pass the steps of a later version, and no code would then match the run.
+        # It attempts a clean-up only as the last chance, before the run is forgotten.
         if spec is None or (spec.version < record.version and not is_last_chance):
             if record.why is not Why.CODE and self._workplace.is_worker:
                 text = "durable.unknown_task run=%s task=%s version=%d"
