@@ -81,10 +81,10 @@ class Node:
 class Ledger:
     """Draws the workflows of a seed, and notes the broken promises."""
 
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed: int, usual: tuple[str, ...] = ("do",)) -> None:
         rng = self.rng = Random(seed)
         # Few kinds in each seed make a rare combination frequent.
-        self.kinds = ["do", *rng.sample(LEAVES, 3), *rng.sample([*BLOCKS, "gather"], 3)]
+        self.kinds = [*usual, *rng.sample(LEAVES, 3), *rng.sample([*BLOCKS, "gather"], 3)]
         self.kinds += rng.choices(list(HANDLERS), k=3)
         self.config = AppConfig(
             session_ttl=1, leave_timeout=0.1, crashes_max=9, bodies_max=rng.choice([2, 100, 100])
@@ -95,6 +95,8 @@ class Ledger:
         self.serials = itertools.count()
         self.cancelling, self.moved = set[int](), set[int]()
         """The runs that are asked to cancel, and those whose replay got that at another place."""
+        self.failing = set[int]()
+        """The runs in which a statement has raised."""
         self.fault_count = 0
         self.history: list[tuple[int, str]] = []
 
@@ -195,9 +197,9 @@ class Tally(Entity):
 class Code:
     """One worker's copy of an application that interprets the nodes of a ledger."""
 
-    def __init__(self, ledger: Ledger) -> None:
+    def __init__(self, ledger: Ledger, tally: type[Any] = Tally) -> None:
         app = self.app = App("local://", ledger.config)
-        self.ledger, self.tally = ledger, app.entity(Tally)["all"]
+        self.ledger, self.tally = ledger, app.entity(tally)["all"]
         self.locks = [asyncio.Lock() for _ in range(RUN_COUNT // 2)]
 
         async def do(number: int) -> int:
@@ -220,16 +222,19 @@ class Code:
             await now()  # A run without a recorded step is not replayed for its clean-up.
             await self.play(ledger.roots[run])
 
-        # Any: the overloads of `App.task` are lost in a partial.
-        task: Any = partial(app.task, retries=0, backoff=0.1)
-        self.flow, self.child = task(name="flow", retries=1)(flow), task(name="child")(child)
+        task = self.declare
+        self.flow, self.child = task("flow", flow, retries=1), task("child", child)
         self.tasks = {
-            "do": task(name="do")(do),
-            "fail": task(name="fail", retries=1)(do),
-            "placed": task(name="placed", on=Workers())(child),
-            "nested": task(name="nested", retries=1)(nested),
-            "timed": task(name="timed", retries=1, timeout=0.3)(nested),
+            "do": task("do", do),
+            "fail": task("fail", do, retries=1),
+            "placed": task("placed", child, on=Workers()),
+            "nested": task("nested", nested, retries=1),
+            "timed": task("timed", nested, retries=1, timeout=0.3),
         }
+
+    # Any: tasks of every signature, and their options.
+    def declare(self, name: str, function: Any, **options: Any) -> Any:
+        return self.app.task(function, name=name, **{"retries": 0, "backoff": 0.1, **options})
 
     async def play_all(self, nodes: list[Node]) -> None:
         for node in nodes:
@@ -265,7 +270,10 @@ class Code:
             ledger.note(node, "cancelled")
             if not any(one.was_cancelled for one in node.undoes):
                 node.was_cancelled |= node.run in ledger.cancelling
-                if node.was_cancelled and node.has_ended and node.kind in ("idle", "lock"):
+                # A retry discards the record of a failed step, and a lock may have been free before.
+                may_be_retry = node.run in ledger.failing or node.is_timed
+                waits = ("idle", "lock") if may_be_retry else ("lock",)
+                if node.was_cancelled and node.has_ended and node.kind in waits:
                     ledger.moved.add(node.run)
                     for outer in node.outer:
                         outer.is_overtaken = True
@@ -273,9 +281,10 @@ class Code:
         except Exception as error:
             if isinstance(error.__context__, GeneratorExit):
                 raise error.__context__ from None
-            if not isinstance(error, ValueError | TimeoutError):
+            if type(error) not in (ValueError, TimeoutError):
                 ledger.faults.append(f"{node.run}: {node} raises {error!r}")
             ledger.note(node, "failed")
+            ledger.failing.add(node.run)
             ledger.end(node)
             raise
         ledger.note(node, "ended")
@@ -308,10 +317,13 @@ class Code:
                 await self.play_all(node.body)
         return None
 
+    async def submit(self, run: int, **arguments: object) -> Any:
+        return await self.flow.options(key=f"r{run}").submit(run, **arguments)
+
     async def steer(self, run: int) -> None:
         """Submit a run, send it signals, and perhaps cancel it."""
         ledger = self.ledger
-        handle = await self.flow.options(key=f"r{run}").submit(run)
+        handle = await self.submit(run)
         for _ in range(2):
             await handle.send("go", next(ledger.serials))
         if ledger.rng.random() < 0.75:
@@ -346,7 +358,7 @@ class Code:
             is_cut = f"run=r{run} task=flow: its replay did not reach" in log.text
             if run not in ledger.moved and not is_cut:
                 faults += [f"{run}: no clean-up of #{one.number}" for one in ledger.unfinished(run)]
-        if "durable.code_changed" in log.text:
+        if any("code_changed" in one and "no parameter" not in one for one in log.messages):
             faults.append("deterministic code counts as changed")
 
 
