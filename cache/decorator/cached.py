@@ -28,7 +28,7 @@ from typing import (
 from cache.coroutines import run_at_once
 from cache.decorator.blocking import BlockingCache, BlockingCalls
 from cache.decorator.calls import AsyncCache, AsyncCalls
-from cache.decorator.decisions import Call, Plan
+from cache.decorator.decisions import Args, Call, Plan
 from cache.decorator.options import CachedOptions, Settings, check_options
 from cache.decorator.policy import CacheInfo
 from cache.entries import ABSENT
@@ -109,6 +109,12 @@ class Decorated(Generic[Calls]):
         bound._bound = (instance,)
         return bound
 
+    def _with_receiver(self, args: Args) -> Args:
+        """Return the arguments of `invalidate` and the like, including a method's `self` or `cls`."""
+        if not self._bound and args:
+            self._calls.plan.check_instance(args[0])
+        return self._bound + args
+
     def _function(self) -> AnyFunction:
         function = self._calls.plan.function
         return MethodType(function, self._bound[0]) if self._bound else function
@@ -179,7 +185,7 @@ class Cached(Decorated[AsyncCalls], Generic[P, R]):
         Raises:
             CacheError: the cache failed, and the value may still be present.
         """
-        return await self._calls.invalidate(self._bound + args, kwargs)
+        return await self._calls.invalidate(self._with_receiver(args), kwargs)
 
     async def invalidate_all(self) -> int:
         """Remove all values that have one of the decorator's tags without fields; return how many.
@@ -196,12 +202,12 @@ class Cached(Decorated[AsyncCalls], Generic[P, R]):
         `invalidate` after changing the source. With a default key above a wrapper that takes `*args` or
         `**kwargs`, it removes the old value first.
         """
-        value: R = await self._calls.refresh(self._bound + args, kwargs)
+        value: R = await self._calls.refresh(self._with_receiver(args), kwargs)
         return value
 
     def key_for(self, /, *args: P.args, **kwargs: P.kwargs) -> Key:
         """Return the key of the value for these arguments in the cache."""
-        return self._calls.plan.key_for(self._bound + args, kwargs)
+        return self._calls.plan.key_for(self._with_receiver(args), kwargs)
 
     async def close(self) -> None:
         """Cancel background reloads, as closing the cache does. Idempotent. The function stays usable."""
@@ -233,7 +239,7 @@ class BlockingCached(Decorated[BlockingCalls], Generic[P, R]):
 
     def invalidate(self, /, *args: P.args, **kwargs: P.kwargs) -> bool:
         """Remove the value for these arguments; return whether it was present."""
-        return run_at_once(self._calls.invalidate(self._bound + args, kwargs))
+        return run_at_once(self._calls.invalidate(self._with_receiver(args), kwargs))
 
     def invalidate_all(self) -> int:
         """Remove all values that have one of the decorator's tags without fields; return how many."""
@@ -241,12 +247,12 @@ class BlockingCached(Decorated[BlockingCalls], Generic[P, R]):
 
     def refresh(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Reload, store and return the value for these arguments."""
-        value: R = run_at_once(self._calls.refresh(self._bound + args, kwargs))
+        value: R = run_at_once(self._calls.refresh(self._with_receiver(args), kwargs))
         return value
 
     def key_for(self, /, *args: P.args, **kwargs: P.kwargs) -> Key:
         """Return the key of the value for these arguments in the cache."""
-        return self._calls.plan.key_for(self._bound + args, kwargs)
+        return self._calls.plan.key_for(self._with_receiver(args), kwargs)
 
     def close(self) -> None:
         """Cancel queued reloads and wait for running ones. The function stays usable."""

@@ -139,6 +139,20 @@ class Plan:
         complete = self._arguments.complete(self._key_parameters, args, kwargs)
         return self.key(args, complete, self.bind(args, complete))
 
+    def check_instance(self, first: object) -> None:
+        """Raise `TypeError` if a method would take `first` for `self`, although it is no instance or None.
+
+        The class is known only by name, because Python does not call `__set_name__` below a wrapper.
+        """
+        if first is None or not self.is_method or self._arguments.names[:1] != ("self",):
+            return
+        owner = self.name.rpartition(".")[0]
+        if all(base.__qualname__ != owner for base in first.__class__.__mro__):
+            raise TypeError(
+                f"{self.name} is not bound here, and would take a {type(first).__qualname__} for "
+                "'self'; pass the instance first, as in shop.price.__wrapped__.invalidate(shop, 7)"
+            )
+
     def tags(self, call: Call) -> list[str]:
         """Return the tags of a call's value."""
         values = self.bind(call.args, call.kwargs) if self._tags else ()

@@ -470,3 +470,30 @@ def test_one_function_with_other_storage_options_shares_no_keys(options: Any) ->
     assert key(shared, **options) == key(shared, **options)
     with pytest.raises(ConfigError, match="already has a function of this name"):
         key(shared)
+
+
+class Paged:
+    @traced
+    @cached(STORE)
+    def below(self, page: int = 1) -> object:
+        return object()
+
+    @traced
+    @cached(STORE, key="paged:{page}")
+    def with_template(self, page: int = 1) -> object:
+        return object()
+
+
+@pytest.mark.parametrize("name", ["below", "with_template"])
+@pytest.mark.parametrize("verb", ["invalidate", "refresh", "key_for"])
+def test_a_method_below_a_wrapper_does_not_take_an_argument_for_self(name: str, verb: str) -> None:
+    """`__wrapped__` is not bound, so `invalidate(2)` would remove page 1 of the instance 2."""
+    paged = Paged()
+    method = getattr(paged, name)
+    old = method(2)
+
+    with pytest.raises(TypeError, match="pass the instance first"):
+        getattr(method.__wrapped__, verb)(2)
+
+    assert method.__wrapped__.invalidate(paged, 2)
+    assert method(2) is not old
