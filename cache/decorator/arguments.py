@@ -152,6 +152,8 @@ def _borrows_signature(wrapper: object) -> bool:
     # `functools.wraps` copies a `__signature__`. A proxy, such as one from `wrapt`, forwards all attributes.
     if (shown := getattr(wrapper, "__signature__", None)) is not None:
         return shown is getattr(wrapped, "__signature__", None)
+    if inspect.ismethoddescriptor(wrapper):  # Such as `sync_to_async`. It has no signature to read.
+        return True
     return type(wrapper) is not FunctionType and hasattr(wrapper, "__code__")
 
 

@@ -497,3 +497,13 @@ def test_a_method_below_a_wrapper_does_not_take_an_argument_for_self(name: str, 
 
     assert method.__wrapped__.invalidate(paged, 2)
     assert method(2) is not old
+
+
+async def test_a_wrapper_may_be_a_descriptor() -> None:
+    """`inspect.signature` takes an object with `__get__` for a built-in function without a signature."""
+    sync_to_async = pytest.importorskip("asgiref.sync").sync_to_async
+    async with cache.open("local://") as store:
+        read = store.cached()(sync_to_async(invoices, thread_sensitive=False))
+
+        assert [await read(2), await read(2), await read(3)] == [(2, 1), (2, 1), (3, 1)]
+        assert read.cache_info().loads == 2
