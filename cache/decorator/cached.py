@@ -131,14 +131,6 @@ class Cached(Decorated[AsyncCalls], Generic[P, R]):
     __code__ = _any_coroutine.__code__
     __defaults__ = __kwdefaults__ = None
 
-    def __init__(self, calls: AsyncCalls, wrapper: type | None = None) -> None:
-        super().__init__(calls, wrapper)
-        # Frameworks ask whether a handler is async before they call it.
-        if sys.version_info >= (3, 12):
-            inspect.markcoroutinefunction(self)
-        else:
-            self._is_coroutine = getattr(asyncio.coroutines, "_is_coroutine", None)
-
     async def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Return the value for these arguments, from the cache or from the function.
 
@@ -212,6 +204,14 @@ class Cached(Decorated[AsyncCalls], Generic[P, R]):
     async def close(self) -> None:
         """Cancel background reloads, as closing the cache does. Idempotent. The function stays usable."""
         await self._calls.close()
+
+
+# Frameworks ask whether a handler is async before they call it. The class has the mark, because
+# `functools.wraps` would copy it from an instance to a sync wrapper.
+if sys.version_info >= (3, 12):
+    inspect.markcoroutinefunction(Cached)
+else:
+    Cached._is_coroutine = getattr(asyncio.coroutines, "_is_coroutine", None)  # type: ignore[attr-defined]  # asyncio's mark
 
 
 class BlockingCached(Decorated[BlockingCalls], Generic[P, R]):

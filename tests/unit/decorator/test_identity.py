@@ -507,3 +507,10 @@ async def test_a_wrapper_may_be_a_descriptor() -> None:
 
         assert [await read(2), await read(2), await read(3)] == [(2, 1), (2, 1), (3, 1)]
         assert read.cache_info().loads == 2
+
+
+def test_a_sync_wrapper_of_an_async_cached_function_is_sync() -> None:
+    """`functools.wraps` copies attributes. Frameworks would await a wrapper that has the async mark."""
+    decorated = SHARED.cached(key="invoices:{account}")(invoices)
+
+    assert not vars(traced(decorated)).keys() & {"_is_coroutine", "_is_coroutine_marker"}
