@@ -149,7 +149,7 @@ class Plan:
         owner = self.name.rpartition(".")[0]
         if all(base.__qualname__ != owner for base in first.__class__.__mro__):
             raise TypeError(
-                f"{self.name} is not bound here, and would take a {type(first).__qualname__} for "
+                f"{self.name} is not bound here, and would take the {type(first).__qualname__} for "
                 "'self'; pass the instance first, as in shop.price.__wrapped__.invalidate(shop, 7)"
             )
 
