@@ -114,7 +114,8 @@ class Consensus:
                 if self._leadership is not None:
                     self._leadership.transfer(target, now)
             case SnapshotMade(index, data):
-                self._replica.save(index, data)
+                sending = () if self._leadership is None else self._leadership.snapshots_under_way()
+                self._replica.save(index, data, sending)
             case Cancel(request):
                 self._proposals.pop(request, None)
                 self._reads.pop(request, None)

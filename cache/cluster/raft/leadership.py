@@ -206,6 +206,11 @@ class Leadership:
         last = self._log.last_index
         return {replica: last - progress.match for replica, progress in self._followers.items()}
 
+    def snapshots_under_way(self) -> list[int]:
+        """Return the indexes of the snapshots of which a follower has confirmed a part."""
+        followers = self._followers.values()
+        return [one.snapshot.index for one in followers if one.snapshot and one.offset]
+
     def _round_of(self, replica: str) -> int:
         if replica == self._replica.me:
             return self.reads.round
@@ -289,7 +294,7 @@ class Leadership:
             self._send_entries(ReplicaId(replica), progress)
 
     def _send_entries(self, to: ReplicaId, progress: Progress) -> None:
-        if progress.state is not State.SNAPSHOT and progress.next <= self._log.base_index:
+        if progress.needs_latest_snapshot(self._log):
             progress.send_snapshot(self._replica.snapshot, self._now)
         match progress.state:
             case State.SNAPSHOT:

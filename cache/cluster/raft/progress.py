@@ -48,7 +48,7 @@ class Progress:
     inflight: deque[int] = field(default_factory=deque)
     """Index of the last entry of each message in flight."""
     snapshot: Snapshot | None = None
-    """The snapshot being sent. A newer one does not interrupt the transfer."""
+    """The snapshot being sent. A newer one does not interrupt a transfer that makes progress."""
     offset: int = 0
     """Bytes of the snapshot that the follower has confirmed."""
 
@@ -57,6 +57,12 @@ class Progress:
         self.state, self.waiting, self.snapshot = State.PROBE, False, None
         self.next = self.match + 1
         self.inflight.clear()
+
+    def needs_latest_snapshot(self, log: Log) -> bool:
+        """Return whether `log` continues neither the follower's log nor a snapshot that waits to be sent."""
+        if self.snapshot is None:
+            return self.next <= log.base_index
+        return not self.offset and self.snapshot.index < log.base_index
 
     def send_snapshot(self, snapshot: Snapshot, now: float) -> None:
         """Begin to send a snapshot."""

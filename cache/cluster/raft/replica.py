@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from cache.cluster.config.raft import RaftConfig
@@ -98,8 +99,12 @@ class Replica:
             if entry.index >= changed:
                 self.changes.take(entry)
 
-    def save(self, index: int, data: bytes) -> None:
-        """Adopt a snapshot of the applied state at `index`, and compact the log."""
+    def save(self, index: int, data: bytes, sending: Iterable[int]) -> None:
+        """Adopt a snapshot of the applied state at `index`, and compact the log.
+
+        The entries after the snapshots at `sending` stay, up to `snapshot_interval_bytes`. Without them, a
+        follower that receives a snapshot more slowly than this replica makes them would never catch up.
+        """
         term = self.log.term_at(index)
         if index <= self.snapshot.index or term is None:
             return  # A leader's snapshot arrived while this one was being made.
@@ -107,7 +112,7 @@ class Replica:
         self.snapshot = Snapshot(index, term, time, self.changes.at(index), data)
         self.snapshot_unsaved = True
         self.changes.compact(index)
-        lowest = max(self.log.base_index, index - self.config.snapshot_trailing)
+        lowest = max(self.log.base_index, min((index - self.config.snapshot_trailing, *sending)))
         through, kept_bytes = index, 0
         while through > lowest and kept_bytes < self.snapshot_interval_bytes:
             kept_bytes += size_of(self.log.entry_at(through))
