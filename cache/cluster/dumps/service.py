@@ -62,6 +62,7 @@ from cache.cluster.hlc import made_stamp, wall_of
 from cache.cluster.ids import GENERATION_SEPARATOR, MemberId
 from cache.cluster.membership.members import Member
 from cache.cluster.membership.service import MembershipService
+from cache.cluster.partitions.service import QUORUM_WARNING_INTERVAL
 from cache.cluster.partitions.table import Table, epoch_of
 from cache.cluster.replication.budget import Placed
 from cache.cluster.replication.chunks import Cutter
@@ -521,6 +522,7 @@ class Dumps:
         if self._config.dump_lifetime is None:
             self._stage = Stage.SERVING
             return
+        await self._until_quorum()
         config, started_at = self._config, self._clock.monotonic()
         late_at = started_at + config.join_timeout
         start = self._start = Start(
@@ -562,6 +564,26 @@ class Dumps:
         self._replication.partitions.expects_dumps = False
         if self._folder is not None:
             self._replication.scope.spawn(self._watch_folder(), name="dumps")
+
+    async def _until_quorum(self) -> None:
+        """Wait for the member quorum if this host has dumps that are not loaded.
+
+        No owner accepts them before. The wait precedes all timeouts and the delete history, because the
+        cluster would otherwise serve without the dumps, or outlive them without having served.
+        """
+        warn_at = -math.inf
+        while not (standing := self._membership.standing()).has_quorum:
+            self.find()
+            if self.is_closing or self._history.is_known or not (self._found or self.others_load()):
+                return
+            if (now := self._clock.monotonic()) >= warn_at:
+                warn_at = now + QUORUM_WARNING_INTERVAL
+                logger.warning(
+                    "node.awaits_quorum members=%d member_quorum=%d: the dumps are not loaded below the"
+                    " quorum; start the others now, or lower member_quorum on all members",
+                    *(standing.quorum_count, standing.member_quorum),
+                )
+            await asyncio.sleep(PROGRESS_INTERVAL)
 
     def _others(self) -> list[Member]:
         local = self._membership.local().id

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from cache.cluster.dumps.file import dumps_in
 from cache.cluster.partitions.table import Row
-from cache.errors import CacheError
+from cache.errors import CacheError, NoQuorumError
 from cache.testing import TestCluster, run_cluster
 from tests.integration.inside import node_of, run_on
 from tests.simulations.reloads import simulated
@@ -290,3 +292,37 @@ def test_a_simulated_restart_keeps_the_time_to_live(seed: int, tmp_path: Path) -
         assert pytest.approx(70, abs=1) == await cluster.member(0).map("shop").ttl("k")
 
     run_cluster(scenario, size=1, seed=seed, dump_dir=str(tmp_path))
+
+
+@pytest.mark.parametrize("delay", [8.0, 25.0])
+def test_hosts_below_the_member_quorum_keep_their_dumps(tmp_path: Path, delay: float) -> None:
+    """The second host starts after all timeouts of a start, or even after `tombstone_lifetime`."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await add_hosts(cluster, tmp_path, 2)
+        await cluster.member(0).map("shop").set("n", 100)
+        peers = tuple(member.address for member in cluster.members)
+        await asyncio.gather(*map(cluster.remove_member, range(2)))
+
+        async def count() -> object:
+            shop = (await cluster.restart(0, peers=peers)).map("shop")
+            while True:
+                with suppress(NoQuorumError):
+                    return await shop.incr("n")
+                await cluster.sleep(0.002 if cluster.now() > ends_at else 0.1)
+
+        ends_at = cluster.now() + delay - 0.2
+        counting = asyncio.ensure_future(count())
+        await cluster.sleep(delay)
+        await cluster.restart(1, peers=peers)
+
+        assert 101 == await counting
+        for index in range(2):
+            node_of(cluster, index)._services.dumps.close()
+
+    timeouts: dict[str, Any] = {
+        "join_timeout": 1.0,
+        "leave_timeout": 1.0,
+        "tombstone_lifetime": 10.0,
+    }
+    run_cluster(scenario, size=0, partition_count=2, member_quorum=2, **timeouts)
