@@ -508,8 +508,10 @@ class Node:
         return [member for member in others if member.host == local.host]
 
     def _on_members(self) -> None:
-        """Fail the calls to members that are gone, and update the member quorum."""
+        """Fail the calls to members that are gone, and update the quorums."""
         self._fail_calls_to_dead()
+        if any(one.has_lower_quorum for one in self._services.membership.members()):
+            self._services.replication.has_lower_quorum = True
         standing = self._services.membership.standing()
         self._services.replication.awaits_approval = standing.awaits_approval
         self._services.replication.set_quorum(reached=standing.refusal is None)

@@ -118,7 +118,8 @@ class ClusterConfig:
     partition table, which is `replica_count` unless the cluster has fewer members. A number is strict: a
     write raises `NoQuorumError` if the table lists fewer replicas. Below `replica_count`, only the owner
     serves reads, and a new owner first queries every live replica. Reads wait for that, so they never return
-    a value older than an acknowledged write.
+    a value older than an acknowledged write. Members with a full quorum do the same once they have met
+    a member with a lower one, until they restart.
     """
 
     read_quorum: int = 1

@@ -108,7 +108,6 @@ class MapOwner:
         self._config = replication.config
         self._clock = replication.clock
         self._now = replication.clock.monotonic
-        self._backups_read = not replication.has_lower_quorum
         self._serving = replication.serving
         self._handlers: dict[type, Handler] = {
             Get: self._on_get,
@@ -177,7 +176,7 @@ class MapOwner:
     def _read(self, map_name: str, partition: int, key: bytes, backup: bool) -> bytes | None:
         replication = self._replication
         is_backup = backup and partition not in replication.owned and self._complete(partition)
-        if is_backup and self._backups_read:  # Else it may lack an acknowledged write.
+        if is_backup and not replication.has_lower_quorum:
             replication.check_member_quorum()
             return replication.copy_of(partition).get(map_name, key, self._clock.monotonic())
         replica = replication.serve(partition, reading=True).replica

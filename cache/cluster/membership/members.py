@@ -72,6 +72,8 @@ class Member:
     """Whether the member may hold Raft replicas."""
     resumed_store: str = ""
     """The `store` of an earlier instance, if this one found Raft logs on its disk."""
+    has_lower_quorum: bool = False
+    """Whether the member acknowledges writes that a backup lacks, see `ClusterConfig.write_quorum`."""
     lag: float = field(default=0.0, compare=False)
     """Longest stall of the member's event loop in the last minutes, in seconds. It comes from the member's
     own packets and is not part of membership updates.
@@ -116,6 +118,7 @@ class Member:
             tags=dict(self.tags),
             votes=self.votes,
             resumed_store=self.resumed_store,
+            has_lower_quorum=self.has_lower_quorum,
         )
 
 
@@ -149,6 +152,7 @@ def member_from_record(record: MemberRecord) -> Member | None:
         tags=record.tags,
         votes=record.votes,
         resumed_store=record.resumed_store,
+        has_lower_quorum=record.has_lower_quorum,
     )
 
 

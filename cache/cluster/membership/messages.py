@@ -26,6 +26,7 @@ class MemberRecord(WireMessage, frozen=True):
     tags: dict[str, str]
     votes: bool = True
     resumed_store: str = ""
+    has_lower_quorum: bool = False
 
 
 class PushPull(WireMessage, frozen=True, tag=20):

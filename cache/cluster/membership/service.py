@@ -152,6 +152,7 @@ class MembershipService:
         self._metrics = metrics
         self._scope = scope
         self._codec = PacketCodec(cluster_name=config.cluster_name, secret=config.secret)
+        needs_all = config.write_quorum in (None, config.replica_count)
         local = Member(
             id=member,
             address=address,
@@ -160,6 +161,7 @@ class MembershipService:
             zone=config.zone,
             tags=config.tags,
             votes=config.data if config.consistent.votes is None else config.consistent.votes,
+            has_lower_quorum=config.data and not needs_all,
         )
         self._swim = Swim(local, config, self._codec, rng)
         self._codec.is_member = lambda sender: self.member(MemberId(sender)) is not None

@@ -97,6 +97,8 @@ class ReplicationService:
         self._has_quorum, self._has_retired, self.awaits_dumps = True, False, False
         self.awaits_approval = False
         """Whether the quorum is missing because a cluster has not admitted this member."""
+        self.has_lower_quorum = False
+        """Whether a backup may lack an acknowledged write. It stays set when the last such owner is gone."""
         self.unconfirmed: dict[Unconfirmed, None] = {}
         """Writes that wait for other replicas. `Commits` maintains them."""
         self.unconfirmed_count = 0  # Counts every write of a batch.
@@ -151,11 +153,6 @@ class ReplicationService:
         """Return the `Stamper` for one operation on a map."""
         lifetime, ttl = self.config.tombstone_lifetime, self.policies.of(map_name).ttl
         return Stamper(self.clock.monotonic(), self.stamp, self.origin, lifetime, ttl)
-
-    @property
-    def has_lower_quorum(self) -> bool:
-        """Whether the write quorum allows acknowledging a write that a backup lacks."""
-        return self.config.write_quorum not in (None, self.config.replica_count)
 
     @property
     def stalled(self) -> bool:

@@ -373,3 +373,27 @@ async def test_a_full_write_quorum_includes_the_extra_replicas_of_a_migration(
     await cluster.kill(owner)
 
     assert "new" == await users.get(key)
+
+
+def test_a_backup_reads_nothing_old_if_only_its_owner_has_a_lower_quorum() -> None:
+    """Members differ while a rolling deploy changes `write_quorum`."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        owner = await cluster.add_member(write_quorum=2)
+        await cluster.wait_for_convergence()
+        node = node_of(cluster, 0)
+        rows, partition_of = node.partition_table().rows, node.map("users").partition_of
+        key = next(key for key in range(100) if rows[partition_of(key)].owner == owner.id)
+        index_of = {member.id: member.index for member in cluster.members}
+        late = index_of[rows[partition_of(key)].replicas[1]]
+        users = cluster.member(late).map("users")
+        await users.set(key, "old")
+        forbid_tunnels(cluster)
+        cluster.link(owner.index, late, latency=2 * LATE)
+        await owner.map("users").set(key, "new")
+
+        await cluster.pause(owner.index)
+
+        assert "new" == await users.get(key)
+
+    run_cluster(scenario, size=2, replica_count=3, partition_count=4)
