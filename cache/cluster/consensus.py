@@ -34,8 +34,9 @@ class ConsensusService:
         log_folder: Path | None,
         log_link: Path | None,
         peers: Sequence[str],
+        host_name: str,
     ) -> None:
-        self._peers = peers
+        self._peers, self._host_name = peers, host_name
         self._log_link = log_link
         self._unchecked_folder = log_folder
         self.host = host
@@ -72,7 +73,7 @@ class ConsensusService:
         if self._unchecked_folder is not None:
             if self._log_link is not None:
                 reject_other_folder(self._unchecked_folder, self._log_link)
-            reject_earlier_log(self._unchecked_folder, self._peers)
+            reject_earlier_log(self._unchecked_folder, self._peers, self._host_name)
             self._unchecked_folder = None
         return self._callers[group_of(name, list(self.host.groups))]
 

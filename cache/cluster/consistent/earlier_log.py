@@ -12,11 +12,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from cache.cluster.discovery.hosts import name_of
 from cache.cluster.raft.founding import group_count
 from cache.errors import UnavailableError
 
 RAFT_USED: Final = "raft.used"
-"""Marks a host that has used Raft, and lists the `peers` of that time.
+"""Marks a host that has used Raft, and lists the `peers` of that time and the name of the host's member.
 
 The host's store proves nothing, because it exists even if it is never used.
 """
@@ -34,10 +35,11 @@ def reject_other_groups(folder: Path, name: str) -> None:
             )
 
 
-def reject_earlier_log(folder: Path, peers: Sequence[str]) -> None:
+def reject_earlier_log(folder: Path, peers: Sequence[str], name: str) -> None:
     """Raise `UnavailableError` if this host has used another log. Record the use of Raft.
 
     A host's Raft log is named after its entry in `peers`. If all entries change, no host remembers the group.
+    The same holds if hosts pass their entries on, which changes the `name` of each host's member.
     """
     pattern = "main*.[0-9]*" if peers else RAFT_USED
     if any(folder.glob(pattern)):
@@ -46,11 +48,15 @@ def reject_earlier_log(folder: Path, peers: Sequence[str]) -> None:
         mark = folder / RAFT_USED
         with suppress(OSError):  # The other hosts can serve locks while this disk is full.
             mark.touch(0o600)
-            earlier = mark.read_text(errors="replace").split()
+            words = mark.read_text(errors="replace").split()
+            earlier = [word for word in words if ":" in word]
             if earlier and set(earlier).isdisjoint(peers):
                 raise _changed_peers(f"with peers={','.join(earlier)}", mark)
-            if earlier != list(peers):
-                mark.write_text("\n".join(peers))
+            for former in set(words) - {*earlier, name}:
+                if former in map(name_of, peers) or name in map(name_of, earlier):
+                    raise _changed_peers(f"as another entry of `peers` ({former})", mark)
+            if words != [*peers, name]:
+                mark.write_text("\n".join([*peers, name]))
 
 
 def _changed_peers(setting: str, files: Path) -> UnavailableError:

@@ -98,12 +98,13 @@ def find_place(
     return Place(
         address=address,
         bind_host=bind_host if bind_host in WILDCARDS else host,
-        name=_name_of(entry if is_single else address),
+        name=name_of(entry if is_single else address),
         is_listed=bool(own),
     )
 
 
-def _name_of(address: Address) -> str:
+def name_of(address: str) -> str:
+    """Return the name of the member that represents the host at `address`."""
     return HOST + re.sub(r"[^A-Za-z0-9.]+", "-", address).strip("-")
 
 
@@ -134,7 +135,7 @@ async def place_of(config: ClusterConfig) -> Place | None:
     return Place(
         address=stated,
         bind_host=_bind_host(bind_host, host),
-        name=_name_of(stated),
+        name=name_of(stated),
         is_listed=stated in peers or any(one in listed for one in meant),
     )
 

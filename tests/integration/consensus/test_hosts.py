@@ -71,6 +71,25 @@ async def test_new_addresses_in_peers_restart_no_counter_unnoticed(folder: Path)
         assert 1 == await node.consistent.counter("c").add(1)
 
 
+@pytest.mark.parametrize(("old", "new"), [((1, 2), (1, 2)), ((1, 2), (2, 3)), ((1, 3), (1, 2))])
+async def test_hosts_that_pass_addresses_on_restart_no_counter_unnoticed(
+    folder: Path, old: tuple[int, ...], new: tuple[int, ...]
+) -> None:
+    """A host moves from the first address to the second. Another host had the second, or gets the first."""
+    port = free_port()
+
+    def host(address: int, listed: tuple[int, ...]) -> Node:
+        config = worker(folder, 1, [f"127.0.0.{one}:{port}" for one in listed]).config
+        return Node(config.with_changes(bind=f"127.0.0.{address}:0"))
+
+    async with host(1, old) as node:
+        node.consistent.counter("c")
+
+    async with host(2, new) as node:
+        with pytest.raises(UnavailableError, match="not carried over"):
+            node.consistent.counter("c")
+
+
 async def test_two_applications_cannot_share_the_address_of_a_host(folder: Path) -> None:
     """They would form one cluster, and take turns at running the host's member with two logs."""
     shop = worker(folder, 1, [f"127.0.0.1:{free_port()}"])
