@@ -422,7 +422,7 @@ class App:
     async def check(self) -> list[Difference]:
         """Replay the unfinished runs against this code, and return those that it cannot continue.
 
-        No step is executed and nothing is stored. The code between the steps does run.
+        No step is executed and nothing is stored. The code before each recorded step does run.
         """
         return await differences(await self.report(), self._catalog, self.config)
 

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
@@ -25,7 +25,7 @@ from cache.durable.messages import (
     Submit,
     Watch,
 )
-from cache.durable.owner.branch import Branch, Elsewhere, Step
+from cache.durable.owner.branch import Branch, Decode, Elsewhere, Step
 from cache.durable.owner.execution import Mode, Wait
 from cache.durable.records import RunRecord, RunState, StepKind, Why
 from cache.durable.values import Failure, digest_of
@@ -66,19 +66,20 @@ class Caller:
         return f"{self.running().rng.getrandbits(96):024x}"
 
     async def request(
-        self, kind: StepKind, name: str, digest: int, make: MakeRequest
-    ) -> tuple[bytes, str]:
+        self, kind: StepKind, name: str, digest: int, make: MakeRequest, decode: Decode = bytes
+    ) -> tuple[Any, str]:  # Any: the result of `decode`
         """Make a request that takes effect once; return its result and the id of its operation."""
         branch = _current_branch(name)
         if branch is None:
             operation = self.new_id()
-            return (await self.running().ask(make(operation, False))).check().value, operation
+            answer = await self.running().ask(make(operation, False))
+            return decode(answer.check().value), operation
 
         async def work(_: Step) -> bytes | Failure:
             answer = await self._insist(branch, make(branch.operation(), True))
             return answer.failure or answer.value
 
-        return await branch.step(kind, name, digest, work), branch.operation()
+        return await branch.step(kind, name, digest, work, decode), branch.operation()
 
     async def _insist(self, branch: Branch, request: Request) -> Answer:
         """Repeat the request of a step until it has an answer. An outage is not an outcome to record."""
@@ -154,20 +155,20 @@ class Caller:
         assert record is not None
         return record
 
-    async def result(self, run_id: str) -> bytes:
-        """Wait for the end of a run, and return its encoded result."""
+    async def result(self, run_id: str, decode: Decode) -> Any:  # Any: the result of `decode`
+        """Wait for the end of a run, and return its result."""
         check_may_await_run()
         if (branch := _current_branch("result")) is None:
             outcome = await self._outcome(run_id)
             if isinstance(outcome, Exception):
                 raise outcome
-            return outcome
+            return decode(outcome)
 
         async def work(_: Step) -> bytes | Failure:
             outcome = await branch.execution.wait(Wait(Why.RUN, 0.0), self._outcome(run_id))
             return Failure.of(outcome) if isinstance(outcome, Exception) else outcome
 
-        return await branch.step(StepKind.CALL, "result", digest_of(run_id), work)
+        return await branch.step(StepKind.CALL, "result", digest_of(run_id), work, decode)
 
     async def _outcome(self, run_id: str) -> bytes | Exception:
         while True:

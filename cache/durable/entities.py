@@ -108,8 +108,8 @@ class Entities(Generic[E]):
             )
 
         name, digest = f"{target}.{method}", digest_of(arguments, key)
-        result, _ = await self._caller.request(StepKind.TURN, name, digest, make)
-        return decode_result(signature.result.decode, result, name)
+        decode = functools.partial(decode_result, signature.result.decode, name)
+        return (await self._caller.request(StepKind.TURN, name, digest, make, decode))[0]
 
 
 class _Reference:

@@ -135,16 +135,18 @@ async def signal(
             return Failure.of(CodecError(f"{label}: {error}"))
         return value
 
+    def decode(value: bytes) -> object:
+        return decode_result(value_type.decode, label, value) if value else default
+
     # The code that recorded a timeout may have had a default while this code has none, or the reverse.
     try:
-        if value := await branch.step(StepKind.SIGNAL, label, 0, work):
-            return decode_result(value_type.decode, value, label)
+        if (value := await branch.step(StepKind.SIGNAL, label, 0, work, decode)) is not _MISSING:
+            return value
     except TimeoutError:
         if default is _MISSING:
             raise
-    if default is _MISSING:
-        raise late()
-    return default
+        return default
+    raise late()
 
 
 async def gather(*coroutines: Coroutine[Any, Any, T]) -> list[T]:

@@ -63,8 +63,8 @@ class Run(Generic[R]):
             TaskFailedError: its last attempt failed. `__cause__` is that attempt's exception.
             RunCancelledError: it was cancelled.
         """
-        encoded = await self._caller.result(self.id)
-        result: R = decode_result(self._codec.decode, encoded, f"run {self.id}")
+        decode = functools.partial(decode_result, self._codec.decode, f"run {self.id}")
+        result: R = await self._caller.result(self.id, decode)
         return result
 
     async def status(self) -> RunStatus:

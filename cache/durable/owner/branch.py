@@ -20,7 +20,7 @@ from cache.durable.owner.execution import Changed, Execution, Mode, Outcome, Res
 from cache.durable.owner.shard import Workplace
 from cache.durable.owner.stacks import time_left
 from cache.durable.owner.threads import Threads
-from cache.durable.records import Attempt, StepKind, StepRecord, Why
+from cache.durable.records import Attempt, RunState, StepKind, StepRecord, Why
 from cache.durable.values import PACKAGE, Failure, digest_of
 from cache.errors import CodecError
 
@@ -82,6 +82,8 @@ class Step:
 
 
 Work = Callable[[Step], Awaitable[bytes | Failure]]
+
+Decode = Callable[[bytes], Any]
 
 Elsewhere = Callable[[bytes, Step], Awaitable[bytes | Failure]]
 """Receives the encoded arguments of a step, and makes its call in another worker."""
@@ -152,6 +154,20 @@ class Branch(Frame):
         return self._mark != self.execution.workplace.loop_turns.count
 
     @property
+    def _is_checked(self) -> bool:
+        """Whether `App.check` has compared all recorded steps of this body, whose rest may have effects.
+
+        A branch of a `gather` continues, because its parent may have further steps.
+        """
+        run = self.execution.run
+        return (
+            self.execution.mode is Mode.REPLAY
+            and run.record.state is not RunState.CANCELLED
+            and (self.is_root or self._enclosing is not None)
+            and self.next_place not in run.steps
+        )
+
+    @property
     def is_root(self) -> bool:
         """Whether this is the run's own body."""
         return not self._depth
@@ -216,7 +232,9 @@ class Branch(Frame):
         finally:
             del self.execution.deadlines[limit]
 
-    async def step(self, kind: StepKind, name: str, digest: int, work: Work) -> bytes:
+    async def step(
+        self, kind: StepKind, name: str, digest: int, work: Work, decode: Decode = bytes
+    ) -> Any:
         """Return the recorded result of the next step, or raise its error. Run it first if it has neither."""
         execution = self.execution
         place, record = self._next(kind, name, digest)
@@ -243,10 +261,12 @@ class Branch(Frame):
                 self._is_interrupted = True
                 raise
         self._mark = execution.workplace.loop_turns.mark()
+        result = None if record.result is None else decode(record.result)
+        if self._is_checked:
+            await self._hold()
         if record.failure is not None:  # The first pass raises the same exception as a replay.
             raise record.failure.rebuild()
-        assert record.result is not None
-        return record.result
+        return result
 
     async def _keep_previous_failure(self) -> None:
         """Record that a new step follows a failure, which no later attempt may then repeat.
@@ -359,8 +379,8 @@ class Branch(Frame):
             args, kwargs, self.execution.workplace.config.payload_bytes_max
         )
         work = partial(elsewhere or partial(self._attempts, spec), arguments)
-        result = await self.step(StepKind.CALL, spec.name, digest_of(arguments), work)
-        return decode_result(spec.signature.result.decode, result, spec.name)
+        decode = partial(decode_result, spec.signature.result.decode, spec.name)
+        return await self.step(StepKind.CALL, spec.name, digest_of(arguments), work, decode)
 
     async def _attempts(self, spec: TaskSpec, arguments: bytes, step: Step) -> bytes | Failure:
         execution, record = self.execution, step.record
@@ -457,12 +477,14 @@ class Branch(Frame):
             self._is_interrupted = True
             raise
         execution.check()
+        if self._is_checked:
+            await self._hold()
         if errors:
             raise errors[min(errors)]
         return [task.result() for task in tasks]
 
 
-def decode_result(decode: Callable[[bytes], T], result: bytes, name: str) -> T:
+def decode_result(decode: Callable[[bytes], T], name: str, result: bytes) -> T:
     """Decode the result of the call `name`. If it is a step's and does not fit, stop the run as changed."""
     try:
         return decode(result)

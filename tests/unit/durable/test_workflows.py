@@ -30,6 +30,7 @@ from cache.durable import (
     sleep,
     version,
 )
+from cache.durable.check import differences
 from cache.durable.owner import stored_run
 from cache.durable.records import StepRecord, Why, steps_to_repeat
 from tests.unit.durable.worlds import crash, deploy, elapsed, simulate, simulate_crashes, wait
@@ -1529,6 +1530,56 @@ def test_a_run_waits_as_changed_if_a_recorded_value_no_longer_fits_its_type(sour
         await run.result()
 
     simulate(old, scenario)
+
+
+@pytest.mark.parametrize("source", ["task", "signal", "entity", "run"])
+def test_check_decodes_the_last_recorded_value(source: str) -> None:
+    (old, order), (new, _) = approving(Approval, source), approving(Shortage, source)
+
+    async def scenario() -> list[bool]:
+        run = await order.submit()
+        await run.send("approved", Approval("ada"))
+        await wait(1)
+        report = await old.report()
+        report.stored[run.id].steps.popitem()  # The sleep.
+        found = await differences(report, new._catalog, new.config)
+        return ["the recorded result of" in one.text for one in found]
+
+    assert [True] == simulate(old, scenario)
+
+
+@pytest.mark.parametrize("last", ["result", "failure", "gather"])
+@pytest.mark.parametrize("place", ["run", "failed run", "step", "step in a branch"])
+def test_check_executes_no_code_behind_the_last_recorded_step(place: str, last: str) -> None:
+    """A task that looks something up and then has its effect must not have it again in `cache check`."""
+    app, mails = App("local://"), list[str]()
+
+    @app.task(retries=0)
+    async def look_up() -> None:
+        if last == "failure":
+            raise KeyError
+
+    @app.task(retries=0)
+    async def mail() -> None:
+        with suppress(KeyError):
+            await (gather(look_up()) if last == "gather" else look_up())
+        mails.append(call_id())
+        if place == "failed run":
+            raise OSError
+        await wait(100)
+
+    @app.task
+    async def flow() -> None:
+        await (mail() if place == "step" else gather(mail()))
+
+    async def scenario() -> None:
+        await (flow if "step" in place else mail).submit()
+        await wait(1)
+        assert [] == await app.check()
+
+    simulate(app, scenario)
+
+    assert 1 == len(mails)
 
 
 def test_a_run_waits_as_changed_if_its_new_annotation_cannot_be_stored() -> None:
