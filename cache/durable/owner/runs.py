@@ -97,7 +97,7 @@ class Runs:
         Only a worker forgets those runs or counts their crashes, because another process, such as
         `cache runs`, may lack the application's `AppConfig`.
         """
-        await for_each(sorted(stored, key=self._order), self._restore)
+        await for_each(self._in_order(stored), self._restore)
 
     def _restore(self, parts: RunParts) -> None:
         if self._shard.is_lost:
@@ -132,8 +132,13 @@ class Runs:
             if record.state is RunState.CHANGED and record.member in gone and run.seat is None:
                 self._schedule(run)
 
-    def _order(self, parts: RunParts) -> tuple[int, float, int]:
-        return -self._priority(parts.record), parts.record.due, parts.record.sequence
+    def _in_order(self, stored: Iterable[RunParts]) -> list[RunParts]:
+        """Sort runs by priority, and then by the instant at which they are due."""
+        runs, due, latest = sorted(stored, key=lambda run: run.record.sequence), {}, 0.0
+        for run in runs:
+            latest = max(latest, run.record.submitted)  # The clock may have been set back.
+            due[run.record.id] = run.record.due or latest
+        return sorted(runs, key=lambda run: (-self._priority(run.record), due[run.record.id]))
 
     def _priority(self, record: RunRecord) -> int:
         if record.priority is not None:

@@ -890,6 +890,28 @@ def test_a_queue_keeps_the_order_of_runs_that_different_owners_accepted() -> Non
     assert [0, 1, 2, 3] == ends
 
 
+def test_a_due_run_keeps_its_place_in_a_queue_through_a_crash() -> None:
+    app, ends = App("local://"), list[int]()
+
+    @app.task(concurrency=1)
+    async def job(number: int) -> None:
+        await wait(10)
+        ends.append(number)
+
+    async def scenario() -> None:
+        for number, delay in ((0, 0), (2, 1), (4, 3), (1, 0)):
+            await job.options(delay=delay).submit(number)
+        await wait(2)
+        await job.submit(3)
+        await wait(2)
+        await crash(app)
+        await wait(100)
+
+    simulate(app, scenario)
+
+    assert [0, 1, 2, 3, 4] == ends
+
+
 def test_only_two_colons_keep_keys_in_one_shard() -> None:
     assert 36 == len({shard_of(f"order:{number}") for number in range(40)})
     for name in ("mail", "mail:", "a:b", "a::b", ""):
