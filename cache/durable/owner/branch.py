@@ -538,6 +538,9 @@ async def call_function(
 
     The caller has reserved the thread of a blocking task.
     """
+    task = asyncio.current_task()
+    assert task is not None
+    requests = task.cancelling()  # Before Python 3.13, a failed `TaskGroup` can leave one behind.
     try:
         if spec.is_async:
             return await spec.function(*args, **kwargs)
@@ -548,7 +551,7 @@ async def call_function(
     except SystemExit as error:  # It would stop the event loop.
         raise RuntimeError(f"{spec.name} called sys.exit({error.code!r})") from error
     except asyncio.CancelledError as error:
-        if (task := asyncio.current_task()) is not None and task.cancelling():
+        if task.cancelling() > requests:
             raise
         raise RuntimeError(f"{spec.name} awaited something that was cancelled") from error
     except (Exception, KeyboardInterrupt):

@@ -2052,3 +2052,31 @@ def test_a_timeout_ends_the_pause_of_a_retry_that_another_worker_took_over() -> 
         return (await run.status()).state
 
     assert "failed" == simulate(app, scenario)
+
+
+def test_a_failed_task_group_does_not_turn_a_later_error_into_a_cancellation() -> None:
+    """Before Python 3.13, a `TaskGroup` can leave its parent task with a counted cancellation."""
+    app = App("local://")
+
+    async def fail() -> None:
+        await wait(1)
+        raise ValueError
+
+    @app.task(retries=0)
+    async def broken() -> None:
+        future = asyncio.get_running_loop().create_future()
+        future.cancel()
+        await future
+
+    @app.task(retries=0)
+    async def flow() -> None:
+        with suppress(ExceptionGroup):
+            async with asyncio.TaskGroup() as group:
+                group.create_task(fail())
+        with pytest.raises(RuntimeError, match="awaited something that was cancelled"):
+            await broken()
+
+    async def scenario() -> None:
+        await (await flow.submit()).result()
+
+    simulate(app, scenario)
