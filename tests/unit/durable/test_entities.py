@@ -536,3 +536,29 @@ def test_a_task_of_an_entity_takes_a_key_of_the_greatest_length() -> None:
         return [await workers.options(key="k" * 255 + end)[name].work() for name, end in calls]
 
     assert [1, 1, 2, 1] == simulate(app, scenario)
+
+
+def test_the_fence_of_a_step_admits_the_retry_of_the_worker_that_set_it() -> None:
+    app, calls = App("local://"), list[int]()
+
+    class Door(Entity):
+        async def open(self) -> None:
+            calls.append(1)
+            if len(calls) == 1:
+                raise OSError
+
+    doors = app.entity(Door)
+
+    @app.task
+    async def flow() -> None:
+        await wait(1)
+        await doors["a"].open()
+
+    async def scenario() -> str:
+        run = await flow.submit()
+        await wait(0.5)
+        await crash(app)
+        await wait(10)
+        return (await run.status()).state
+
+    assert "done" == simulate(app, scenario)

@@ -882,6 +882,7 @@ def test_a_queue_keeps_the_order_of_runs_that_different_owners_accepted() -> Non
         for numbers in ((0, 1, 2), (3,)):
             for number in numbers:
                 await job.submit(number)
+                app._caller.running().clock.skew = -100 * number  # type: ignore[attr-defined]  # A `SimClock`
             await crash(app)
         await wait(10)
 
