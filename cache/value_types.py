@@ -28,6 +28,8 @@ from cache.sharing import IMMUTABLE, RECORD_MARKS
 
 CLASS_MARKS: Final = (*RECORD_MARKS, "__struct_fields__", "_fields", "__members__")
 """Attributes of dataclasses, attrs classes, models, structs, named tuples and enums."""
+SEQUENCES: Final = (list, tuple, deque)
+"""The containers that are stored as a list or tuple of their items, in order."""
 UNION_REMEDY: Final = (
     "; wrap the union in a Pydantic model and use its instances, as in pydantic.RootModel[A | B]"
 )
@@ -134,17 +136,21 @@ def names_class(annotation: Any, seen: tuple[object, ...] = ()) -> bool:
     return any(names_class(part, (*seen, annotation)) for part in parts)
 
 
-def instances(value: Any, data: Any) -> Iterator[tuple[object, dict[str, Any], dict[str, Any]]]:
-    """Yield each instance in a value, outside its sets, with its fields and its dict in the stored `data`."""
+def instances(value: Any, data: Any) -> Iterator[tuple[object, dict[Any, Any], dict[Any, Any]]]:
+    """Yield each instance in a value, outside its sets, with its fields and its dict in the stored `data`.
+
+    A dict counts as an instance, because a `TypedDict` drops the keys that it does not declare.
+    """
     pairs: Any = ()
     if getattr(type(value), "__pydantic_root_model__", False):
         pairs = [(value.root, data)]
-    elif isinstance(data, dict) and (fields := _fields(value)) is not None:
-        yield value, fields, data
-        pairs = ((one, data.get(name)) for name, one in fields.items())
-    elif isinstance(data, dict) and isinstance(value, dict):
-        pairs = ((one, data.get(_to_data(key))) for key, one in value.items())
-    elif isinstance(data, (list, tuple)) and isinstance(value, (list, tuple)):
+    elif isinstance(data, dict):
+        is_dict = isinstance(value, dict)
+        fields = {_to_data(key): one for key, one in value.items()} if is_dict else _fields(value)
+        if fields is not None:
+            yield value, fields, data
+            pairs = ((one, data.get(name)) for name, one in fields.items())
+    elif isinstance(data, SEQUENCES) and isinstance(value, SEQUENCES):
         pairs = zip(value, data, strict=False)
     for inner, stored in pairs:
         if type(inner) not in IMMUTABLE:
@@ -191,7 +197,7 @@ def _to_data(value: Any) -> Any:
         return value
     if isinstance(value, enum.Enum):
         return _to_data(value.value)
-    has_items = isinstance(value, (dict, list, tuple, deque, set, frozenset))
+    has_items = isinstance(value, (dict, *SEQUENCES, set, frozenset))
     if (fields := _fields(value)) is not None:
         if has_items:
             raise TypeError(f"{kind.__name__} would lose its items")
@@ -206,7 +212,7 @@ def _items_to_data(value: Any) -> Any:
     if isinstance(value, dict):
         return {_to_data(key): _to_data(item) for key, item in plain_dict(value).items()}
     items = [_to_data(item) for item in value]
-    if isinstance(value, (list, tuple, deque)):
+    if isinstance(value, SEQUENCES):
         return tuple(items) if isinstance(value, tuple) else items
     try:
         return set(items) if isinstance(value, set) else frozenset(items)

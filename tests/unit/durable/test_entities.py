@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections import OrderedDict, deque
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, NotRequired, TypedDict
 
 import pydantic
 import pytest
@@ -346,6 +347,42 @@ def test_older_code_keeps_the_new_fields_of_each_instance_that_it_changes_or_mov
 
     expected = {1: [SignedChange(5, "bob")], 2: [SignedChange(1), SignedChange(1, "ada")]}
     assert expected == new.decode(old.update(stored, value, unknown, "changes", 100))
+
+
+class Latest(TypedDict):
+    change: Change
+
+
+class SignedLatest(TypedDict):
+    change: SignedChange
+    note: NotRequired[str]
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "key", "holding"),
+    [
+        (deque[Change], deque[SignedChange], 0, lambda one: deque([one])),
+        (tuple[Change], tuple[SignedChange], 0, lambda one: (one,)),
+        (
+            OrderedDict[int, Change],
+            OrderedDict[int, SignedChange],
+            1,
+            lambda one: OrderedDict({1: one}),
+        ),
+        (Latest, SignedLatest, "change", lambda one: {"change": one, "note": "new"}),
+    ],
+)
+def test_older_code_keeps_the_new_fields_in_each_kind_of_container(
+    old: Any, new: Any, key: object, holding: Callable[[SignedChange], object]
+) -> None:
+    older, newer, unknown = Codec(old), Codec(new), UnknownFields()
+    stored = newer.encode(holding(SignedChange(1, "ada")), "changes", 100)
+    value = older.load(stored, unknown)
+
+    value[key].by = 5
+
+    updated = older.update(stored, value, unknown, "changes", 100)
+    assert holding(SignedChange(5, "ada")) == newer.decode(updated)
 
 
 def test_a_kept_field_does_not_undo_a_change_through_a_validator() -> None:
