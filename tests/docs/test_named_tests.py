@@ -50,7 +50,7 @@ def test_every_test_that_any_page_names_exists() -> None:
         for name in ALL_PAGES
         for file, test in named((ROOT / name).read_text("utf-8"))
         if not any(
-            path.endswith(f"/{file}") and f"def {test}" in source
+            path.endswith(f"/{file}") and (not test or f"def {test}(" in source)
             for path, source in sources.items()
         )
     ]
