@@ -39,8 +39,11 @@ def _array_head(count: int) -> bytes:
 
 def map_head(count: int) -> bytes:
     """Return the MessagePack header of a dict of `count` items."""
-    head = _array_head(count)
-    return bytes((0x80 | count if count < 1 << 4 else head[0] + 2,)) + head[1:]
+    if count < 1 << 4:
+        return bytes((0x80 | count,))
+    if count < 1 << 16:
+        return b"\xde" + count.to_bytes(2, "big")
+    return b"\xdf" + count.to_bytes(4, "big")
 
 
 def topic_of(kind: StructureKind, name: bytes, key: bytes = b"") -> bytes:
