@@ -100,8 +100,9 @@ class Codec:
     ) -> bytes:
         """Like `encode`, but keep the fields that only another version of a class knows.
 
-        The result is `stored`, or else the value with its `unknown` fields, if that is longer and decodes
-        to this value. A shorter one may lack a field, whose default can differ in the next turn.
+        There are two candidates: `stored`, and then `value` with its `unknown` fields. The first wins that
+        decodes to `value` and is longer than its plain encoding. A shorter one may lack a field, whose
+        default can differ in the next turn.
         """
         encoded = merged = self.encode(value, what, bytes_max)
         if self._type is None:

@@ -2,7 +2,7 @@
 
 The shell finishes each output before it starts the next, and a `Persist` is finished when it is *durable*.
 So a vote is on disk before the reply that grants it, and an entry before it is acknowledged or applied.
-A shell that cannot perform an output stops the replica; it skips none but `MakeSnapshot`.
+A shell that cannot perform an output stops the replica. It may skip only `MakeSnapshot`.
 """
 
 from __future__ import annotations

@@ -59,7 +59,10 @@ class Progress:
         self.inflight.clear()
 
     def needs_latest_snapshot(self, log: Log) -> bool:
-        """Return whether `log` continues neither the follower's log nor a snapshot that waits to be sent."""
+        """Return whether `log` has dropped the entries that the follower needs next.
+
+        Those follow its own log, or the snapshot being sent. A partly confirmed snapshot is not replaced.
+        """
         if self.snapshot is None:
             return self.next <= log.base_index
         return not self.offset and self.snapshot.index < log.base_index

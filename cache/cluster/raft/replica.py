@@ -102,8 +102,8 @@ class Replica:
     def save(self, index: int, data: bytes, sending: Iterable[int]) -> None:
         """Adopt a snapshot of the applied state at `index`, and compact the log.
 
-        The entries after the snapshots at `sending` stay, up to `snapshot_interval_bytes`. Without them, a
-        follower that receives a snapshot more slowly than this replica makes them would never catch up.
+        `sending` has the indexes of the snapshots that followers are receiving. The entries after them stay,
+        up to `snapshot_interval_bytes`, or a slow follower would need one snapshot after another.
         """
         term = self.log.term_at(index)
         if index <= self.snapshot.index or term is None:

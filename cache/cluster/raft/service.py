@@ -74,7 +74,7 @@ class LogStorage(Protocol):
         ...
 
     async def write_ahead(self, group: GroupId, index: int, data: bytes) -> None:
-        """Store a snapshot's data invisibly, so that the `write` of that snapshot is short.
+        """Store a snapshot's data in advance. It counts only after the `write` of that snapshot.
 
         It runs beside the group's writes. The caller cancels it before any write that has a snapshot.
         """

@@ -142,6 +142,7 @@ class Branch(Frame):
         self._limits = limits
         """The timeouts of the enclosing bodies, and of this one, each with the mode in which it began."""
         self._mark = execution.workplace.loop_turns.mark()
+        """The turn of the event loop in which this branch began, or its last step ended."""
         execution.next_places.add(self.next_place)
 
     @property

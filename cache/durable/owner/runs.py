@@ -421,7 +421,7 @@ class Runs:
                 warn_of_cleanup(run, outcome.difference)
                 if execution.mode is Mode.REPLAY:  # The next owner may have code that matches.
                     record.needs_cleanup, record.difference = True, outcome.difference
-                    record.crashes -= 1
+                    record.crashes -= 1  # `RunSeat.start` has counted one in advance.
                     run.save()
             return
         if not isinstance(outcome, Interrupted):
@@ -518,6 +518,7 @@ class Runs:
         self._shard.at(run, max(record.ended + keep, earliest), partial(self._forget, run))
 
     def _forget(self, run: _Run) -> None:
+        """Remove a finished run, but first let its clean-up run, even with older code."""
         if run.seat is None and self._may_clean_up(run.record) and not run.record.difference:
             self._enqueue(run, is_last_chance=True)  # No owner had the run's version.
         if run.seat is not None:  # Its clean-up has not ended.
