@@ -13,14 +13,16 @@ import concurrent.futures
 import contextlib
 import functools
 import logging
+import sys
 import threading
+import traceback
 from collections.abc import Callable, Coroutine
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from typing import Any, Final, Protocol, TypeVar
 from weakref import WeakSet
 
-from cache.errors import ClosedError, ConfigError, WrongLoopError
+from cache.errors import ClosedError, ConfigError, IndeterminateError, WrongLoopError
 from cache.exits import call_at_child_exit, call_before_pools_stop, is_child_exiting
 from cache.forks import watch
 from cache.threads import late_lock, running_loop, thread_library
@@ -36,6 +38,9 @@ below the 30 s after which gunicorn and Kubernetes kill a process.
 
 STOP_MARGIN: Final = 1.0
 """Seconds that the loop may take to stop after `EXIT_TIMEOUT`."""
+
+IMPORT_CHECK_INTERVAL: Final = 0.25
+"""Seconds between checks whether the loop waits for an import of a thread that waits for the loop."""
 
 IS_INSPECTED: Final = ContextVar("is_inspected", default=False)
 """True while a command such as `cache check` imports the application, which must not start as a worker."""
@@ -149,6 +154,27 @@ class LoopThread:
             with contextlib.suppress(ClosedError):
                 delay_exit(submit(self._loop, _close_all, closables), EXIT_TIMEOUT + STOP_MARGIN)
 
+    def check_import(self) -> None:
+        """Raise `IndeterminateError` if the loop waits for a module that the calling thread is importing.
+
+        Python reports such a deadlock only if both threads wait for modules, so this reads the loop's frame.
+        """
+        if all(
+            own.f_code.co_name != "_find_and_load"
+            for own, _ in traceback.walk_stack(sys._getframe())
+        ):
+            return  # `_current_frames` can deadlock with the garbage collector (gh-106883).
+        frame = sys._current_frames().get(getattr(self._thread, "ident", 0))
+        if frame is None or frame.f_code.co_qualname != "_ModuleLock.acquire":
+            return
+        lock = frame.f_locals["self"]
+        if lock.owner == threading.get_ident():
+            raise IndeterminateError(
+                f"the cache's event loop waits for the import of {lock.name!r}, which waits for this call; "
+                "make the call after the import, or move pickled classes and the setup function to another "
+                "package"
+            )
+
     def is_too_late(self) -> bool:
         """Return whether nothing would close a cache that starts now."""
         return self.has_exited or (is_child_exiting() and not self.is_ending)
@@ -245,12 +271,20 @@ def wait_for(future: concurrent.futures.Future[R]) -> R:
         ClosedError: the loop stopped.
     """
     try:
+        _wait_until_done(future)
         return future.result()
     except concurrent.futures.CancelledError:
         raise ClosedError("the event loop of this cache ended") from None
     except BaseException:
         abandon(future)
         raise
+
+
+def _wait_until_done(future: concurrent.futures.Future[R]) -> None:
+    # The `TimeoutError` of `future.result(timeout)` would look like one that a signal handler raises.
+    with future._condition:
+        while not future._condition.wait_for(future.done, IMPORT_CHECK_INTERVAL):
+            loop_thread().check_import()
 
 
 def abandon(future: concurrent.futures.Future[R]) -> None:
@@ -271,6 +305,8 @@ def delay_exit(future: concurrent.futures.Future[None], timeout: float | None = 
     """
     try:
         with contextlib.suppress(TimeoutError, concurrent.futures.CancelledError):
+            if timeout is None:
+                _wait_until_done(future)
             future.exception(timeout)
     except SystemExit:
         delay_exit(future, timeout)

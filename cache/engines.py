@@ -17,7 +17,15 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Protocol, TypeVar, runtime_checkable
 
-from cache.background import abandon, check_may_wait, delay_exit, loop_thread, submit, wait_for
+from cache.background import (
+    IMPORT_CHECK_INTERVAL,
+    abandon,
+    check_may_wait,
+    delay_exit,
+    loop_thread,
+    submit,
+    wait_for,
+)
 from cache.cached_factory import CachedFactory, is_counted
 from cache.coroutines import run_at_once
 from cache.durations import Default
@@ -265,13 +273,19 @@ class FactoryRelay:
 
     def serve(self) -> None:
         """Run the factory on each request, until `finished` is called."""
-        while (request := self._requests.get()) is not None:
+        while (request := self._next_request()) is not None:
             try:
                 with self._waits.running():
                     outcome: Outcome = run_factory(self._factory)
             except Exception as raised:  # noqa: BLE001  # it reaches the caller through the cache
                 outcome = raised
             self._loop.call_soon_threadsafe(_settle, request, outcome)
+
+    def _next_request(self) -> asyncio.Future[Outcome] | None:
+        while True:
+            with suppress(queue.Empty):
+                return self._requests.get(timeout=IMPORT_CHECK_INTERVAL)
+            loop_thread().check_import()
 
     def leave(self) -> None:
         """Fail current and later requests, because the thread was interrupted. Runs on the loop."""

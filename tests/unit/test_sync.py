@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import importlib
 import signal
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -25,6 +27,7 @@ from cache.errors import (
     ClosedError,
     CodecError,
     ConfigError,
+    IndeterminateError,
     LockTimeoutError,
     SessionLostError,
     WrongLoopError,
@@ -32,6 +35,7 @@ from cache.errors import (
 from cache.flights import Loaded
 from cache.interface import Cache
 from cache.local import LocalCache
+from cache.serializers import SignedPickle
 from cache.sync import SCAN_KEYS, SyncCache
 
 THREADS: Final = 50
@@ -228,16 +232,35 @@ def test_an_interruption_does_not_leave_a_future_locked(monkeypatch: pytest.Monk
     """The loop would block on that lock, and with it every later call of the process."""
     future: Future[None] = Future()
 
-    def interrupted() -> None:
+    def interrupted(*_: object) -> None:
         future._condition.acquire()  # `Condition.__exit__` is Python code, so a signal can skip it.
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(future, "result", interrupted)
+    monkeypatch.setattr(future._condition, "wait", interrupted)
     with pytest.raises(KeyboardInterrupt):
         wait_for(future)
 
     assert future.cancelled()
     assert [True] == together(lambda: future._condition.acquire(blocking=False), 1)
+
+
+@pytest.mark.parametrize(
+    "call",
+    ["shop.set('k', Rates())", "shop.get_or_set('k', Rates)", "with shop: shop.add('k', Rates())"],
+)
+def test_a_call_during_an_import_that_the_loop_needs_raises(
+    call: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """`pickle` waits on the loop until the module of the class is imported, and the import waits for it."""
+    (tmp_path / "rates.py").write_text(f"from holder import shop\nclass Rates: ...\n{call}")
+    monkeypatch.syspath_prepend(tmp_path)
+    for module in ("background", "engines"):
+        monkeypatch.setattr(f"cache.{module}.IMPORT_CHECK_INTERVAL", 0.005)
+
+    with SyncCache[Any].open(URLS["cluster"], serializer=SignedPickle(b"k" * 32)) as shop:
+        monkeypatch.setitem(sys.modules, "holder", Mock(shop=shop))
+        with pytest.raises(IndeterminateError, match="the import of 'rates'"):
+            importlib.import_module("rates")
 
 
 def test_a_factory_may_use_the_cache(cache: SyncCache[Any]) -> None:
