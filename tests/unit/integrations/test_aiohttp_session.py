@@ -7,6 +7,7 @@ from aiohttp.test_utils import make_mocked_request
 from aiohttp_session import Session
 
 from cache import LocalCache
+from cache.clock import FrozenClock
 from cache.integrations.aiohttp_session import Storage
 
 
@@ -17,3 +18,18 @@ async def test_the_id_of_an_ended_session_is_not_used_again() -> None:
     await storage.save_session(request, web.Response(), Session("known", data=None, new=False))
 
     assert (await storage.load_session(request)).identity is None
+
+
+async def test_a_session_without_max_age_expires_after_ttl() -> None:
+    clock = FrozenClock()
+    sessions = LocalCache[str](clock=clock)
+    session = Session(None, data=None, new=True)
+    session["user"] = "ada"
+    await Storage(sessions, ttl=60).save_session(
+        make_mocked_request("GET", "/"), web.Response(), session
+    )
+    assert 1 == await sessions.size()
+
+    clock.advance(61)
+
+    assert 0 == await sessions.size()
