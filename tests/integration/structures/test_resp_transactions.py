@@ -329,6 +329,13 @@ async def test_a_change_of_one_watched_key_aborts_the_transaction(cluster: TestC
 
 
 @cluster_test("simulated", size=1)
+async def test_a_second_watch_of_a_key_does_not_hide_its_change(cluster: TestCluster) -> None:
+    reply = await Session(cluster, 0).ask(f"WATCH {{t}}a; SET {{t}}a 1; WATCH {{t}}a; {TRANSFER}")
+
+    assert NullArray() == reply
+
+
+@cluster_test("simulated", size=1)
 async def test_a_transaction_that_only_reads_may_watch_several_partitions(
     cluster: TestCluster,
 ) -> None:
