@@ -108,6 +108,8 @@ class Codec:
         if self._type is None:
             return encoded
         if unknown:
+            # The candidates are compared after decoding, which converts values such as a float field's 0.
+            encoded = self.encode(self.decode(encoded), what, bytes_max)
             for instance, _, fields in instances(value, data := decode_value(encoded)):
                 if id(instance) in unknown:
                     fields.update(unknown[id(instance)][1])

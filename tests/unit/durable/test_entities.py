@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import OrderedDict, deque
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, make_dataclass
 from pathlib import Path
 from typing import Any, NotRequired, TypedDict
 
@@ -383,6 +383,28 @@ def test_older_code_keeps_the_new_fields_in_each_kind_of_container(
 
     updated = older.update(stored, value, unknown, "changes", 100)
     assert holding(SignedChange(5, "ada")) == newer.decode(updated)
+
+
+@pytest.mark.parametrize(
+    ("kind", "first", "assigned", "expected"),
+    [
+        (float, 5.5, 0, 0.0),
+        (list[int], [], (1,), [1]),
+        (tuple[int, ...], (), [1], (1,)),
+    ],
+)
+def test_older_code_keeps_new_fields_beside_a_value_that_its_annotation_converts(
+    kind: Any, first: object, assigned: object, expected: object
+) -> None:
+    old = make_dataclass("Old", [("value", kind)])
+    new = make_dataclass("New", [("author", str, "")], bases=(old,))
+    older, newer, unknown = Codec(old), Codec(new), UnknownFields()
+    stored = newer.encode(new(first, "ada"), "data", 100)
+    data = older.load(stored, unknown)
+
+    data.value = assigned
+
+    assert new(expected, "ada") == newer.decode(older.update(stored, data, unknown, "data", 100))
 
 
 def test_a_kept_field_does_not_undo_a_change_through_a_validator() -> None:
