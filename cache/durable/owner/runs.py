@@ -242,7 +242,7 @@ class Runs:
         if run.record.state.has_ended:
             return False
         execution = run.execution
-        run.record.crashes = 0
+        run.record.crashes, run.record.difference = 0, ""
         # A replay stops at a step. A body that has reached none would do its whole work again.
         run.record.needs_cleanup = bool(run.steps) or (
             execution is not None and execution.has_reached_step

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 import pytest
 
-from cache.durable import App, AppConfig, Entity, call_id, gather, signal, sleep
+from cache.durable import App, AppConfig, Entity, Task, call_id, gather, signal, sleep
 from cache.durable.locations import InMemory
 from cache.durable.store import ShardWrite
 from tests.unit.durable.worlds import crash, deploy, elapsed, simulate, simulate_crashes, wait
@@ -171,6 +171,46 @@ def test_a_clean_up_waits_for_matching_code_while_its_run_is_remembered(
     simulate(new, scenario)
 
     assert expected == calls
+
+
+def test_older_code_attempts_the_clean_up_of_a_run_that_waited_as_changed() -> None:
+    calls = list[str]()
+
+    def release(version: int, argument: str) -> App:
+        app = App("local://")
+
+        @app.task(name="do")
+        async def do(name: str) -> None:
+            calls.append(name)
+
+        @app.task(name="flow", version=version)
+        async def flow() -> None:
+            await do(argument)
+            try:
+                await sleep(2)
+            finally:
+                await do("undo")
+
+        flows.append(flow)
+        return app
+
+    flows = list[Task[[], None]]()
+    first, faulty, older = release(2, "take"), release(2, "other"), release(1, "take")
+
+    async def scenario() -> None:
+        run = await flows[0].submit()
+        await wait(1)
+        await deploy(first, faulty)
+        await wait(2)
+        assert "changed" == (await faulty.run(run.id).status()).state
+        await deploy(faulty, older)
+        await older.run(run.id).cancel()
+        await wait(older.config.keep_finished + 1)
+        await deploy(older, first)
+
+    simulate(first, scenario)
+
+    assert ["take", "undo"] == calls
 
 
 def test_a_clean_up_makes_no_step_before_the_cancellation_is_stored() -> None:
