@@ -420,7 +420,7 @@ class App:
             await opened.store.close()
 
     async def check(self) -> list[Difference]:
-        """Replay the unfinished runs against this code, and return those that it cannot continue.
+        """Replay the unfinished and failed runs against this code; return those that it cannot continue.
 
         No step is executed and nothing is stored. The code before each recorded step does run.
         """

@@ -1,7 +1,7 @@
 """Spreads the takeover of a large shard over many turns of the event loop.
 
 A member that blocks its loop for `session_ttl` loses its shards. Its successor would then do the same.
-`LoopTurns` notices the end of such a turn.
+`LoopTurns` is no part of that pacing: it shows a branch whether its task has yielded.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ REPLAYED_STEPS_PER_TURN: Final = 100
 
 
 class LoopTurns:
-    """Shows whether a task has awaited something that let other tasks run."""
+    """Detects that a task has yielded: `count` then differs from the task's last `mark`."""
 
     def __init__(self) -> None:
         self.count = 0

@@ -265,7 +265,8 @@ class ReplicaRunner:
             if not isinstance(output, Persist):
                 self._perform(output)
                 continue
-            if output.snapshot is not None:  # A leader's snapshot comes here before its `Restore`.
+            if output.snapshot is not None:
+                # The store takes one snapshot at a time, and a `Restore` may replace the frozen state.
                 self._abandon_snapshot()
             if self._storage is not None:
                 self._writing = True

@@ -84,6 +84,7 @@ class Step:
 Work = Callable[[Step], Awaitable[bytes | Failure]]
 
 Decode = Callable[[bytes], Any]
+"""Converts the result of a step. The step calls it, because `App.check` never returns from the last one."""
 
 Elsewhere = Callable[[bytes, Step], Awaitable[bytes | Failure]]
 """Receives the encoded arguments of a step, and makes its call in another worker."""
@@ -147,10 +148,10 @@ class Branch(Frame):
 
     @property
     def _has_waited(self) -> bool:
-        """Whether this branch has yielded since its start or its last step, as in `asyncio.sleep`.
+        """Whether this branch has yielded since its start or its last `step`. A `gather` yields too.
 
-        A replay can be cancelled in that wait, so the next step needs a record before it begins. Otherwise
-        the clean-up would not undo that step, or would repeat it with another id.
+        A replay can be cancelled in such a wait, so the next step needs a record before it begins.
+        Otherwise the clean-up would not undo that step, or would repeat it with another id.
         """
         return self._mark != self.execution.workplace.loop_turns.count
 
@@ -158,7 +159,8 @@ class Branch(Frame):
     def _is_checked(self) -> bool:
         """Whether `App.check` has compared all recorded steps of this body, whose rest may have effects.
 
-        A branch of a `gather` continues, because its parent may have further steps.
+        A branch of a `gather` continues, because its parent may have further steps. Only `App.check`
+        replays a run that is not cancelled.
         """
         run = self.execution.run
         return (
@@ -249,7 +251,8 @@ class Branch(Frame):
                 await self._keep_previous_failure()
                 step = Step(execution, place, record)
                 if has_waited or execution.mode is Mode.CLEANUP:
-                    # A replay must find the cancellation, and must notice if it cleans up in another way.
+                    # See `_has_waited`. The replay of a clean-up must find the cancellation, and must
+                    # notice if it cleans up in another way.
                     step.save()
                     await execution.commit()
                 outcome = await work(step)
