@@ -179,6 +179,20 @@ async def test_a_write_invalidates_all_variants() -> None:
     assert [4, 5, 4, 5] == [await site.get(accept=kind) for kind in "abab"]
 
 
+@pytest.mark.parametrize(("status", "expected"), [(303, 3), (403, 1)])
+async def test_a_redirected_write_invalidates_and_a_rejected_one_does_not(
+    status: int, expected: int
+) -> None:
+    """A form usually redirects after a POST. Source: RFC 9111 §4.4."""
+    site = Site()
+    await site.get()
+
+    site.status = status
+    await site.client.post("/")
+
+    assert expected == await site.get()
+
+
 async def test_a_response_with_a_new_vary_reaches_only_matching_requests() -> None:
     site = Site({"vary": "Accept"})
     await site.get(accept="a")
