@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from aiohttp import web
 from aiohttp.test_utils import make_mocked_request
 from aiohttp_session import Session
@@ -20,16 +21,18 @@ async def test_the_id_of_an_ended_session_is_not_used_again() -> None:
     assert (await storage.load_session(request)).identity is None
 
 
-async def test_a_session_without_max_age_expires_after_ttl() -> None:
+@pytest.mark.parametrize(("max_age", "ttl"), [(None, 60), (60, 10), (60, 3600)])
+async def test_a_session_expires_after_max_age_or_else_ttl(max_age: int | None, ttl: int) -> None:
     clock = FrozenClock()
     sessions = LocalCache[str](clock=clock)
-    session = Session(None, data=None, new=True)
+    session = Session(None, data=None, new=True, max_age=max_age)
     session["user"] = "ada"
-    await Storage(sessions, ttl=60).save_session(
+    await Storage(sessions, ttl=ttl).save_session(
         make_mocked_request("GET", "/"), web.Response(), session
     )
+    clock.advance(59)
     assert 1 == await sessions.size()
 
-    clock.advance(61)
+    clock.advance(2)
 
     assert 0 == await sessions.size()
