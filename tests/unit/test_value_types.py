@@ -285,6 +285,12 @@ def test_the_format_is_fixed() -> None:
     ] == msgpack.unpackb(packed)
 
 
+def test_a_time_keeps_its_instant_if_the_reader_has_other_rules_for_its_zone() -> None:
+    read = decode_value(extension(5, b"2024-01-01T12:00:00+05:00 Europe/Oslo"))
+
+    assert dt.datetime(2024, 1, 1, 7, tzinfo=dt.UTC) == read
+
+
 def test_decoding_imports_nothing_that_the_bytes_name(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delitem(sys.modules, "numpy")
     monkeypatch.delattr(zoneinfo, "ZoneInfo")
