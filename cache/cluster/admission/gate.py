@@ -72,6 +72,8 @@ class AdmissionGate:
         self._storage = storage
         self._clock = clock
         self._scope = scope
+        self._is_open = False
+        """Whether the stored ticket and the group's logs have been read."""
         self._ticket = b""
         self._is_ticket_new = False
         self._refusal = ""
@@ -81,14 +83,16 @@ class AdmissionGate:
         """An exchange between nodes without a ticket may be under way until this instant."""
         self._asking_back: asyncio.Task[None] | None = None
         approvals.on_names = lambda: scope.spawn_if_open(self._store(), name="admission.store")
+        # The port is already open, and other nodes take a missing handler for another value of `admit`.
+        rpc.register(AskToJoin, self._on_ask)
 
     async def open(self) -> None:
-        """Load the ticket, and start responding to other nodes. A damaged ticket counts as absent."""
+        """Load the ticket, and start judging other nodes. A damaged ticket counts as absent."""
         with suppress(StorageError):
             if self._storage is not None and (stored := await self._storage.get(*RECORD)):
                 kept = msgspec.msgpack.decode(stored, type=tuple[bytes, tuple[str, ...]])
                 self._ticket, self.approvals.names = kept
-        self._rpc.register(AskToJoin, self._on_ask)
+        self._is_open = True
 
     def ticket(self) -> bytes:
         """Return this node's ticket, or empty bytes.
@@ -221,6 +225,10 @@ class AdmissionGate:
         member, address = peer.member, peer.address
         if member is None or address is None or not _is_plausible(member, address, message.host):
             raise RemoteProtocolError("only a node with a valid name and address can ask to join")
+        if (
+            not self._is_open
+        ):  # The caller counts this node as absent, like one that has not started.
+            return JoinVerdict("outside")
         ticket, name = self.ticket(), member_name(member)
         if not ticket:
             if message.ticket and (self._asking_back is None or self._asking_back.done()):

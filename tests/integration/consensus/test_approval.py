@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import msgspec
 import pytest
@@ -26,6 +27,7 @@ from cache.cluster import (
     Siblings,
 )
 from cache.cluster.admission import approvals, requests
+from cache.cluster.admission.gate import AdmissionGate
 from cache.cluster.admission.requests import AdmissionList, JoinRequest
 from cache.cluster.consistent.state.commands import VALUE_BYTES_MAX
 from cache.errors import CacheError, ConfigError, JoinRefusedError, NoQuorumError
@@ -34,6 +36,7 @@ from cache.testing.members import MemberHandle
 from tests.integration.inside import node_of
 from tests.integration.listening import listen
 from tests.ports import free_port
+from tests.unit.durable.worlds import wait
 
 ASK: dict[str, Any] = {"admit": "ask", "partition_count": 16}
 DISKS: dict[str, Any] = {**ASK, "data_dir": "disk"}
@@ -228,6 +231,26 @@ async def test_a_restarted_member_admits_a_known_name_without_the_group(
 
     await cluster.wait_for_convergence(2)
     assert await pending(cluster) is None
+
+
+@cluster_test("simulated", size=0, **DISKS)
+async def test_a_member_that_still_reads_its_disk_refuses_nobody(cluster: TestCluster) -> None:
+    """Its port is open before it knows its ticket. Members meet that when they restart together."""
+    reading, load = list[AdmissionGate](), AdmissionGate.open
+
+    async def load_slowly(gate: AdmissionGate) -> None:
+        reading.append(gate)
+        await wait(2)
+        await load(gate)
+
+    with mock.patch.object(AdmissionGate, "open", load_slowly):
+        slow = asyncio.ensure_future(cluster.add_member())
+        await cluster.sleep(0.5)
+
+    await cluster.add_member(peers=(reading[0]._membership.local().address,))
+
+    await slow
+    await cluster.wait_for_convergence(2)
 
 
 @pytest.mark.slow
