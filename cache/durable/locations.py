@@ -11,7 +11,8 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple, Protocol
 
 from cache.cluster.config import ClusterConfig
-from cache.cluster.config.checks import port_choices
+from cache.cluster.config.checks import port_choices, require
+from cache.cluster.consistent.state.commands import BATCH_BYTES_MAX
 from cache.cluster.discovery.etcd import EtcdPeers
 from cache.cluster.discovery.hosts import settings_of_door, source_for
 from cache.cluster.discovery.siblings import Siblings
@@ -232,6 +233,9 @@ def location_of(
             "without data_dir, a cluster loses its work when most of its members stop; add"
             " data_dir=/var/lib/… to its settings, or pass memory=True to accept that"
         )
+    frame = config.limits.frame_bytes_max
+    rule = "must be at least 2 MiB for durable work, which a worker reads in pages"
+    require(frame >= 2 * BATCH_BYTES_MAX, "limits.frame_bytes_max", frame, rule)
     own_name = config.discovery.app if isinstance(config.discovery, Siblings) else None
     name = name or own_name or (source.name if isinstance(source, ClusterCache) else DEFAULT_NAME)
     return OnCluster(source if scheme is None else config, name)

@@ -26,6 +26,11 @@ from cache.errors import ConfigError
         ("cluster://127.0.0.1:7400/a", {}, "without data_dir, a cluster loses its work"),
         ("cluster://siblings/a?peers=a:1", {}, "without data_dir, a cluster loses its work"),
         (
+            "cluster://127.0.0.1:7400/a?limits.value_bytes_max=1000&limits.frame_bytes_max=1000000",
+            {"memory": True},
+            "frame_bytes_max=1000000: must be at least 2 MiB",
+        ),
+        (
             "local://",
             {"keeper": "etcd://a:1"},
             "keeper= and network= apply only to a postgresql:// URL",

@@ -157,7 +157,7 @@ class Shards:
         return ShardOwners(application.version, members, application.grants, application.size_bytes)
 
     def page(self, query: ReadShards) -> ShardPage:
-        """Return approximately `BATCH_BYTES_MAX` of the records of some shards.
+        """Return up to `BATCH_BYTES_MAX` of the records of some shards, or one larger record.
 
         It goes from the newest key of a shard to the oldest. A delete moves keys only toward the oldest, and
         an insert goes behind the newest. So a series of pages misses no key that exists all the time.
@@ -172,10 +172,11 @@ class Shards:
             for key, value in itertools.islice(
                 reversed(records.items()), len(records) - left, None
             ):
-                if size >= BATCH_BYTES_MAX:
+                cost = COST + len(key) + len(value)
+                if size and size + cost > BATCH_BYTES_MAX:
                     return ShardPage(found, left - len(part))
                 part[key] = value
-                size += COST + len(key) + len(value)
+                size += cost
             before = 0
         return ShardPage(found, 0)
 

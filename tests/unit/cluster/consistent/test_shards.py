@@ -75,6 +75,16 @@ def test_a_claim_needs_a_higher_token_and_a_member(grant: tuple[int, str]) -> No
     assert CommandResult(False) == Work().tell(ClaimShards(APP, [(0, 10, *grant)]))
 
 
+def test_a_large_record_has_a_page_of_its_own(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A frame may have just enough room for the largest record."""
+    monkeypatch.setattr(shards, "BATCH_BYTES_MAX", 3 * COST)
+    work, large = Work(), bytes(4 * COST)
+    work.write("a", (0, 10, {b"large": large, b"small": b""}))
+
+    assert ShardPage([(0, 10, {b"small": b""})], 1) == work.page([0])
+    assert ShardPage([(0, 10, {b"large": large})], 0) == work.page([0], 1)
+
+
 def test_one_outdated_token_voids_a_write() -> None:
     work = Work()
     work.tell(ClaimShards(APP, [(1, 10, 11, "a")]))
