@@ -43,7 +43,7 @@ class Stub(ClaimingStore):
         raise NotImplementedError
 
     async def _load(self, shards: Collection[int]) -> tuple[Mapping[int, Grant], Contents]:
-        raise NotImplementedError
+        return {0: Grant(1, "a"), 1: Grant(2, "b")}, {shard: {} for shard in shards}
 
 
 def after_joining(scenario: Callable[[Stub], Awaitable[None]], *, delay: float = 0.0) -> None:
@@ -82,5 +82,19 @@ def test_a_shard_is_not_served_again_after_an_unconfirmed_gift() -> None:
             await store.give({0: 1})
 
         assert list(range(1, SHARD_COUNT)) == list(store.owned())
+
+    after_joining(scenario)
+
+
+def test_a_read_leaves_out_a_shard_that_has_a_later_owner() -> None:
+    async def scenario(store: Stub) -> None:
+        assert {0: {}} == await store.read({0: 1, 1: 1})
+
+    after_joining(scenario)
+
+
+def test_a_token_rises_even_if_the_previous_owner_had_a_clock_that_was_ahead() -> None:
+    async def scenario(store: Stub) -> None:
+        assert (0, 2**62, Grant(2**62 + 1, "a")) == store._next_grant(0, 2**62)
 
     after_joining(scenario)
