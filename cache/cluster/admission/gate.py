@@ -225,9 +225,8 @@ class AdmissionGate:
         member, address = peer.member, peer.address
         if member is None or address is None or not _is_plausible(member, address, message.host):
             raise RemoteProtocolError("only a node with a valid name and address can ask to join")
-        if (
-            not self._is_open
-        ):  # The caller counts this node as absent, like one that has not started.
+        if not self._is_open:
+            # The caller counts this node as absent, like one that has not started.
             return JoinVerdict("outside")
         ticket, name = self.ticket(), member_name(member)
         if not ticket:
