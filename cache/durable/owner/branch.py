@@ -222,6 +222,8 @@ class Branch(Frame):
         self, spec: TaskSpec, args: tuple[object, ...], kwargs: Mapping[str, object]
     ) -> Awaitable[bytes]:
         """Run one attempt of a task as the body of this branch, see `attempt_task`."""
+        if self.execution.mode is Mode.REPLAY and not spec.is_async:
+            return self._hold()  # Older code made the steps. This function would do its whole work.
         workplace, queued = self.execution.workplace, self.execution.seat.queued
         return attempt_task(spec, args, kwargs, self, workplace, track=self._track, queued=queued)
 
@@ -362,9 +364,10 @@ class Branch(Frame):
                 f"steps of run {run.record.id} nest over {DEPTH_MAX} deep; use a loop"
             )
 
-    async def _hold(self) -> None:
+    async def _hold(self) -> NoReturn:
         """Wait for a cancellation, because a mere replay gives no step an outcome."""
         await self.execution.wait(Wait(Why.QUEUE, 0.0), asyncio.Event().wait())
+        raise AssertionError("nothing sets the event")
 
     def stop(self, outcome: Changed | Restarted) -> NoReturn:
         """End the execution with this outcome."""

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 import pytest
 
-from cache.durable import App, AppConfig, Entity, Task, call_id, gather, signal, sleep
+from cache.durable import App, AppConfig, Entity, Task, call_id, gather, now, signal, sleep
 from cache.durable.locations import InMemory
 from cache.durable.store import ShardWrite
 from tests.unit.durable.worlds import crash, deploy, elapsed, simulate, simulate_crashes, wait
@@ -433,3 +433,44 @@ def test_a_clean_up_waits_for_a_store_that_is_full_or_slow(
 
     assert ["refund"] == calls
     assert "it took longer than cleanup_timeout" in caplog.text
+
+
+@pytest.mark.parametrize("place", ["run", "step"])
+@pytest.mark.parametrize("cause", ["check", "cancel"])
+def test_a_replay_does_not_call_a_task_that_a_deploy_has_made_blocking(
+    cause: str, place: str
+) -> None:
+    """Such a task has no step at which the replay could stop, so it would do its whole work."""
+    old, new, calls = App("local://"), App("local://"), list[str]()
+
+    @old.task(name="mail")
+    async def later() -> None:
+        await sleep(100)
+
+    @old.task(name="flow")
+    async def old_flow() -> None:
+        await later()
+
+    @new.task
+    def mail() -> None:
+        calls.append("mail")
+
+    @new.task
+    async def flow() -> None:
+        try:
+            await mail.step()
+        finally:
+            await now()
+            calls.append("clean-up")
+
+    async def scenario() -> None:
+        run = await (later if place == "run" else old_flow).submit()
+        await wait(1)
+        await deploy(old, new)
+        await (new.check() if cause == "check" else new.run(run.id).cancel())
+        await wait(1)
+        await new.close()
+
+    simulate(old, scenario)
+
+    assert ["clean-up"] * ((cause, place) == ("cancel", "step")) == calls
