@@ -200,7 +200,7 @@ def salvage(*, app: App) -> None:
 @click.argument("app", metavar="MODULE:NAME", callback=load_app)
 @json_option
 def check(app: App, *, as_json: bool) -> None:
-    """Replay this host's unfinished runs against new code, before a deploy.
+    """Replay this host's unfinished and failed runs against new code, before a deploy.
 
     No step is executed. Exits with 1 if a run would have to wait for other code.
     """

@@ -1,4 +1,4 @@
-"""Replays unfinished runs against the current code, to find the differences before a deploy."""
+"""Replays unfinished and failed runs against the current code, to find the differences before a deploy."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from cache.errors import CodecError
 
 @dataclass(frozen=True, slots=True)
 class Difference:
-    """The first place at which the code does not match an unfinished run."""
+    """The first place at which the code does not match an unfinished or failed run."""
 
     run: str
     task: str
