@@ -100,9 +100,9 @@ class Codec:
     ) -> bytes:
         """Like `encode`, but keep the fields that only another version of a class knows.
 
-        There are two candidates: `stored`, and then `value` with its `unknown` fields. The first wins that
-        decodes to `value` and is longer than its plain encoding. A shorter one may lack a field, whose
-        default can differ in the next turn.
+        The candidates are `stored`, and `value` with its `unknown` fields. This returns the first candidate
+        that decodes to `value` and is longer than the plain encoding, or else the plain encoding. A shorter
+        candidate may lack a field, whose default can differ in the next turn.
         """
         encoded = merged = self.encode(value, what, bytes_max)
         if self._type is None:

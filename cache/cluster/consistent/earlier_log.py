@@ -49,7 +49,7 @@ def reject_earlier_log(folder: Path, peers: Sequence[str], name: str) -> None:
         with suppress(OSError):  # The other hosts can serve locks while this disk is full.
             mark.touch(0o600)
             words = mark.read_text(errors="replace").split()
-            earlier = [word for word in words if ":" in word]
+            earlier = [word for word in words if ":" in word]  # A member's name has no colon.
             if earlier and set(earlier).isdisjoint(peers):
                 raise _changed_peers(f"with peers={','.join(earlier)}", mark)
             for former in set(words) - {*earlier, name}:

@@ -102,8 +102,9 @@ class Replica:
     def save(self, index: int, data: bytes, sending: Iterable[int]) -> None:
         """Adopt a snapshot of the applied state at `index`, and compact the log.
 
-        `sending` has the indexes of the snapshots that followers are receiving. The entries after them stay,
-        up to `snapshot_interval_bytes`, or a slow follower would need one snapshot after another.
+        `sending` has the indexes of the snapshots that followers are receiving. The log keeps up to
+        `snapshot_interval_bytes` of the entries after them, because a slow follower would otherwise need one
+        snapshot after another.
         """
         term = self.log.term_at(index)
         if index <= self.snapshot.index or term is None:

@@ -311,7 +311,7 @@ class ReplicaRunner:
                 assert_never(output)
 
     def _begin_snapshot(self, index: int) -> None:
-        """Begin a snapshot, unless one is under way. Restarting that one might never finish any."""
+        """Begin a snapshot, unless one is under way. If each request restarted it, it might never finish."""
         if self._snapshot_task is None:
             making = self._make_snapshot(index, self._state.freeze(self._piece_bytes))
             self._snapshot_task = self._scope.spawn(making, name=f"raft.snapshot.{self.group}")

@@ -84,7 +84,9 @@ class Step:
 Work = Callable[[Step], Awaitable[bytes | Failure]]
 
 Decode = Callable[[bytes], Any]
-"""Converts the result of a step. The step calls it, because `App.check` never returns from the last one."""
+"""Decodes the result of a step. `Branch.step` calls it, because in `App.check` the last recorded step
+never returns to its caller, and its result must be checked too.
+"""
 
 Elsewhere = Callable[[bytes, Step], Awaitable[bytes | Failure]]
 """Receives the encoded arguments of a step, and makes its call in another worker."""
@@ -156,11 +158,12 @@ class Branch(Frame):
         return self._mark != self.execution.workplace.loop_turns.count
 
     @property
-    def _is_checked(self) -> bool:
-        """Whether `App.check` has compared all recorded steps of this body, whose rest may have effects.
+    def _is_check_complete(self) -> bool:
+        """Whether `App.check` has compared all recorded steps of this body.
 
-        A branch of a `gather` continues, because its parent may have further steps. Only `App.check`
-        replays a run that is not cancelled.
+        The body must stop then, because its remaining code may have effects. A branch of a `gather`
+        continues, because its parent may have further steps. Only `App.check` replays a run that is not
+        cancelled.
         """
         run = self.execution.run
         return (
@@ -253,8 +256,8 @@ class Branch(Frame):
                 await self._keep_previous_failure()
                 step = Step(execution, place, record)
                 if has_waited or execution.mode is Mode.CLEANUP:
-                    # See `_has_waited`. The replay of a clean-up must find the cancellation, and must
-                    # notice if it cleans up in another way.
+                    # `_has_waited` gives the first reason. The second is that the replay of a clean-up
+                    # must find the cancellation, and must notice if it cleans up in another way.
                     step.save()
                     await execution.commit()
                 outcome = await work(step)
@@ -268,7 +271,7 @@ class Branch(Frame):
                 raise
         self._mark = execution.workplace.loop_turns.mark()
         result = None if record.result is None else decode(record.result)
-        if self._is_checked:
+        if self._is_check_complete:
             await self._hold()
         if record.failure is not None:  # The first pass raises the same exception as a replay.
             raise record.failure.rebuild()
@@ -484,7 +487,7 @@ class Branch(Frame):
             self._is_interrupted = True
             raise
         execution.check()
-        if self._is_checked:
+        if self._is_check_complete:
             await self._hold()
         if errors:
             raise errors[min(errors)]

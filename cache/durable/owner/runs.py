@@ -11,7 +11,8 @@
     any unfinished     cancelled           `Run.cancel`                             `cancel`
 
 A changed run also starts again when its owner or its worker is replaced, because the next one may have other
-code. A cancelled run keeps its state while its body cleans up (`needs_cleanup`).
+code. A cancelled run keeps its state while its body cleans up (`needs_cleanup`). If the owner's code is older
+or does not match, the clean-up waits for the next owner. `_forget` gives older code one last chance.
 """
 
 from __future__ import annotations
@@ -133,7 +134,7 @@ class Runs:
                 self._schedule(run)
 
     def _in_order(self, stored: Iterable[RunParts]) -> list[RunParts]:
-        """Sort runs by priority, and then by the instant at which they are due."""
+        """Sort runs by priority, and then by due time. A run without one is due at its submission."""
         runs, due, latest = sorted(stored, key=lambda run: run.record.sequence), {}, 0.0
         for run in runs:
             latest = max(latest, run.record.submitted)  # The clock may have been set back.
