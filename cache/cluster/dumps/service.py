@@ -246,6 +246,8 @@ class Dumps:
         """Files that this member cannot load. It examines each of them once."""
         self._kept: list[tuple[float, Path, BinaryIO]] = []
         """Loaded dumps that are still kept, each with the instant of loading."""
+        self._quorum_at = math.inf
+        """The instant at which the member quorum was first met. No entry can change before."""
         self._dump_names: list[str] = []
         self._shares: list[Share] = []
         """The names and shares of the dumps that were found, until this member serves."""
@@ -269,6 +271,7 @@ class Dumps:
         self._loaded = metrics.counter("dumps.entries_loaded")
         self._written = metrics.counter("dumps.entries_written")
         replication.rpc.register(FetchProgress, self._on_fetch_progress)
+        membership.subscribe(self._note_quorum)
         watch(self, Dumps.close)
 
     # -- start -------------------------------------------------------------------------------
@@ -574,7 +577,7 @@ class Dumps:
         warn_at = -math.inf
         while not (standing := self._membership.standing()).has_quorum:
             self.find()
-            if self.is_closing or self._history.is_known or not (self._found or self.others_load()):
+            if self.is_closing or self._history.is_known or not await self._has_unloaded_dumps():
                 return
             if (now := self._clock.monotonic()) >= warn_at:
                 warn_at = now + QUORUM_WARNING_INTERVAL
@@ -584,6 +587,13 @@ class Dumps:
                     *(standing.quorum_count, standing.member_quorum),
                 )
             await asyncio.sleep(PROGRESS_INTERVAL)
+
+    async def _has_unloaded_dumps(self) -> bool:
+        """Return whether this host has dumps that no member has loaded. A member that serves has."""
+        if self._found or not self.others_load():
+            return bool(self._found)
+        answers = await asyncio.gather(*map(self._ask, self._others()))
+        return not any(one is not None and one.stage is Stage.SERVING for one in answers)
 
     def _others(self) -> list[Member]:
         local = self._membership.local().id
@@ -729,18 +739,23 @@ class Dumps:
                     await self._ask_others(is_late=True)
                     await self._bring()
 
+    def _note_quorum(self) -> None:
+        if self._quorum_at == math.inf and self._membership.standing().has_quorum:
+            self._quorum_at = self._clock.monotonic()
+
     def discard_copied(self) -> None:
         """Remove the loaded dumps once their entries have as many replicas as possible.
 
         A lone member removes them when it starts serving. Its later changes exist nowhere else, so loading
         the old dump again after a crash would restore deleted keys.
         """
-        if not self._kept:
+        self._note_quorum()
+        if not self._kept or self._quorum_at == math.inf:
             return
         possible = sum(one.holds_data for one in self._membership.members())
         copies = min(self._config.replica_count, possible)
         rows = self._replication.partitions.table.rows
-        is_old = self._clock.monotonic() >= self._kept[0][0] + LOADED_LIFETIME
+        is_old = self._clock.monotonic() >= max(self._kept[0][0], self._quorum_at) + LOADED_LIFETIME
         if is_old or all(len(row.replicas) >= copies for row in rows):
             self.discard()
 

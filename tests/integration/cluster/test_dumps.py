@@ -1708,3 +1708,19 @@ async def test_a_replica_returns_an_entry_whose_results_exceed_a_frame(folder: P
 
         assert isinstance(reply, Entries)
         assert {one.id for one in done} <= {one.id for one in reply.operations}
+
+
+async def test_workers_below_the_member_quorum_start_in_turn_once_the_dump_is_loaded(
+    folder: Path,
+) -> None:
+    """The first worker keeps the dump until the quorum is met, but the second has nothing to wait for."""
+    async with worker(folder, partition_count=2) as before:
+        await before.map("shop").set("n", 1)
+
+    async with AsyncExitStack() as stack, asyncio.timeout(5.0):
+        workers = [worker(folder, partition_count=2, member_quorum=3) for _ in range(3)]
+        for one in workers:
+            stack.push_async_callback(one.abort)
+            await one.start()
+
+        assert 2 == await workers[-1].map("shop").incr("n")

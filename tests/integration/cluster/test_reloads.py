@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from cache.cluster.dumps.file import dumps_in
+from cache.cluster.dumps.service import LOADED_LIFETIME
 from cache.cluster.partitions.table import Row
 from cache.errors import CacheError, NoQuorumError
 from cache.testing import TestCluster, run_cluster
@@ -326,3 +327,26 @@ def test_hosts_below_the_member_quorum_keep_their_dumps(tmp_path: Path, delay: f
         "tombstone_lifetime": 10.0,
     }
     run_cluster(scenario, size=0, partition_count=2, member_quorum=2, **timeouts)
+
+
+def test_the_last_host_keeps_its_loaded_dump_until_the_member_quorum_is_met(tmp_path: Path) -> None:
+    """It rejects every call before, so a kill must cost nothing. Afterwards the dump is stale."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await add_hosts(cluster, tmp_path, 2)
+        await cluster.member(0).map("shop").set("n", 100)
+        peers = tuple(member.address for member in cluster.members)
+        await cluster.remove_member(1)
+        await cluster.remove_member(0)
+        await cluster.restart(0, peers=peers)
+        await cluster.sleep(LOADED_LIFETIME + 2.0)
+
+        node_of(cluster, 0)._services.dumps.close()  # A simulated kill releases no file lock.
+        await cluster.kill(0)
+        await asyncio.gather(*(cluster.restart(index, peers=peers) for index in range(2)))
+
+        assert 101 == await cluster.member(0).map("shop").incr("n")
+        await cluster.sleep(3.0)
+        assert [] == dumps_in(tmp_path / "0")
+
+    run_cluster(scenario, size=0, partition_count=2, member_quorum=2, join_timeout=1.0)
