@@ -292,6 +292,10 @@ class ConnectedCache(Cache[V]):
     async def open(self) -> Cache[V] | None:
         """Connect if necessary. Return the cache that serves the calls, if it is another one."""
 
+    async def _open_for_call(self) -> Cache[V] | None:
+        """Act like `open`, but for a call, which must not wait without a timeout."""
+        return await self.open()
+
     def _has_member_on(self, loop: AbstractEventLoop) -> bool:
         """Return whether `loop`, which runs in this thread, runs a member of this cache's cluster."""
         return False

@@ -443,7 +443,7 @@ class _HasLocks(Protocol):
 async def _lock_of(cache: Cache[V], key: Key, lease: float, wait: float) -> DistributedLock:
     """Return the lock of `key`, including the prefixes of any namespaces."""
     root, key = cache._locate(key)
-    opened: object = await root.open() if isinstance(root, ConnectedCache) else root
+    opened: object = await root._open_for_call() if isinstance(root, ConnectedCache) else root
     if not isinstance(opened, _HasLocks):
         raise ConfigError(
             f"lock({key!r}): {type(root).__name__} has no locks; use a cluster cache (cluster:// or "
@@ -488,7 +488,7 @@ async def _consistent_lock_of(cache: Cache[V], name: str, wait: float) -> _Consi
             f"consistent_lock({name!r}): {type(root).__name__} has no node; caches that were opened with "
             "cluster:// have one"
         )
-    await root.open()
+    await root._open_for_call()
     return _ConsistentHold(cast("ClusterCache[V]", root).node.consistent.lock(name), wait)
 
 

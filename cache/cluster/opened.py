@@ -36,7 +36,7 @@ from cache.cluster.near.settings import NearCache
 from cache.cluster.node import Node
 from cache.cluster.scope import Scope
 from cache.durations import DEFAULT
-from cache.errors import CacheError, ClosedError, UnavailableError
+from cache.errors import CacheError, ClosedError, NoQuorumError, UnavailableError
 from cache.forks import watch
 from cache.interface import Cache, CacheStats, ConnectedCache
 from cache.keys import Key, Ttl
@@ -114,7 +114,7 @@ def _after_opening(method: F) -> F:
 
     @wraps(method, updated=())  # The result must not be marked as abstract.
     async def call(self: OpenedCache[Any, Any], /, *args: object, **kwargs: object) -> object:
-        return await getattr(await self.open(), method.__name__)(*args, **kwargs)
+        return await getattr(await self._open_for_call(), method.__name__)(*args, **kwargs)
 
     return cast(F, call)  # The map is a `Cache`, so its method has this signature.
 
@@ -226,6 +226,20 @@ class OpenedCache(ConnectedCache[V], Generic[V, L]):
             UnavailableError: see `ClusterClient.start`.
             ConfigError: see `Node.map`.
         """
+        return await asyncio.shield(self._begin().ready)
+
+    async def _open_for_call(self) -> DistributedMap[V]:
+        instance = self._begin()
+        while not instance.ready.done():
+            if not (await asyncio.wait([instance.ready], timeout=self.config.operation_timeout))[0]:
+                self._check_start(instance.starting)
+        return instance.ready.result()
+
+    def _check_start(self, starting: L | None) -> None:
+        """Raise a `RejectedError` if the start may wait without a timeout."""
+
+    def _begin(self) -> _Instance[L]:
+        """Return the current instance; start one if there is none."""
         if self._closed:
             raise ClosedError(f"{self!r}: enter it again with `async with`, or open a new cache")
         instance = self._instance
@@ -237,7 +251,7 @@ class OpenedCache(ConnectedCache[V], Generic[V, L]):
             instance.scope.spawn(self._run_instance(instance), name="life")
         else:
             instance.guard.check()
-        return await asyncio.shield(instance.ready)
+        return instance
 
     async def __aenter__(self) -> Self:
         try:
@@ -370,11 +384,11 @@ class OpenedCache(ConnectedCache[V], Generic[V, L]):
 
     async def scan(self, prefix: str = "") -> AsyncIterator[Key]:
         """Yield the keys that begin with `prefix`."""
-        async for key in (await self.open()).scan(prefix):
+        async for key in (await self._open_for_call()).scan(prefix):
             yield key
 
     async def _clear_prefix(self, prefix: str) -> int:
-        return await (await self.open())._clear_prefix(prefix)
+        return await (await self._open_for_call())._clear_prefix(prefix)
 
     def stats(self) -> CacheStats:
         """Return this member's operation counts since the cache opened, and the size of its share."""
@@ -455,6 +469,12 @@ class ClusterCache(OpenedCache[V, Node]):
                     return await self._start_beside(config, error)
             deadline = min(deadline, loop.time() + config.join_timeout)
             await asyncio.sleep(MEET_INTERVAL)
+
+    def _check_start(self, starting: Node | None) -> None:
+        if starting is not None and starting._built is not None:
+            standing = starting._built.membership.standing()
+            if not (standing.has_quorum or standing.awaits_approval):
+                raise NoQuorumError(f"{self!r} is starting, and {standing.refusal}")
 
     async def _start_node(self, node: Node) -> None:
         if self._instance is not None:

@@ -67,7 +67,7 @@ async def count_hit(cache: Cache[Any], key: Key, limit: int, window: float, cost
         return slide((), 0.0, limit=limit, window=window, cost=cost)[0]
     if isinstance(root, LocalCache):
         return root._count_hit(key, limit=limit, window=window, cost=cost)
-    opened = await root.open() if isinstance(root, ConnectedCache) else root
+    opened = await root._open_for_call() if isinstance(root, ConnectedCache) else root
     if (execute := getattr(opened, "execute", None)) is None:
         kind = type(root).__name__
         raise ConfigError(f"{kind} cannot limit rates; use local://, cluster:// or client://")

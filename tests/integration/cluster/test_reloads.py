@@ -10,12 +10,16 @@ from typing import Any
 
 import pytest
 
+from cache.cluster import ClusterConfig
 from cache.cluster.dumps.file import dumps_in
 from cache.cluster.dumps.service import LOADED_LIFETIME
+from cache.cluster.opened import ClusterCache
 from cache.cluster.partitions.table import Row
 from cache.errors import CacheError, NoQuorumError
+from cache.integrations.rate import count_hit
 from cache.testing import TestCluster, run_cluster
 from tests.integration.inside import node_of, run_on
+from tests.ports import free_port
 from tests.simulations.reloads import simulated
 
 COUNTERS = {f"counter-{number}": 1 for number in range(30)}
@@ -350,3 +354,26 @@ def test_the_last_host_keeps_its_loaded_dump_until_the_member_quorum_is_met(tmp_
         assert [] == dumps_in(tmp_path / "0")
 
     run_cluster(scenario, size=0, partition_count=2, member_quorum=2, join_timeout=1.0)
+
+
+async def test_a_call_does_not_wait_without_end_for_the_member_quorum(tmp_path: Path) -> None:
+    """The start goes on after the call has failed, so that it counts towards the quorum."""
+    config = ClusterConfig.local(partition_count=2, member_quorum=2)
+
+    def host(index: int, **settings: Any) -> ClusterCache[int]:  # Any: field values
+        own = config.with_changes(dump_dir=str(tmp_path / str(index)), **settings)
+        return ClusterCache(own, "shop")
+
+    async with host(0) as first, host(1, peers=(first.node.address,)) as second:
+        await second.set("n", 100)
+        await asyncio.gather(first.close(), second.close())
+    address = f"127.0.0.1:{free_port()}"
+    first, second = host(0, bind=address, operation_timeout=0.05), host(1, peers=(address,))
+    try:
+        for call in (first.get("n"), first.namespace("a").clear(), count_hit(first, "a", 1, 1, 1)):
+            with pytest.raises(NoQuorumError, match="1 of 2 members"):
+                await asyncio.wait_for(call, 5.0)
+
+        assert 101 == await second.incr("n")
+    finally:
+        await asyncio.gather(first.close(), second.close())
