@@ -525,19 +525,12 @@ class Dumps:
         if self._config.dump_lifetime is None:
             self._stage = Stage.SERVING
             return
-        await self._until_quorum()
-        config, started_at = self._config, self._clock.monotonic()
-        late_at = started_at + config.join_timeout
-        start = self._start = Start(
-            self._replication.member,
-            known=[member.id for member in self._others()],
-            partition_count=config.partition_count,
-            is_only_host=self._is_only_host,
-            absent_deadline=late_at,
-            busy_deadline=late_at + config.leave_timeout,
-        )
+        config, has_loaded = self._config, self._history.is_known
+        start, started_at = self._begin_start()
         while True:
-            is_late = self._clock.monotonic() >= late_at
+            if not (has_loaded or start.is_ordinary_join) and await self._until_quorum():
+                start, started_at = self._begin_start()
+            is_late = self._clock.monotonic() >= started_at + config.join_timeout
             await self._ask_others(is_late=is_late)
             self.find()  # After the requests, because members that are gone by now have dumped.
             if start.is_ordinary_join or self._has_room():
@@ -568,17 +561,32 @@ class Dumps:
         if self._folder is not None:
             self._replication.scope.spawn(self._watch_folder(), name="dumps")
 
-    async def _until_quorum(self) -> None:
-        """Wait for the member quorum if this host has dumps that are not loaded.
+    def _begin_start(self) -> tuple[Start, float]:
+        """Return a start whose timeouts count from now, and this instant."""
+        config, now = self._config, self._clock.monotonic()
+        self._start = Start(
+            self._replication.member,
+            known=[member.id for member in self._others()],
+            partition_count=config.partition_count,
+            is_only_host=self._is_only_host,
+            absent_deadline=now + config.join_timeout,
+            busy_deadline=now + config.join_timeout + config.leave_timeout,
+        )
+        return self._start, now
 
-        No owner accepts them before. The wait precedes all timeouts and the delete history, because the
+    async def _until_quorum(self) -> bool:
+        """Wait for the member quorum if this host has dumps that are not loaded; return whether it waited.
+
+        No owner accepts them before. All timeouts and the delete history restart after the wait, because the
         cluster would otherwise serve without the dumps, or outlive them without having served.
         """
         warn_at = -math.inf
         while not (standing := self._membership.standing()).has_quorum:
             self.find()
-            if self.is_closing or self._history.is_known or not await self._has_unloaded_dumps():
-                return
+            if self.is_closing or not await self._has_unloaded_dumps():
+                break
+            if not self._kept:  # Otherwise their tombstones expire during the wait.
+                self._history = DeleteHistory()
             if (now := self._clock.monotonic()) >= warn_at:
                 warn_at = now + QUORUM_WARNING_INTERVAL
                 logger.warning(
@@ -587,6 +595,7 @@ class Dumps:
                     *(standing.quorum_count, standing.member_quorum),
                 )
             await asyncio.sleep(PROGRESS_INTERVAL)
+        return warn_at > -math.inf
 
     async def _has_unloaded_dumps(self) -> bool:
         """Return whether this host has dumps that no member has loaded. A member that serves has."""

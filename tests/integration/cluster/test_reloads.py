@@ -7,12 +7,13 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock, patch
 
 import pytest
 
 from cache.cluster import ClusterConfig
 from cache.cluster.dumps.file import dumps_in
-from cache.cluster.dumps.service import LOADED_LIFETIME
+from cache.cluster.dumps.service import LOADED_LIFETIME, Dumps
 from cache.cluster.opened import ClusterCache
 from cache.cluster.partitions.table import Row
 from cache.errors import CacheError, NoQuorumError
@@ -377,3 +378,35 @@ async def test_a_call_does_not_wait_without_end_for_the_member_quorum(tmp_path: 
         assert 101 == await second.incr("n")
     finally:
         await asyncio.gather(first.close(), second.close())
+
+
+def test_a_host_waits_again_if_the_quorum_is_lost_before_its_dump_is_loaded(tmp_path: Path) -> None:
+    """The second host dies during a long load. It returns after all timeouts of a start."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await add_hosts(cluster, tmp_path, 2)
+        await cluster.member(0).map("shop").set("n", 100)
+        peers = tuple(member.address for member in cluster.members)
+        await asyncio.gather(*map(cluster.remove_member, range(2)))
+
+        with patch.object(Dumps, "_bring", AsyncMock()) as bring:
+            first = asyncio.ensure_future(cluster.restart(0, peers=peers))
+            await cluster.sleep(2.0)
+            second = asyncio.ensure_future(cluster.restart(1, peers=peers, dump_dir=None))
+            await cluster.sleep(0.5)
+            assert bring.called
+            second.cancel()
+        await cluster.sleep(12.0)
+
+        assert not first.done()
+        await asyncio.gather(first, cluster.restart(1, peers=peers))
+        assert 101 == await cluster.member(0).map("shop").incr("n")
+        for index in range(2):
+            node_of(cluster, index)._services.dumps.close()
+
+    timeouts: dict[str, Any] = {
+        "join_timeout": 1.0,
+        "leave_timeout": 1.0,
+        "tombstone_lifetime": 10.0,
+    }
+    run_cluster(scenario, size=0, partition_count=2, member_quorum=2, **timeouts)
