@@ -32,6 +32,9 @@ DRAFT: Final = ".new"
 ENTRY_BYTES_MAX: Final = 2**31 - 4096
 """The most that Linux writes in one call."""
 
+READ_BYTES: Final = 64 * 1024 * 1024
+"""Bytes of one read of a log. A log grows as large as the base, and Linux reads under 2 GiB in one call."""
+
 _TRAILER: Final = struct.Struct(">II")
 _ENTRIES: Final = msgspec.msgpack.Decoder(JournalEntry)
 _SECTIONS: Final = msgspec.msgpack.Decoder(dict[bytes, bytes])
@@ -130,9 +133,7 @@ class LogFile:
         status = os.fstat(self._file)
         if status.st_size < self.read_bytes:
             self._on_damage(self.path, "it was truncated")
-        data = os.pread(self._file, max(0, status.st_size - self.read_bytes), self.read_bytes)
-        self.read_bytes += len(data)
-        for record in filter(None, self._frames.cut(data)):
+        for record in self._records(status.st_size):
             entry = _ENTRIES.decode(record)
             count = entry.flushed_count
             if count >= len(self._checksums) or self._checksums[count] != entry.flushed_checksum:
@@ -144,6 +145,13 @@ class LogFile:
                 return
         if not status.st_nlink and self.read_bytes == status.st_size:
             self._on_damage(self.path, "it was removed while in use")
+
+    def _records(self, end: int) -> Iterator[bytes]:
+        while (left := end - self.read_bytes) > 0 and (
+            data := os.pread(self._file, min(left, READ_BYTES), self.read_bytes)
+        ):
+            self.read_bytes += len(data)
+            yield from filter(None, self._frames.cut(data))
 
     def close(self) -> None:
         """Close the file."""

@@ -209,7 +209,7 @@ class Journal:
 
 
 class _Replay:
-    """The state after the latest base and the logs that follow it, up to the log `last`."""
+    """The state after the latest base and the logs that follow it, up to the ended log `last`."""
 
     def __init__(
         self, folder: Path, base_number: int, last: int | None, on_damage: OnDamage = refuse
@@ -231,7 +231,7 @@ class _Replay:
                     if not judge(entry, self.grants):
                         for shard, _, changes in entry.writes:
                             self._changes[shard].append(changes)
-            if not log.has_ended and number < newest:
+            if not log.has_ended and (number < newest or number == last):
                 on_damage(path, "its end is missing")
 
     def contents(self, shards: Collection[int]) -> Iterator[tuple[int, dict[bytes, bytes]]]:

@@ -224,6 +224,34 @@ def test_a_truncated_log_is_not_continued_if_another_follows(opened: Open, tmp_p
     assert size == log.stat().st_size
 
 
+def test_a_log_that_takes_several_reads_is_loaded_and_compacted_whole(
+    opened: Open, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Linux reads under 2 GiB in one call, and a log grows as large as the base."""
+    pread = os.pread
+    monkeypatch.setattr(os, "pread", lambda file, size, at: pread(file, min(size, 100), at))
+    a = opened("a")
+    claim(a, 0, 1)
+    put(a, 1, b"k", value=bytes(300))
+    assert [b"k"] == keys(tmp_path)
+
+    compact(tmp_path, rotate(a))
+
+    assert [b"k"] == keys(tmp_path)
+
+
+def test_a_log_without_its_end_is_not_compacted(opened: Open, tmp_path: Path) -> None:
+    a, log = opened("a"), tmp_path / "1.log"
+    claim(a, 0, 1)
+    size = log.stat().st_size
+    ended = rotate(a)
+
+    os.truncate(log, size)
+
+    with pytest.raises(CorruptStorageError, match="its end is missing"):
+        compact(tmp_path, ended)
+
+
 def test_a_write_to_a_removed_log_is_not_acknowledged(opened: Open, tmp_path: Path) -> None:
     a = opened("a")
     claim(a, 0, 1)
