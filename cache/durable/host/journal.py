@@ -61,7 +61,7 @@ class Journal:
         """Whether a later log existed before this one was opened. This one must then have an end."""
         self._entry_number = 0
         self._receipt = (0, 0)
-        """Count and checksum of the entries in this log, up to this writer's last flushed one."""
+        """Count and checksum of the entries in this log that this writer has flushed and read."""
         self._is_receipt_due = False
         self._failure: StorageError | None = None
 
@@ -104,6 +104,9 @@ class Journal:
         with self._using():
             log = self._read_to_end()
             is_long = log.read_bytes >= self._end_bytes
+            if is_long:  # The other writers cannot append their receipts behind the end.
+                self._flush(log)
+                self._receipt = log.receipt()
             if is_long or self._is_receipt_due:
                 with suppress(OSError):  # The disk is full. The next call tries again.
                     self._append(log, [], [], is_end=is_long)

@@ -252,6 +252,21 @@ def test_a_log_without_its_end_is_not_compacted(opened: Open, tmp_path: Path) ->
         compact(tmp_path, ended)
 
 
+def test_damage_is_reported_if_another_writer_has_ended_the_log(
+    opened: Open, tmp_path: Path
+) -> None:
+    """The writer itself can no longer append a receipt."""
+    a = opened("a")
+    claim(a, 0, 1)
+    put(a, 1, b"k", value=bytes(400))
+    assert 1 == opened("b").maintain()
+
+    flip(tmp_path / "1.log", 300)
+
+    with pytest.raises(CorruptStorageError, match="a flushed entry cannot be read"):
+        keys(tmp_path)
+
+
 def test_a_write_to_a_removed_log_is_not_acknowledged(opened: Open, tmp_path: Path) -> None:
     a = opened("a")
     claim(a, 0, 1)
