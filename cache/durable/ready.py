@@ -184,7 +184,7 @@ async def http(
     Raises:
         HttpError: the status is 500 or above, 408, 409, 425 or 429. The task is retried.
         HttpClientError: the status is another one of 400 or above.
-        TooLargeError: the response is over 1 MiB.
+        TooLargeError: another response is over 1 MiB.
         TimeoutError, aiohttp.ClientError: no response arrived. The task is retried.
     """
     import aiohttp  # noqa: PLC0415  # heavy
@@ -201,6 +201,8 @@ async def http(
         async for chunk in response.content.iter_any():
             content += chunk
             if len(content) > BODY_BYTES_MAX:
+                if not response.ok:  # An error keeps only the beginning.
+                    break
                 raise TooLargeError(
                     f"the response is over {BODY_BYTES_MAX:,} bytes; write your own task"
                 )

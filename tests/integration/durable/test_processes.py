@@ -21,7 +21,7 @@ from cache.cli.commands import cli
 from cache.cluster import ClusterConfig, ConsistentConfig, JoinRequested, Node
 from cache.durable import App, SyncApp, TaskFailedError, http, shell
 from cache.durable import signal as wait_for_signal
-from cache.durable.ready import OUTPUT_BYTES_MAX
+from cache.durable.ready import BODY_BYTES_MAX, OUTPUT_BYTES_MAX
 from cache.errors import ConfigError, CorruptStorageError
 from tests.simulations.kills import ROOT, WORKERS, raft_urls, run_kills, running
 
@@ -452,7 +452,8 @@ async def test_a_request_is_retried_with_one_idempotency_key() -> None:
 
     async def answer(received: web.BaseRequest) -> web.Response:
         keys.append(received.headers["Idempotency-Key"])
-        return web.Response(status=statuses.pop(), body=await received.read())
+        status, page = statuses.pop(), bytes(BODY_BYTES_MAX + 1)
+        return web.Response(status=status, body=page if status == 503 else await received.read())
 
     server = await asyncio.get_running_loop().create_server(web.Server(answer), "127.0.0.1", 0)
     url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/"
