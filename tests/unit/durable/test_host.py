@@ -6,6 +6,7 @@ import asyncio
 import errno
 from collections.abc import Callable, Coroutine
 from functools import partial
+from itertools import chain, repeat
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -17,6 +18,7 @@ from cache.durable import App, AppConfig, Entity, call_id, token
 from cache.durable.host.entries import Heartbeat
 from cache.durable.host.files import LogFile
 from cache.durable.host.presence import MemberFiles
+from cache.durable.owner.owner import Owner
 from cache.durable.placement import Offer, Rank
 from cache.durable.store import SHARD_COUNT, ShardWrite, shard_of
 from cache.errors import IndeterminateError, UnavailableError
@@ -186,6 +188,17 @@ async def test_a_call_outlasts_a_paused_owner_which_then_answers_nothing_old(
     assert 3 == await paused.run(paused.code.counter.add(0))
 
 
+@on_host
+async def test_a_call_that_may_have_been_applied_is_not_reported_as_rejected(
+    host: Host[Code], starts: Starts
+) -> None:
+    one = await host.start()
+    errors = chain([IndeterminateError("lost")], repeat(UnavailableError("down")))
+
+    with mock.patch.object(Owner, "serve", side_effect=errors), pytest.raises(IndeterminateError):
+        await one.run(one.code.counter.add(1))
+
+
 class Account(Entity):
     balance: int = 0
 
@@ -209,8 +222,7 @@ class Bank:
         async def pay() -> int | str:
             if not hang.is_set():
                 hang.set()
-                self.pause()
-                await wait(0.001)
+                self.pause()  # After a wait, the step would first find out that its shard is lost.
             try:
                 return await paying.add(-30, may_raise=how != "unchanged")
             except ValueError:
