@@ -1,7 +1,10 @@
-"""Runs coroutines that never suspend, so that blocking and async callers can share code."""
+"""Runs coroutines that never suspend, for blocking callers, and marks callable objects as async."""
 
 from __future__ import annotations
 
+import asyncio
+import inspect
+import sys
 from collections.abc import Coroutine
 from typing import Any, TypeVar
 
@@ -22,3 +25,23 @@ def run_at_once(coroutine: Coroutine[Any, Any, R]) -> R:  # Any: nothing is sent
         raise
     coroutine.close()
     raise AssertionError("a blocking call never suspends")
+
+
+async def _any_coroutine(*args: object, **kwargs: object) -> None:
+    """Lend `AsyncCallable` the code object of an async function that takes any arguments."""
+
+
+class AsyncCallable:
+    """The base class of objects that replace an async function, and that frameworks must await."""
+
+    # Python 3.11 has no marker for `inspect.iscoroutinefunction`, which reads these attributes instead.
+    __code__ = _any_coroutine.__code__
+    __defaults__ = __kwdefaults__ = None
+
+
+# Frameworks ask whether a handler is async before they call it. The class has the mark, because
+# `functools.wraps` would copy it from an instance to a sync wrapper.
+if sys.version_info >= (3, 12):
+    inspect.markcoroutinefunction(AsyncCallable)
+else:
+    AsyncCallable._is_coroutine = getattr(asyncio.coroutines, "_is_coroutine", None)  # type: ignore[attr-defined]  # asyncio's mark

@@ -6,10 +6,8 @@ bound copies share one state.
 
 from __future__ import annotations
 
-import asyncio
 import functools
 import inspect
-import sys
 from collections.abc import Awaitable, Callable, Coroutine
 from types import MethodType
 from typing import (
@@ -25,7 +23,7 @@ from typing import (
     overload,
 )
 
-from cache.coroutines import run_at_once
+from cache.coroutines import AsyncCallable, run_at_once
 from cache.decorator.blocking import BlockingCache, BlockingCalls
 from cache.decorator.calls import AsyncCache, AsyncCalls
 from cache.decorator.decisions import Args, Call, Plan
@@ -120,16 +118,8 @@ class Decorated(Generic[Calls]):
         return MethodType(function, self._bound[0]) if self._bound else function
 
 
-async def _any_coroutine(*args: object, **kwargs: object) -> None:
-    """Lend `Cached` the code object of an async function that takes any arguments."""
-
-
-class Cached(Decorated[AsyncCalls], Generic[P, R]):
+class Cached(Decorated[AsyncCalls], AsyncCallable, Generic[P, R]):
     """A function whose results are stored in a `Cache`. Its calls must be awaited."""
-
-    # Python 3.11 has no marker for `inspect.iscoroutinefunction`, which reads these attributes instead.
-    __code__ = _any_coroutine.__code__
-    __defaults__ = __kwdefaults__ = None
 
     async def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Return the value for these arguments, from the cache or from the function.
@@ -204,14 +194,6 @@ class Cached(Decorated[AsyncCalls], Generic[P, R]):
     async def close(self) -> None:
         """Cancel background reloads, as closing the cache does. Idempotent. The function stays usable."""
         await self._calls.close()
-
-
-# Frameworks ask whether a handler is async before they call it. The class has the mark, because
-# `functools.wraps` would copy it from an instance to a sync wrapper.
-if sys.version_info >= (3, 12):
-    inspect.markcoroutinefunction(Cached)
-else:
-    Cached._is_coroutine = getattr(asyncio.coroutines, "_is_coroutine", None)  # type: ignore[attr-defined]  # asyncio's mark
 
 
 class BlockingCached(Decorated[BlockingCalls], Generic[P, R]):

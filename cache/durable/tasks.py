@@ -13,6 +13,7 @@ import msgspec
 
 from cache.cluster.config.checks import require
 from cache.codec import decode_value
+from cache.coroutines import AsyncCallable
 from cache.durable.caller import Caller, MakeRequest, turn_error
 from cache.durable.catalog import TaskSpec
 from cache.durable.config import Duration, seconds
@@ -241,7 +242,7 @@ class BaseTask(Generic[P, R]):
         return result
 
 
-class Task(BaseTask[P, R]):
+class Task(BaseTask[P, R], AsyncCallable):
     """An async function whose calls can be recorded. `App.task` creates it.
 
     Consistency: at least once, with an idempotent effect if the body uses `call_id`.
@@ -269,9 +270,9 @@ class BlockingTask(BaseTask[P, R]):
         with plain_call():
             return function(*args, **kwargs)
 
-    def step(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, R]:
+    async def step(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Call the function in a thread. Inside a run, the call is a step: it is retried and recorded."""
-        return self._call(args, kwargs)
+        return await self._call(args, kwargs)
 
 
 def check_run_id(run_id: object) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import enum
+import inspect
 import runpy
 import sys
 from collections.abc import Mapping, Sequence
@@ -15,6 +16,7 @@ from typing import Any
 from unittest import mock
 
 import pytest
+from starlette.background import BackgroundTasks
 
 from cache.durable import (
     App,
@@ -1056,3 +1058,27 @@ def test_a_result_is_shown_only_after_it_is_stored(monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr(MemoryStore, "write", write_slowly)
 
     assert ["done"] == simulate(app, scenario)
+
+
+async def test_a_framework_awaits_a_task_as_it_awaits_the_function() -> None:
+    """Starlette calls a handler in a thread unless it looks async, and then discards the coroutine."""
+    app, sent = App("local://"), []
+
+    @app.task
+    async def send(to: str) -> None:
+        sent.append(to)
+
+    @app.task
+    def resize(path: str) -> None:
+        sent.append(path)
+
+    background = BackgroundTasks()
+    background.add_task(send, "ada")
+    background.add_task(resize, "cat.png")
+    background.add_task(resize.step, "dog.png")
+    await background()
+
+    assert sent == ["ada", "cat.png", "dog.png"]
+    assert inspect.iscoroutinefunction(send.options(key="k"))
+    assert not inspect.iscoroutinefunction(resize)
+    assert list(inspect.signature(send).parameters) == ["to"]
