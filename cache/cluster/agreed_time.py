@@ -9,7 +9,11 @@ Between comparisons, time advances with the monotonic clock. A jump of the wall 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from bisect import bisect_right
+from collections import Counter
+from collections.abc import Mapping
+from fractions import Fraction
+from itertools import accumulate
 from typing import Final
 
 from cache.clock import Clock
@@ -68,20 +72,21 @@ class Readings:
         """Record the offset that a member measured."""
         self._ahead[member] = ahead
 
-    def agreed(self, live: Sequence[MemberId], before: float) -> float:
-        """Return the offset from the steady clock on which a majority of the live members agrees.
+    def agreed(self, hosts: Mapping[MemberId, str], before: float) -> float:
+        """Return the offset from the steady clock on which most hosts agree, or else `before`.
 
-        Without such a majority, return `before`.
+        `hosts` has the host of each live member. The members of a host share a clock, and so one vote.
         """
-        members = dict.fromkeys(live)
-        self._ahead = {member: ahead for member, ahead in self._ahead.items() if member in members}
+        self._ahead = {member: ahead for member, ahead in self._ahead.items() if member in hosts}
         if not self._ahead:
             return before  # A member that has left does not count itself as live.
-        ordered = sorted(self._ahead.values())
-        median = ordered[len(ordered) // 2]  # If a majority agrees, it includes the median.
-        agreeing = sum(abs(ahead - median) <= TOLERANCE for ahead in ordered)
-        has_majority = 2 * agreeing > len(members)
-        self.voters = frozenset(self._ahead if has_majority or len(ordered) == len(members) else ())
+        sizes = Counter(hosts.values())
+        votes = sorted((it, Fraction(1, sizes[hosts[one]])) for one, it in self._ahead.items())
+        sums = list(accumulate(share for _, share in votes))
+        median, _ = votes[bisect_right(sums, sums[-1] / 2)]  # Any majority includes the median.
+        agreeing = sum(share for ahead, share in votes if abs(ahead - median) <= TOLERANCE)
+        has_majority = 2 * agreeing > len(sizes)
+        self.voters = frozenset(self._ahead if has_majority or len(votes) == len(hosts) else ())
         return median if has_majority else before
 
     def wrong(self, agreed: float) -> dict[str, float]:

@@ -141,7 +141,7 @@ class Timekeeping:
 
         A member that is left alone keeps the time that it had agreed on with the others.
         """
-        live = [member.id for member in self._membership.members()]
+        live = {one.id: parse_address(one.address)[0] for one in self._membership.members()}
         ahead, agreed = self._clock.ahead_of(self._clock.steady()), self._agreed()
         self._readings.note(self._me, ahead)
         if len(live) > 1 or not self._has_had_company:

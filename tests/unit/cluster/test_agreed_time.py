@@ -31,6 +31,11 @@ def readings(**ahead: float) -> Readings:
     return found
 
 
+def apart(*members: MemberId) -> dict[MemberId, str]:
+    """Return a separate host for each member."""
+    return {member: member for member in members}
+
+
 @pytest.mark.parametrize("jump", [2 * DAY, -10 * DAY])
 def test_a_wall_clock_that_jumps_does_not_change_the_time(jump: float) -> None:
     """Versions go on where they were until clocks are compared."""
@@ -91,27 +96,39 @@ def test_the_time_is_that_of_most_clocks(
     found: Readings, agreed: float, wrong: dict[str, float]
 ) -> None:
     """Where there is no majority it stays as it was."""
-    assert agreed == found.agreed(list(found._ahead), 0.0)
+    assert agreed == found.agreed(apart(*found._ahead), 0.0)
     assert wrong == found.wrong(agreed)
+
+
+@pytest.mark.parametrize(
+    ("hosts", "agreed"),
+    [("xyzzz", 0.0), ("xxzzz", 7.0), ("zzzzz", DAY)],
+    ids=["three hosts", "two hosts", "one host"],
+)
+def test_the_members_of_a_host_share_one_vote(hosts: str, agreed: float) -> None:
+    """Otherwise one wrong clock outvotes the other hosts as soon as enough processes read it."""
+    found = readings(a=0.0, b=0.0, c=DAY, d=DAY, e=DAY)
+
+    assert agreed == found.agreed(dict(zip(found._ahead, hosts, strict=True)), 7.0)
 
 
 def test_clocks_that_were_not_compared_decide_nothing() -> None:
     """A new coordinator has heard of nobody yet, and is no majority by itself."""
     found = readings(a=2 * DAY)
 
-    assert 7.0 == found.agreed([A, B, C], 7.0)
+    assert 7.0 == found.agreed(apart(A, B, C), 7.0)
 
 
 def test_a_member_that_leaves_keeps_the_time() -> None:
     """It is not among the living any more, and nobody else may be."""
-    assert 7.0 == readings(a=DAY).agreed([], 7.0)
+    assert 7.0 == readings(a=DAY).agreed({}, 7.0)
 
 
 def test_clocks_of_members_that_are_gone_do_not_count() -> None:
     """Only those that live are asked, and told of."""
     found = readings(a=0.0, b=DAY, c=DAY)
 
-    assert 0.0 == found.agreed([A, B], 0.0)
+    assert 0.0 == found.agreed(apart(A, B), 0.0)
     assert {B: DAY} == found.wrong(0.0)
 
 
