@@ -59,6 +59,7 @@ class Timekeeping:
         self._scope = scope
         self._readings = Readings()
         self._has_had_company = False
+        self._has_met_other_host = False
         self._found: tuple[MemberId, float] | None = None
         """The coordinator of the last comparison, and this wall clock's offset from its steady clock."""
         self._wrong_by = 0.0
@@ -113,9 +114,11 @@ class Timekeeping:
             await self._compare()
 
     async def _compare(self) -> None:
+        hosts = {one.id: parse_address(one.address)[0] for one in self._membership.members()}
+        self._has_met_other_host |= len(set(hosts.values())) > 1
         coordinator = self._membership.member(self._partitions.coordinator_id())
         if coordinator is None or coordinator.id == self._me:
-            self._keep_time()
+            self._keep_time(hosts)
             return
         found = self._found
         known = found[1] if found and found[0] == coordinator.id else None
@@ -136,17 +139,18 @@ class Timekeeping:
         self._hlc.observe(answer.hlc, self._clock.wall())
         self._complain(answer.wrong)
 
-    def _keep_time(self) -> None:
+    def _keep_time(self, hosts: Mapping[MemberId, str]) -> None:
         """Set the agreed time to that of most clocks. Only the coordinator does this.
 
-        A member that is left alone keeps the time that it had agreed on with the others.
+        A member or a host that is left alone keeps the time that it had agreed on with the others.
         """
-        live = {one.id: parse_address(one.address)[0] for one in self._membership.members()}
         ahead, agreed = self._clock.ahead_of(self._clock.steady()), self._agreed()
         self._readings.note(self._me, ahead)
-        if len(live) > 1 or not self._has_had_company:
-            agreed = self._readings.agreed(live, agreed)
-        self._has_had_company = self._has_had_company or len(live) > 1
+        voted = self._readings.agreed(hosts, agreed)
+        company = set(hosts.values()) if self._has_met_other_host else hosts
+        if len(company) > 1 or not self._has_had_company:
+            agreed = voted
+        self._has_had_company |= len(hosts) > 1
         self._wrong_by = self._clock.follow(ahead - agreed)
         self._complain(self._readings.wrong(agreed))
 

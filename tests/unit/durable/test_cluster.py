@@ -537,3 +537,27 @@ async def test_a_wrong_clock_that_began_alone_starts_no_run_early(
     await cluster.until(is_settled)
 
     assert [] == steps(events)
+
+
+@on_cluster()
+async def test_several_members_with_one_wrong_clock_start_no_run_early(
+    cluster: Cluster[Code], events: Events
+) -> None:
+    """They neither outvote the other hosts, nor return to their own clock during a split."""
+    wrong, *_ = await cluster.start_all()
+    for number in range(20):
+        await wrong.run(wrong.code.flow.options(key=str(number), delay="1d").submit(0))
+    wrong.process.clock.skew = 10 * 86_400
+    for _ in range(2):
+        await cluster.visit(wrong)
+    await wait(5)
+
+    cluster.isolate(wrong)
+    await cluster.until(lambda: not wrong.owned())
+    await wait(10)
+    assert [] == steps(events)
+    cluster.world.network.heal()
+    await cluster.until(cluster.is_settled)
+    await wait(1)
+
+    assert [] == steps(events)

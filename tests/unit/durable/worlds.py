@@ -198,6 +198,17 @@ class Cluster(Generic[C]):
         """Return the worker that has the latest token of a shard."""
         return max(self.running, key=lambda one: one.owned().get(shard, 0))
 
+    async def visit(self, worker: Worker[C]) -> None:
+        """Start a lite member beside a worker, with the same clock, as a script does."""
+        host = worker.process.host
+        process = self.world.process(f"visitor{self.world.now}", host)
+        process.clock.skew = worker.process.clock.skew
+        config = ClusterConfig.local(
+            bind=f"{host}:0", peers=(Address(f"{host}:7400"),), partition_count=8, data=False
+        )
+        node = Node(config, environment=process.environment())
+        await Worker(process, worker.code).run(node.start())
+
     def isolate(self, worker: Worker[C]) -> None:
         host = worker.process.host
         self.world.network.partition([[host], [one for one in self.hosts if one != host]])
