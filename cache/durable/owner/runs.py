@@ -488,7 +488,8 @@ class Runs:
         run.record.signals = ()  # A timeout can end a parked run, which no signal may start again.
         run.save()
         self._uncount(run)
-        self._forget_later(run, 0.0)
+        if self._workplace.is_worker:  # See `restore`.
+            self._forget_later(run, 0.0)
         self._cancel_placed(run)
         run.wake_watchers()
 

@@ -474,3 +474,31 @@ def test_a_replay_does_not_call_a_task_that_a_deploy_has_made_blocking(
     simulate(old, scenario)
 
     assert ["clean-up"] * ((cause, place) == ("cancel", "step")) == calls
+
+
+def test_a_process_that_is_no_worker_keeps_the_run_that_it_has_cancelled() -> None:
+    """It lacks the task, and would forget the run before a worker could clean up."""
+    app, script, undone = App("local://"), App("local://"), []
+
+    @app.task
+    async def order() -> None:
+        try:
+            await signal("paid")
+        except asyncio.CancelledError:
+            await now()
+            undone.append(call_id())
+            raise
+
+    async def scenario() -> str:
+        run = await order.submit()
+        await wait(1)
+        await app.close()
+        script._location = app._location
+        await script.start(worker=False)
+        await script.run(run.id).cancel()
+        await wait(2 * app.config.keep_finished)
+        await deploy(script, app)
+        await wait(1)
+        return run.id
+
+    assert [simulate(app, scenario)] == undone
