@@ -151,6 +151,7 @@ class Runs:
         record, limit = run.record, self._workplace.config.crashes_max
         record.crashes, record.has_lost_worker = record.crashes + 1, True
         if record.crashes < limit:
+            logger.warning("durable.run_interrupted run=%s: its worker died or hung", record.id)
             self._wait(run, Why.QUEUE, 0.0)
             return
         text = f"its worker died or hung {limit} times while it ran (crashes_max)"

@@ -996,6 +996,22 @@ def test_a_process_that_is_no_worker_does_not_forget_stored_runs() -> None:
     assert {"bill": {"done": 1, "failed": 1}} == simulate(app, scenario)
 
 
+def test_a_run_that_lost_its_worker_is_logged(caplog: pytest.LogCaptureFixture) -> None:
+    """A worker that only hung leaves no other trace, although its tasks ran twice."""
+    app = App("local://")
+    pause = app.task(wait)
+
+    async def scenario() -> None:
+        await pause.options(key="a").submit(5)
+        await wait(1)
+        await crash(app)
+        await wait(1)
+
+    simulate(app, scenario)
+
+    assert ["durable.run_interrupted run=a: its worker died or hung"] == caplog.messages
+
+
 def test_a_process_that_is_no_worker_leaves_a_crash_for_a_worker_to_count() -> None:
     app, command = App("local://", AppConfig(crashes_max=1)), App("local://")
     starts = []
