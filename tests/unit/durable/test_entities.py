@@ -621,3 +621,24 @@ def test_the_fence_of_a_step_admits_the_retry_of_the_worker_that_set_it() -> Non
         return (await run.status()).state
 
     assert "done" == simulate(app, scenario)
+
+
+def test_a_turn_that_outlives_its_ownership_starts_no_run() -> None:
+    """Its run would count toward `waiting_max` for ever, and the retry of the turn would be refused."""
+    app = App("local://", AppConfig(waiting_max=1))
+    notify = app.task(wait)
+
+    class Order(Entity):
+        async def pay(self) -> None:
+            await notify.submit(0)
+            await wait(1)
+
+    orders = app.entity(Order)
+
+    async def scenario() -> None:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(orders["a"].pay())
+            await wait(0.5)
+            await crash(app)
+
+    simulate(app, scenario)

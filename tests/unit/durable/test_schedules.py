@@ -15,7 +15,7 @@ from cache.durable import App, Tick, sleep, token
 from cache.durable.catalog import Schedule
 from cache.durable.store import MemoryStore, ShardWrite
 from cache.errors import ConfigError
-from tests.unit.durable.worlds import crash, elapsed, simulate, simulate_crashes, wait
+from tests.unit.durable.worlds import crash, deploy, elapsed, simulate, simulate_crashes, wait
 
 HOUR = 3600
 
@@ -234,3 +234,24 @@ def test_a_singleton_starts_only_after_a_write_has_confirmed_its_token(
     simulate(app, lambda: wait(5))
 
     assert ["written", "started"] == events[:2]
+
+
+def test_a_changed_schedule_waits_for_the_last_tick_of_the_old_one() -> None:
+    old, new, starts = App("local://"), App("local://"), []
+
+    async def report(tick: Tick) -> None:
+        starts.append(tick.at)
+        await sleep("1h")
+
+    old.cron("* * * * *")(report)
+    new.cron("*/2 * * * *")(report)
+
+    async def scenario() -> None:
+        await wait(90)
+        await deploy(old, new)
+        await wait(600)
+        await new.close()
+
+    simulate(old, scenario)
+
+    assert 1 == len(set(starts))
