@@ -38,7 +38,7 @@ class DeleteHistory:
     """The period for which the cluster has the tombstones of all deletes.
 
     Args:
-        began_at: the instant at which the cluster started.
+        began_at: the instant at which the cluster started; infinite while an empty one awaits its quorum.
         before: seconds before that in which no tombstone was discarded; infinite without earlier runs.
         downtime: the age of the latest dump at the start; 0 without one.
         runs: the earlier runs, according to the latest dump.
@@ -60,12 +60,12 @@ class DeleteHistory:
 
     def reach(self, now: float, lifetime: float) -> float:
         """Return the seconds before `now` for which all tombstones exist, given their `lifetime`."""
-        lived = now - self.began_at
+        lived = max(0.0, now - self.began_at)
         return lived + self.before if lived < lifetime else lifetime
 
     def to_pass_on(self, now: float, lifetime: float, stamp: int) -> tuple[float, Runs]:
         """Return the reach and the runs for a dump that is written `now`, after the timestamp `stamp`."""
-        reach, lived, runs = self.reach(now, lifetime), now - self.began_at, self.runs
+        reach, lived, runs = self.reach(now, lifetime), max(0.0, now - self.began_at), self.runs
         runs = runs._replace(seconds=runs.seconds + self.downtime + lived, lived=runs.lived + lived)
         if runs.lived < lifetime:
             return reach, runs

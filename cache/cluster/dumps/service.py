@@ -24,7 +24,7 @@ import os
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import BinaryIO, Final
 
@@ -383,6 +383,10 @@ class Dumps:
                 await asyncio.sleep(0)
             self._keep(dump, count)
             loaded += count
+        if not loaded and self._history.before == math.inf:
+            # Nothing can be deleted before the quorum is met, and no tombstone can expire.
+            self._history = replace(self._history, began_at=math.inf)
+            self._note_quorum()
         return loaded
 
     def _members_needed(self) -> int:
@@ -575,7 +579,7 @@ class Dumps:
         return self._start, now
 
     async def _until_quorum(self) -> bool:
-        """Wait for the member quorum if this host has dumps that are not loaded; return whether it waited.
+        """Wait for the member quorum if dumps are not loaded yet; return whether it waited.
 
         No owner accepts them before. All timeouts and the delete history restart after the wait, because the
         cluster would otherwise serve without the dumps, or outlive them without having served.
@@ -598,11 +602,18 @@ class Dumps:
         return warn_at > -math.inf
 
     async def _has_unloaded_dumps(self) -> bool:
-        """Return whether this host has dumps that no member has loaded. A member that serves has."""
-        if self._found or not self.others_load():
+        """Return whether this host or another member has dumps that no member has loaded.
+
+        A member that serves has loaded them. A member without data does not wait, because the workers of
+        a host start after the member that represents it.
+        """
+        if self._found or not self._config.data:
             return bool(self._found)
-        answers = await asyncio.gather(*map(self._ask, self._others()))
-        return not any(one is not None and one.stage is Stage.SERVING for one in answers)
+        answers = [one for one in await asyncio.gather(*map(self._ask, self._others())) if one]
+        if any(one.stage is Stage.SERVING for one in answers):
+            return False
+        starting = [one for one in answers if one.stage is Stage.STARTING]
+        return self.others_load() or any(one.is_loading for one in starting)
 
     def _others(self) -> list[Member]:
         local = self._membership.local().id
@@ -671,7 +682,7 @@ class Dumps:
         return StartProgress(
             stage=Stage.DUMPING if is_leaving and self._lost_since_leaving() else stage,
             is_loading=bool(self._found) or may_dump,
-            lived=self._clock.monotonic() - self._history.began_at,
+            lived=max(NEVER, self._clock.monotonic() - self._history.began_at),
             before=history.before,
             downtime=history.downtime,
             was_last=len(self._owned) >= self._config.partition_count,
@@ -711,7 +722,9 @@ class Dumps:
             now = self._clock.monotonic()
             if known := [answer for answer in answers if answer.lived < math.inf]:
                 one = known[0]
-                self._history = DeleteHistory(now - one.lived, one.before, one.downtime, one.runs)
+                began_at = math.inf if one.lived == NEVER else now - one.lived
+                self._history = DeleteHistory(began_at, one.before, one.downtime, one.runs)
+                self._note_quorum()
             elif len(answers) == len(others) and (
                 is_late or knows_last_run([self._progress(), *answers])
             ):
@@ -749,8 +762,10 @@ class Dumps:
                     await self._bring()
 
     def _note_quorum(self) -> None:
-        if self._quorum_at == math.inf and self._membership.standing().has_quorum:
-            self._quorum_at = self._clock.monotonic()
+        if self._membership.standing().has_quorum:
+            now = self._clock.monotonic()
+            self._quorum_at = min(self._quorum_at, now)
+            self._history = replace(self._history, began_at=min(self._history.began_at, now))
 
     def discard_copied(self) -> None:
         """Remove the loaded dumps once their entries have as many replicas as possible.

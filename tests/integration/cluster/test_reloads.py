@@ -410,3 +410,34 @@ def test_a_host_waits_again_if_the_quorum_is_lost_before_its_dump_is_loaded(tmp_
         "tombstone_lifetime": 10.0,
     }
     run_cluster(scenario, size=0, partition_count=2, member_quorum=2, **timeouts)
+
+
+@pytest.mark.parametrize("order", [(0, 1, 2), (1, 0, 2)])
+def test_a_host_without_a_dump_costs_no_dump_below_the_member_quorum(
+    tmp_path: Path, order: tuple[int, ...], caplog: pytest.LogCaptureFixture
+) -> None:
+    """Host 0 was killed before the full stop. The last host starts after all timeouts of a start."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await add_hosts(cluster, tmp_path, 3)
+        await cluster.member(0).map("shop").set("n", 100)
+        peers = tuple(member.address for member in cluster.members)
+        await cluster.kill(0)
+        await asyncio.gather(*map(cluster.remove_member, (1, 2)))
+
+        starts = {}
+        for index, delay in zip(order, (2.0, 8.0, 0.0), strict=True):
+            starts[index] = asyncio.ensure_future(cluster.restart(index, peers=peers))
+            await cluster.sleep(delay)
+        assert starts[0].done() == (order[0] == 0), "it waits with a host that has a dump"
+        await asyncio.gather(*starts.values())
+
+        assert 101 == await cluster.member(2).map("shop").incr("n")
+
+    timeouts: dict[str, Any] = {
+        "join_timeout": 1.0,
+        "leave_timeout": 1.0,
+        "tombstone_lifetime": 5.0,
+    }
+    run_cluster(scenario, size=0, partition_count=2, member_quorum=3, **timeouts)
+    assert "rpc.malformed" not in caplog.text
