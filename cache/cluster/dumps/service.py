@@ -530,10 +530,11 @@ class Dumps:
             self._stage = Stage.SERVING
             return
         config, has_loaded = self._config, self._history.is_known
-        start, started_at = self._begin_start()
+        known = [member.id for member in self._others()]  # Later ones may have formed a cluster.
+        start, started_at = self._begin_start(known)
         while True:
             if not (has_loaded or start.is_ordinary_join) and await self._until_quorum():
-                start, started_at = self._begin_start()
+                start, started_at = self._begin_start(known)
             is_late = self._clock.monotonic() >= started_at + config.join_timeout
             await self._ask_others(is_late=is_late)
             self.find()  # After the requests, because members that are gone by now have dumped.
@@ -565,12 +566,12 @@ class Dumps:
         if self._folder is not None:
             self._replication.scope.spawn(self._watch_folder(), name="dumps")
 
-    def _begin_start(self) -> tuple[Start, float]:
+    def _begin_start(self, known: Sequence[MemberId]) -> tuple[Start, float]:
         """Return a start whose timeouts count from now, and this instant."""
         config, now = self._config, self._clock.monotonic()
         self._start = Start(
             self._replication.member,
-            known=[member.id for member in self._others()],
+            known=known,
             partition_count=config.partition_count,
             is_only_host=self._is_only_host,
             absent_deadline=now + config.join_timeout,

@@ -441,3 +441,25 @@ def test_a_host_without_a_dump_costs_no_dump_below_the_member_quorum(
     }
     run_cluster(scenario, size=0, partition_count=2, member_quorum=3, **timeouts)
     assert "rpc.malformed" not in caplog.text
+
+
+def test_a_host_that_meets_the_member_quorum_by_a_merge_waits_for_the_entries(
+    tmp_path: Path,
+) -> None:
+    """Both hosts start before the network is up. Host 1 handed over everything, so its dump is empty."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await add_hosts(cluster, tmp_path, 2)
+        await cluster.member(0).map("shop").set("n", 100)
+        peers = tuple(member.address for member in cluster.members)
+        for index in (1, 0):
+            await cluster.remove_member(index)
+        cluster.partition([0], [1])
+        empty = asyncio.ensure_future(cluster.restart(1, peers=peers))
+        await cluster.sleep(0.5)
+        await cluster.restart(0, peers=peers)
+        cluster.heal()
+
+        assert 101 == await (await empty).map("shop").incr("n")
+
+    run_cluster(scenario, size=0, partition_count=2, member_quorum=2, join_timeout=1.0)
