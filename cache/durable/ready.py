@@ -43,11 +43,15 @@ process from being a child of the command, which may wait for all its children.
 
 @dataclass(frozen=True, slots=True)
 class CommandResult:
-    """The outcome of `shell`. A negative exit code is the number of the signal that ended the command."""
+    """The outcome of `shell`. A negative exit code is the number of the signal that ended the command.
+
+    `stdout` and `stderr` each hold the last 256 KiB as text. `truncated` is true if either was longer.
+    """
 
     exit_code: int
     stdout: str
     stderr: str
+    truncated: bool = False
 
 
 class CommandError(Exception):
@@ -105,10 +109,10 @@ async def shell(
             raise TimeoutError(f"the command took over timeout={limit:g} s") from None
         finally:
             await _stop(process)
-    result = CommandResult(code, *(tail.decode(errors="replace") for tail in tails))
+    output, errors = (tail[-OUTPUT_BYTES_MAX:].decode(errors="replace") for tail in tails)
     if check and code:
-        raise CommandError(code, result.stderr)
-    return result
+        raise CommandError(code, errors)
+    return CommandResult(code, output, errors, truncated=max(map(len, tails)) > OUTPUT_BYTES_MAX)
 
 
 async def _stop(process: asyncio.subprocess.Process) -> None:
@@ -135,7 +139,7 @@ def _capture(tail: bytearray) -> Iterator[int]:
     def read() -> None:
         with suppress(BlockingIOError):
             tail.extend(os.read(source, PIPE_BYTES_MAX))
-            del tail[:-OUTPUT_BYTES_MAX]
+            del tail[: -OUTPUT_BYTES_MAX - 1]  # One more byte shows that the output was longer.
 
     with FileIO(source), FileIO(sink, "w"):
         os.set_blocking(source, False)

@@ -362,6 +362,14 @@ async def test_only_the_end_of_a_long_output_is_kept() -> None:
     assert "end\n".rjust(OUTPUT_BYTES_MAX, "\0") == done.stdout
 
 
+@pytest.mark.parametrize("stream", [1, 2])
+@pytest.mark.parametrize("excess", [0, 1])
+async def test_a_result_says_whether_output_was_dropped(stream: int, excess: int) -> None:
+    done = await shell(f"head -c {OUTPUT_BYTES_MAX + excess} /dev/zero >&{stream}")
+
+    assert (OUTPUT_BYTES_MAX, excess > 0) == (len(done.stdout + done.stderr), done.truncated)
+
+
 @pytest.mark.parametrize("reaction", ["exit", ":"])
 async def test_a_cancelled_command_gets_sigterm_and_then_sigkill(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, reaction: str
