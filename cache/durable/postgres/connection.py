@@ -30,8 +30,13 @@ Row = tuple[Any, ...]  # Any: the columns of a statement
 BYTES_PER_SECOND_MIN: Final = 500_000
 """The slowest rate at which a large statement may reach the server. Below it, each repetition would fail."""
 
-IDLE_TIMEOUT_VERSION: Final = 140_000
-"""The first version of PostgreSQL that can close idle sessions."""
+NO_TIMEOUTS: Final = (
+    "SELECT set_config(name, '0', false) FROM pg_settings"
+    " WHERE name IN ('idle_session_timeout', 'statement_timeout', 'transaction_timeout')"
+)
+"""Turns off those of these limits that the server has. Other members take a closed connection for a crash,
+and a large read or write would exceed a fixed time in each repetition.
+"""
 
 HOST_TIMEOUT: Final = 2
 """Default seconds for connecting to each of several addresses. It is the least that psycopg accepts."""
@@ -164,10 +169,7 @@ class Database:
                 "SELECT set_config('synchronous_commit', 'on', false)"
                 " WHERE current_setting('synchronous_commit') = 'off'"
             )
-            settings = [isolation, patience, flush, KEEPALIVES]
-            if connection.info.server_version >= IDLE_TIMEOUT_VERSION:
-                # Other members take a closed connection for a crash.
-                settings.append("SET idle_session_timeout = 0")
+            settings = [isolation, patience, flush, KEEPALIVES, NO_TIMEOUTS]
             await self._run(connection, "; ".join(settings), None, self._timeout)
         except BaseException:
             await connection.close()

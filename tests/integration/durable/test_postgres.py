@@ -356,6 +356,7 @@ async def test_a_database_without_an_encoding_works(postgres: Postgres) -> None:
     [
         ("default_transaction_isolation", "serializable", "read committed"),
         ("idle_session_timeout", "10min", "0"),
+        ("statement_timeout", "30s", "0"),
         ("tcp_keepalives_idle", "7200", "30"),
     ],
 )
