@@ -57,7 +57,8 @@ class Caller:
             )
         if member.loop is not asyncio.get_running_loop():
             raise WrongLoopError(
-                "the app runs on another event loop; use SyncApp(app) in this thread"
+                "the app runs on another event loop; use SyncApp(app), as in jobs.submit(task, …)."
+                " In async code, write `await asyncio.to_thread(jobs.submit, task, …)`"
             )
         return member
 

@@ -36,7 +36,9 @@ NAME_LENGTH_MAX: Final = 256
 
 def check_name(what: str, name: object, *, length_max: int = NAME_LENGTH_MAX) -> str:
     """Return `name`, or raise `ConfigError` unless it is printable text of a permitted length."""
-    if not (isinstance(name, str) and 0 < len(name) <= length_max and name.isprintable()):
+    if not isinstance(name, str):
+        raise ConfigError(f"{what}={name!r:.300}: must be a str")
+    if not (0 < len(name) <= length_max and name.isprintable()):
         raise ConfigError(f"{what}={name!r:.300}: must be 1 to {length_max} printable characters")
     return name
 

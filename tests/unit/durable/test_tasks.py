@@ -39,7 +39,14 @@ from cache.durable import (
 )
 from cache.durable.store import Contents, MemoryStore, ShardWrite, shard_of
 from cache.durable.values import digest_of
-from cache.errors import CacheError, ClosedError, CodecError, ConfigError, OverloadedError
+from cache.errors import (
+    CacheError,
+    ClosedError,
+    CodecError,
+    ConfigError,
+    OverloadedError,
+    WrongLoopError,
+)
 from tests.unit.durable.worlds import crash, deploy, elapsed, simulate, simulate_crashes, wait
 
 
@@ -190,6 +197,28 @@ def test_submitting_a_method_of_an_entity_names_the_remedy() -> None:
 
     with pytest.raises(UsageError, match=r"jobs\.call"):
         SyncApp(app).submit(method)
+
+
+async def test_a_submit_from_another_event_loop_names_a_remedy_that_works() -> None:
+    """An async view of Flask has a loop of its own, on which a `SyncApp` must not block either."""
+    app = App("local://")
+    job = app.task(lambda: 7, name="job")
+
+    async def view() -> int:
+        with pytest.raises(WrongLoopError, match=r"asyncio\.to_thread\(jobs\.submit"):
+            await job.submit()
+        run = await asyncio.to_thread(SyncApp(app).submit, job)
+        return await asyncio.to_thread(run.result)
+
+    async with app:
+        assert 7 == await asyncio.to_thread(asyncio.run, view())
+
+
+def test_a_number_as_a_key_is_refused_for_its_type() -> None:
+    row_id: Any = 17
+
+    with pytest.raises(ConfigError, match="key=17: must be a str"):
+        App("local://").task(lambda: None, name="job").options(key=row_id)
 
 
 def test_a_task_whose_result_type_cannot_be_stored_has_no_effect() -> None:
