@@ -6,6 +6,7 @@ import itertools
 from collections.abc import Iterable
 from typing import Final
 
+import msgpack
 import msgspec
 
 from cache.cluster.consistent.state.commands import COST, STATE_BYTES_MAX, StructureKind
@@ -22,28 +23,11 @@ def encode_array(items: Iterable[object], count: int) -> msgspec.Raw:
 
     Working in pieces lets other threads run while a large state is encoded.
     """
-    iterator, pieces = iter(items), [_array_head(count)]
+    array_head = msgpack.Packer().pack_array_header
+    iterator, pieces = iter(items), [array_head(count)]
     while piece := list(itertools.islice(iterator, PIECE)):
-        pieces.append(_ENCODER.encode(piece)[len(_array_head(len(piece))) :])
+        pieces.append(_ENCODER.encode(piece)[len(array_head(len(piece))) :])
     return msgspec.Raw(b"".join(pieces))
-
-
-def _array_head(count: int) -> bytes:
-    """Return the MessagePack header of a list of `count` items."""
-    if count < 1 << 4:
-        return bytes((0x90 | count,))
-    if count < 1 << 16:
-        return b"\xdc" + count.to_bytes(2, "big")
-    return b"\xdd" + count.to_bytes(4, "big")
-
-
-def map_head(count: int) -> bytes:
-    """Return the MessagePack header of a dict of `count` items."""
-    if count < 1 << 4:
-        return bytes((0x80 | count,))
-    if count < 1 << 16:
-        return b"\xde" + count.to_bytes(2, "big")
-    return b"\xdf" + count.to_bytes(4, "big")
 
 
 def topic_of(kind: StructureKind, name: bytes, key: bytes = b"") -> bytes:
