@@ -102,11 +102,8 @@ class Plan:
         )
         if settings.key is None and self.root is not None:
             keys.claim_name(Definition(function, settings.storage), inner)
-        self.bind, self.key, self.spelling_tags = (
-            self._arguments.bind,
-            keys.make,
-            keys.spelling_tags,
-        )
+        self.bind, self.key = self._arguments.bind, keys.make
+        self.spelling_tags = keys.spelling_tags
         self._tags = [Template("tags", tag, self._arguments) for tag in settings.tags]
         self.copy = partial(self._arguments.copy, set(keys.names))
         """Copies the lists, dicts and sets among the arguments that are part of the key."""

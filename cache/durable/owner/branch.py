@@ -256,8 +256,8 @@ class Branch(Frame):
                 await self._keep_previous_failure()
                 step = Step(execution, place, record)
                 if has_waited or execution.mode is Mode.CLEANUP:
-                    # `_has_waited` gives the first reason. The second is that the replay of a clean-up
-                    # must find the cancellation, and must notice if it cleans up in another way.
+                    # See `_has_waited`. The replay of a clean-up also needs this record: it must find the
+                    # cancellation, and must notice if it cleans up in another way.
                     step.save()
                     await execution.commit()
                 outcome = await work(step)

@@ -25,6 +25,12 @@ from tests.simulations.reloads import simulated
 
 COUNTERS = {f"counter-{number}": 1 for number in range(30)}
 
+SHORT_TIMEOUTS: dict[str, Any] = {
+    "join_timeout": 1.0,
+    "leave_timeout": 1.0,
+    "tombstone_lifetime": 10.0,
+}
+
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
@@ -326,12 +332,7 @@ def test_hosts_below_the_member_quorum_keep_their_dumps(tmp_path: Path, delay: f
         for index in range(2):
             node_of(cluster, index)._services.dumps.close()
 
-    timeouts: dict[str, Any] = {
-        "join_timeout": 1.0,
-        "leave_timeout": 1.0,
-        "tombstone_lifetime": 10.0,
-    }
-    run_cluster(scenario, size=0, partition_count=2, member_quorum=2, **timeouts)
+    run_cluster(scenario, size=0, partition_count=2, member_quorum=2, **SHORT_TIMEOUTS)
 
 
 def test_the_last_host_keeps_its_loaded_dump_until_the_member_quorum_is_met(tmp_path: Path) -> None:
@@ -404,12 +405,7 @@ def test_a_host_waits_again_if_the_quorum_is_lost_before_its_dump_is_loaded(tmp_
         for index in range(2):
             node_of(cluster, index)._services.dumps.close()
 
-    timeouts: dict[str, Any] = {
-        "join_timeout": 1.0,
-        "leave_timeout": 1.0,
-        "tombstone_lifetime": 10.0,
-    }
-    run_cluster(scenario, size=0, partition_count=2, member_quorum=2, **timeouts)
+    run_cluster(scenario, size=0, partition_count=2, member_quorum=2, **SHORT_TIMEOUTS)
 
 
 @pytest.mark.parametrize("order", [(0, 1, 2), (1, 0, 2)])
