@@ -84,6 +84,12 @@ DURABLE_MUTATIONS: Final[tuple[Mutation, ...]] = (
         "durable: an evicted member keeps its tokens", "shards:_remove", never("owner"), SHARDS
     ),
     Mutation(
+        "durable: the write of an evicted member is acknowledged",
+        "RaftStore._write",
+        returns("()", "writes"),
+        f"{UNIT}/test_cluster.py",
+    ),
+    Mutation(
         "durable: a worker without its store keeps its shards",
         "ClaimingStore._lapse",
         skip("update"),

@@ -12,7 +12,8 @@ import pytest
 
 from cache.cluster import LimitsConfig
 from cache.durable import App, AppConfig, Entity, call_id, signal, token
-from cache.durable.store import SHARD_COUNT, shard_of
+from cache.durable.errors import FencedError
+from cache.durable.store import SHARD_COUNT, ShardWrite, shard_of
 from cache.errors import ConfigError, IndeterminateError, NoQuorumError, OverloadedError
 from tests.simulations.work import run_seed
 from tests.unit.durable.worlds import Cluster, Worker, simulate_cluster, wait
@@ -323,9 +324,14 @@ async def test_an_app_that_closes_leaves_its_node_running(
 ) -> None:
     one, two, _three = await cluster.start_all()
     await one.run(one.code.counter.add(1))
+    member = two.code.app._caller.member
+    assert member is not None
+    late = ShardWrite(*min(two.owned().items()), {b"late": b""})
 
     for worker in (one, two):
         await worker.run(worker.code.app.close())
+    with pytest.raises(FencedError):  # The group has evicted that member, although its node runs.
+        await two.run(member.store.write([late]))
     await one.run(one.code.app.start())
 
     assert 2 == await one.run(one.code.counter.add(1))
