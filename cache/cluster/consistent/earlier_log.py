@@ -7,6 +7,7 @@ and ids would restart unnoticed.
 from __future__ import annotations
 
 import re
+import socket
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -17,7 +18,7 @@ from cache.cluster.raft.founding import group_count
 from cache.errors import UnavailableError
 
 RAFT_USED: Final = "raft.used"
-"""Marks a host that has used Raft, and lists the `peers` of that time and the name of the host's member.
+"""Marks a host that has used Raft, and lists the `peers` of that time and then `member@hostname`.
 
 The host's store proves nothing, because it exists even if it is never used.
 """
@@ -49,14 +50,16 @@ def reject_earlier_log(folder: Path, peers: Sequence[str], name: str) -> None:
         with suppress(OSError):  # The other hosts can serve locks while this disk is full.
             mark.touch(0o600)
             words = mark.read_text(errors="replace").split()
-            earlier = [word for word in words if ":" in word]  # A member's name has no colon.
+            earlier = [word for word in words if ":" in word]  # The last word has no colon.
             if earlier and set(earlier).isdisjoint(peers):
                 raise _changed_peers(f"with peers={','.join(earlier)}", mark)
-            for former in set(words) - {*earlier, name}:
-                if former in map(name_of, peers) or name in map(name_of, earlier):
-                    raise _changed_peers(f"as another entry of `peers` ({former})", mark)
-            if words != [*peers, name]:
-                mark.write_text("\n".join([*peers, name]))
+            former, _, writer = (words[-1] if words else "").partition("@")
+            is_passed_on = former in map(name_of, peers) or name in map(name_of, earlier)
+            # Containers that share a volume have other entries too, but each finds its log there.
+            if writer == socket.gethostname() and former != name and is_passed_on:
+                raise _changed_peers(f"as another entry of `peers` ({former})", mark)
+            if words != (current := [*peers, f"{name}@{socket.gethostname()}"]):
+                mark.write_text("\n".join(current))
 
 
 def _changed_peers(setting: str, files: Path) -> UnavailableError:

@@ -365,7 +365,7 @@ def lan() -> Iterator[Lan]:
 def on_host(lan: Lan, address: str, folder: Path) -> Sequence[str]:
     """Return what runs a command on a host: it has a network, a boot id and a runtime folder of its own."""
     own = folder / address
-    own.mkdir()
+    own.mkdir(mode=0o700)  # A runtime folder that others can read is ignored.
     (own / "boot_id").write_text(address)
     script = (
         f"mount --bind {own}/boot_id /proc/sys/kernel/random/boot_id && "

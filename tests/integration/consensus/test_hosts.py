@@ -8,6 +8,7 @@ import tempfile
 from collections.abc import Iterator
 from contextlib import AsyncExitStack
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -88,6 +89,18 @@ async def test_hosts_that_pass_addresses_on_restart_no_counter_unnoticed(
     async with host(2, new) as node:
         with pytest.raises(UnavailableError, match="not carried over"):
             node.consistent.counter("c")
+
+
+async def test_containers_with_other_entries_may_share_a_volume(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    port = free_port()
+    config = worker(folder, 1, [f"127.0.0.{one}:{port}" for one in (1, 2)]).config
+
+    for number in (1, 2, 1):
+        monkeypatch.setattr("socket.gethostname", mock.Mock(return_value=f"container{number}"))
+        async with Node(config.with_changes(bind=f"127.0.0.{number}:0")) as node:
+            node.consistent.counter("c")  # It must not raise.
 
 
 async def test_two_applications_cannot_share_the_address_of_a_host(folder: Path) -> None:
