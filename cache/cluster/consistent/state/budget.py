@@ -6,7 +6,6 @@ import itertools
 from collections.abc import Iterable
 from typing import Final
 
-import msgpack
 import msgspec
 
 from cache.cluster.consistent.state.commands import COST, STATE_BYTES_MAX, StructureKind
@@ -23,11 +22,29 @@ def encode_array(items: Iterable[object], count: int) -> msgspec.Raw:
 
     Working in pieces lets other threads run while a large state is encoded.
     """
-    array_head = msgpack.Packer().pack_array_header
-    iterator, pieces = iter(items), [array_head(count)]
+    iterator, pieces = iter(items), [_array_head(count)]
     while piece := list(itertools.islice(iterator, PIECE)):
-        pieces.append(_ENCODER.encode(piece)[len(array_head(len(piece))) :])
+        pieces.append(_ENCODER.encode(piece)[len(_array_head(len(piece))) :])
     return msgspec.Raw(b"".join(pieces))
+
+
+def _array_head(count: int) -> bytes:
+    """Return the MessagePack header of a list of `count` items."""
+    return _head(count, fixed=0x90, short=b"\xdc", long=b"\xdd")
+
+
+def map_head(count: int) -> bytes:
+    """Return the MessagePack header of a dict of `count` items."""
+    return _head(count, fixed=0x80, short=b"\xde", long=b"\xdf")
+
+
+def _head(count: int, *, fixed: int, short: bytes, long: bytes) -> bytes:
+    """Write a header without a `msgpack.Packer`, which allocates 256 KiB and is not safe to share."""
+    if count < 1 << 4:
+        return bytes((fixed | count,))
+    if count < 1 << 16:
+        return short + count.to_bytes(2, "big")
+    return long + count.to_bytes(4, "big")
 
 
 def topic_of(kind: StructureKind, name: bytes, key: bytes = b"") -> bytes:

@@ -11,11 +11,10 @@ import itertools
 from collections.abc import Iterator
 from typing import Final
 
-import msgpack
 import msgspec
 from msgspec.structs import replace
 
-from cache.cluster.consistent.state.budget import StateBudget
+from cache.cluster.consistent.state.budget import StateBudget, map_head
 from cache.cluster.consistent.state.commands import (
     BATCH_BYTES_MAX,
     COST,
@@ -214,7 +213,6 @@ class Shards:
         self, heads: list[tuple[bytes, bytes, list[int]]], piece_bytes: int
     ) -> Iterator[bytes]:
         """Yield the frozen records, and thaw each shard as soon as it is encoded."""
-        map_head = msgpack.Packer().pack_map_header
         piece, encode_into = bytearray(map_head(len(heads))), _ENCODER.encode_into
         for name, head, shards in heads:
             piece += head + map_head(len(shards))

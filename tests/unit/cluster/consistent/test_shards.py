@@ -235,4 +235,4 @@ def test_a_step_of_a_snapshot_encodes_a_bounded_number_of_records(
 
     assert count == sum(counts)
     assert max(counts) <= 4096 // value_bytes + 1
-    assert peak_bytes < 400_000  # The buffer of a `msgpack.Packer` takes 256 KiB.
+    assert peak_bytes < 100_000
