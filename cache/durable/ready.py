@@ -188,7 +188,7 @@ async def http(
     Raises:
         HttpError: the status is 500 or above, 408, 409, 425 or 429. The task is retried.
         HttpClientError: the status is another one of 400 or above.
-        TooLargeError: another response is over 1 MiB.
+        TooLargeError: a response with a status below 400 is over 1 MiB.
         TimeoutError, aiohttp.ClientError: no response arrived. The task is retried.
     """
     import aiohttp  # noqa: PLC0415  # heavy

@@ -582,8 +582,8 @@ class Dumps:
     async def _until_quorum(self) -> bool:
         """Wait for the member quorum if dumps are not loaded yet; return whether it waited.
 
-        No owner accepts them before. All timeouts and the delete history restart after the wait, because the
-        cluster would otherwise serve without the dumps, or outlive them without having served.
+        No owner accepts them below the quorum. All timeouts and the delete history restart after the wait.
+        Otherwise the cluster would serve without the dumps, or outlive them without having served.
         """
         warn_at = -math.inf
         while not (standing := self._membership.standing()).has_quorum:
