@@ -39,6 +39,9 @@ the cancellation, because a replay is cancelled only when it reaches a step with
 ATTEMPTS_KEPT: Final = 10
 """Number of a step's latest attempts that its record shows."""
 
+REFUSALS_MAX: Final = 10
+"""Number of refused steps at which a branch counts as a loop. Nested handlers request fewer."""
+
 
 async def execute(execution: Execution) -> Outcome:
     """Run the body of an execution in the current task."""
@@ -109,6 +112,7 @@ class Branch(Frame):
         "_mark",
         "_origin",
         "_prefix",
+        "_refusals",
         "_task",
         "_tasks",
         "execution",
@@ -137,7 +141,7 @@ class Branch(Frame):
         assert self._task is not None
         self._tasks = {self._task, *tasks}
         """The asyncio tasks of the enclosing branches, and of this one."""
-        self._count = 0
+        self._count = self._refusals = 0
         self._cancellations = self._task.cancelling()
         """Number of the task's cancellations before this branch began. A clean-up step begins after one."""
         self._is_interrupted = False
@@ -245,7 +249,7 @@ class Branch(Frame):
     ) -> Any:
         """Return the recorded result of the next step, or raise its error. Run it first if it has neither."""
         execution = self.execution
-        place, record = self._next(kind, name, digest)
+        place, record = await self._next(kind, name, digest)
         if not record.has_ended:
             has_waited = self._has_waited and execution.mode is Mode.FORWARD
             try:
@@ -308,8 +312,12 @@ class Branch(Frame):
             run.record.crashes = 0
             run.save()
 
-    def _next(self, kind: StepKind, name: str, digest: int) -> tuple[str, StepRecord]:
-        """Return the place and the record of the next step, after checking that it may be made."""
+    async def _next(self, kind: StepKind, name: str, digest: int) -> tuple[str, StepRecord]:
+        """Return the place and the record of the next step, after checking that it may be made.
+
+        A refusal does not yield, so a loop that catches it would block the event loop for ever. Such a
+        loop fails its run. It is slowed down if it also catches `CancelledError`.
+        """
         execution, run = self.execution, self.execution.run
         if asyncio.current_task() is not self._task:
             raise UsageError(
@@ -317,6 +325,18 @@ class Branch(Frame):
                 " cannot find it; use cache.durable.gather instead of asyncio's gather, tasks or wait_for,"
                 " and make steps outside to_thread"
             )
+        try:
+            return self._advance(kind, name, digest)
+        except (TooLargeError, UsageError, asyncio.CancelledError) as error:
+            self._refusals += 1
+            if self._refusals >= REFUSALS_MAX:
+                if isinstance(error, Exception):
+                    execution.halt(Failure.of(error))
+                await asyncio.sleep(1)
+            raise
+
+    def _advance(self, kind: StepKind, name: str, digest: int) -> tuple[str, StepRecord]:
+        execution, run = self.execution, self.execution.run
         execution.check()
         self._check_not_interrupted(name)
         place, self._count = self.next_place, self._next_number
@@ -446,7 +466,7 @@ class Branch(Frame):
     async def gather(self, coroutines: Sequence[Coroutine[Any, Any, T]]) -> list[T]:
         """Run coroutines concurrently, each in its own branch. Raise the first error after all have ended."""
         execution, origin = self.execution, _location() or self._origin
-        place, record = self._next(StepKind.GATHER, "gather", len(coroutines))
+        place, record = await self._next(StepKind.GATHER, "gather", len(coroutines))
         if is_new := not record.has_ended:
             record.result = b""
             execution.run.save_step(place, record)

@@ -2080,3 +2080,49 @@ def test_a_failed_task_group_does_not_turn_a_later_error_into_a_cancellation() -
         await (await flow.submit()).result()
 
     simulate(app, scenario)
+
+
+@pytest.mark.parametrize(("limit", "error"), [(None, TooLargeError), (1, UsageError)])
+def test_a_loop_that_catches_the_refusals_of_its_steps_fails_its_run(
+    limit: int | None, error: type[Exception]
+) -> None:
+    """A refusal does not yield, so an endless loop would block the worker's event loop."""
+    app = App("local://", AppConfig(steps_max=5))
+
+    @app.task
+    async def poll() -> None:
+        for _ in range(100):
+            with suppress(Exception):
+                async with asyncio.timeout(limit):
+                    await sleep("1m")
+
+    async def scenario() -> object:
+        with pytest.raises(TaskFailedError) as caught:
+            await (await poll.submit()).result()
+        return type(caught.value.__cause__)
+
+    assert error is simulate(app, scenario)
+
+
+def test_a_loop_that_catches_the_loss_of_its_run_does_not_block_the_event_loop() -> None:
+    app, ends = App("local://"), list[str]()
+
+    @app.task
+    async def listen() -> None:
+        for _ in range(20):
+            with suppress(BaseException):
+                await signal("stop")
+                ends.append("successor")
+                return
+        ends.append("loop")
+
+    async def scenario() -> None:
+        run = await listen.submit()
+        await wait(1)
+        await crash(app)
+        await run.send("stop")
+        await wait(60)
+
+    simulate(app, scenario)
+
+    assert ["successor", "loop"] == ends
