@@ -419,7 +419,9 @@ class Runs:
         record, spec = run.record, execution.spec
         if record.state is RunState.CANCELLED:
             self._end_cleanup(run)
-            if isinstance(outcome, Changed):
+            if isinstance(outcome, Failure):
+                warn_of_cleanup(run, f"it failed\n{outcome.trace}{outcome}")
+            elif isinstance(outcome, Changed):
                 warn_of_cleanup(run, outcome.difference)
                 if execution.mode is Mode.REPLAY:  # The next owner may have code that matches.
                     record.needs_cleanup, record.difference = True, outcome.difference

@@ -502,3 +502,31 @@ def test_a_process_that_is_no_worker_keeps_the_run_that_it_has_cancelled() -> No
         return run.id
 
     assert [simulate(app, scenario)] == undone
+
+
+def test_a_clean_up_that_fails_is_logged(caplog: pytest.LogCaptureFixture) -> None:
+    """The status of a cancelled run does not show the error."""
+    app = App("local://")
+
+    @app.task(retries=0)
+    async def refund() -> None:
+        raise OSError("the bank is down")
+
+    @app.task
+    async def order() -> None:
+        try:
+            await sleep("1d")
+        finally:
+            await refund()
+
+    async def scenario() -> None:
+        run = await order.options(key="o").submit()
+        await wait(1)
+        await run.cancel()
+        await wait(1)
+
+    simulate(app, scenario)
+
+    first, *_, last = caplog.messages[-1].splitlines()
+    assert "durable.cleanup_incomplete run=o task=order: it failed" == first
+    assert "OSError: the bank is down" == last
