@@ -39,11 +39,14 @@ class Threads:
 
     async def call(self, function: Callable[[], R], context: Context) -> R:
         """Return the result of `function`. After a cancellation its thread runs on, and stays reserved."""
-        loop = asyncio.get_running_loop()
+        loop, timeouts = asyncio.get_running_loop(), list[TimeoutError]()
 
         def run() -> R:
             try:
                 return context.run(function)
+            except TimeoutError as error:  # asyncio passes on a copy, which has no traceback.
+                timeouts.append(error)
+                raise
             except (StopIteration, GeneratorExit, KeyboardInterrupt) as error:
                 # These would end the awaiting coroutine or its event loop, instead of failing the run.
                 raise RuntimeError(f"the task raised {type(error).__name__}") from error
@@ -56,7 +59,9 @@ class Threads:
         except RuntimeError:
             self._room.release()
             raise
-        return await result
+        with suppress(TimeoutError):
+            return await result
+        raise timeouts.pop()
 
 
 class _OwnThread(Executor):

@@ -806,6 +806,24 @@ def test_no_exception_of_a_thread_stops_the_worker_or_hangs_the_run(
     assert f"RuntimeError: the task raised {kind.__name__}" == simulate(app, scenario)
 
 
+async def test_a_timeout_error_of_a_thread_keeps_its_traceback(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    """Every socket timeout is one. Only a real event loop replaces it by a copy."""
+    app = App("local://")
+
+    @app.task(retries=0)
+    def fetch() -> None:
+        raise TimeoutError("timed out")
+
+    async with app:
+        with pytest.raises(TaskFailedError):
+            await (await fetch.submit()).result()
+
+    expected = ['    raise TimeoutError("timed out")', "TimeoutError: timed out"]
+    assert expected == caplog.messages[-1].splitlines()[-2:]
+
+
 @pytest.mark.parametrize("oddity", ["lazy attribute", "no module", "numeric attribute"])
 def test_an_exception_that_is_hard_to_store_still_fails_its_run(oddity: str) -> None:
     app = App("local://")
