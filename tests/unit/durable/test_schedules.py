@@ -71,6 +71,24 @@ def test_one_tick_runs_at_a_time() -> None:
     assert [(23, 0), (1, 1), (4, 2)] == ticks
 
 
+def test_a_call_by_hand_takes_turns_with_the_ticks_if_its_key_names_the_task() -> None:
+    app, starts = App("local://"), list[float]()
+
+    @app.cron("* * * * *")
+    async def report(tick: Tick) -> None:
+        starts.append(elapsed())
+        await wait(30)
+
+    async def scenario() -> None:
+        await wait(45)
+        await report.options(key="report::by-hand").submit(Tick(datetime(2023, 1, 1, tzinfo=UTC)))
+        await wait(30)
+
+    simulate(app, scenario)
+
+    assert [40, 70] == starts
+
+
 def test_failed_ticks_that_are_retried_execute_one_at_a_time() -> None:
     app, events = App("local://"), list[str]()
 

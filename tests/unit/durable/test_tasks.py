@@ -824,6 +824,29 @@ async def test_a_timeout_error_of_a_thread_keeps_its_traceback(
     assert expected == caplog.messages[-1].splitlines()[-2:]
 
 
+def test_a_deploy_that_adds_a_queue_affects_only_new_runs() -> None:
+    """The docs warn of this: the stored runs keep their ids, and have no limit."""
+    old, new, starts = App("local://"), App("local://"), list[tuple[str, float]]()
+
+    async def mail() -> None:
+        starts.append((call_id(), elapsed()))
+        await wait(1)
+
+    before, after = old.task(mail), new.task(mail, concurrency=1)
+
+    async def scenario() -> None:
+        for key in "ab":
+            await before.options(key=key, delay=10).submit()
+        await deploy(old, new)
+        await after.options(key="a").submit()
+        await wait(20)
+        await new.close()
+
+    simulate(old, scenario)
+
+    assert [("a", 10), ("b", 10), ("mail::a", 0)] == sorted(starts)
+
+
 @pytest.mark.parametrize("oddity", ["lazy attribute", "no module", "numeric attribute"])
 def test_an_exception_that_is_hard_to_store_still_fails_its_run(oddity: str) -> None:
     app = App("local://")
