@@ -18,7 +18,7 @@ from cache.durable.errors import TooLargeError, UsageError
 from cache.durable.frames import CURRENT, Frame, Stepless
 from cache.durable.owner.execution import Changed, Execution, Mode, Outcome, Restarted, Wait
 from cache.durable.owner.shard import Workplace
-from cache.durable.owner.stacks import time_left
+from cache.durable.owner.stacks import is_timing_out, time_left
 from cache.durable.owner.threads import Threads
 from cache.durable.records import Attempt, RunState, StepKind, StepRecord, Why
 from cache.durable.values import PACKAGE, Failure, digest_of
@@ -551,8 +551,14 @@ async def attempt_task(
             async with asyncio.timeout(spec.timeout) as limit:
                 with nullcontext() if track is None else track(limit, spec.timeout):
                     result = await call_function(spec, args, kwargs, workplace.threads)
-    except TimeoutError as error:
+    except (TimeoutError, asyncio.CancelledError) as error:
         if spec.timeout is None or not limit.expired():
+            raise
+        # Before Python 3.13, a failed `TaskGroup` leaves a cancellation counted, which `limit` takes for
+        # a new one. The callers notice their own cancellations, as they do if a body catches one.
+        tasks = frame._tasks if isinstance(frame, Branch) else ()
+        is_cancelled = isinstance(error, asyncio.CancelledError)
+        if is_cancelled and (sys.version_info >= (3, 13) or await is_timing_out(tasks)):
             raise
         raise spec.timeout_error() from error
     finally:

@@ -73,15 +73,27 @@ async def time_left(tasks: Iterable[asyncio.Task[object]]) -> tuple[float, bool]
 
     Any unknown context manager may hide a timeout. Without a visible one, the time is infinite.
     """
-    loop, found = asyncio.get_running_loop(), list[object]()
-    # The current task shows its references only while it is suspended.
-    references = (one for task in tasks for one in gc.get_referents(*_stack(task.get_coro())))
-    loop.call_soon(found.extend, references)
-    await asyncio.sleep(0)
+    found = await _references(tasks)
     managers = (one.__self__ if type(one) is MethodType else one for one in found)
     ends = (one.when() for one in managers if type(one) is asyncio.Timeout)
     first = min((end for end in ends if end is not None), default=math.inf)
-    return first - loop.time(), any(map(_is_unknown_exit, found))
+    return first - asyncio.get_running_loop().time(), any(map(_is_unknown_exit, found))
+
+
+async def is_timing_out(tasks: Iterable[asyncio.Task[object]]) -> bool:
+    """Return whether one of these tasks is inside an expired `asyncio.timeout`, before Python 3.14."""
+    managers = (one.__self__ for one in await _references(tasks) if type(one) is MethodType)
+    return any(type(one) is asyncio.Timeout and one.expired() for one in managers)
+
+
+async def _references(tasks: Iterable[asyncio.Task[object]]) -> list[object]:
+    """Return the objects that the frames of these tasks hold."""
+    found = list[object]()
+    # The current task shows its references only while it is suspended.
+    references = (one for task in tasks for one in gc.get_referents(*_stack(task.get_coro())))
+    asyncio.get_running_loop().call_soon(found.extend, references)
+    await asyncio.sleep(0)
+    return found
 
 
 def _is_unknown_exit(one: object) -> bool:

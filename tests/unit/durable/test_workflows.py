@@ -2126,3 +2126,64 @@ def test_a_loop_that_catches_the_loss_of_its_run_does_not_block_the_event_loop()
     simulate(app, scenario)
 
     assert ["successor", "loop"] == ends
+
+
+@pytest.mark.parametrize("place", ["body", "finally"])
+def test_a_step_times_out_and_is_retried_after_its_task_group_has_failed(place: str) -> None:
+    """Before Python 3.13, `asyncio.timeout` then raises `CancelledError`."""
+    app, attempts = App("local://"), list[str]()
+
+    async def fail() -> None:
+        raise ValueError
+
+    async def fail_in_group() -> None:
+        with suppress(ExceptionGroup):
+            async with asyncio.TaskGroup() as group:
+                group.create_task(fail())
+
+    @app.task(retries=1, timeout=5)
+    async def slow() -> None:
+        attempts.append(call_id())
+        async with AsyncExitStack() as stack:
+            if place == "body":
+                await fail_in_group()
+            else:
+                stack.push_async_callback(fail_in_group)
+            await wait(10)
+
+    @app.task(retries=0)
+    async def flow() -> None:
+        with pytest.raises(TimeoutError, match="slow took over timeout=5 s"):
+            await slow()
+
+    async def scenario() -> None:
+        await (await flow.options(key="a").submit()).result()
+
+    simulate(app, scenario)
+
+    assert ["a/1", "a/1"] == attempts
+
+
+def test_the_timeout_of_a_step_does_not_hide_a_timeout_around_it() -> None:
+    app, attempts = App("local://"), list[str]()
+
+    @app.task(timeout=5)
+    async def slow() -> None:
+        attempts.append(call_id())
+        try:
+            await wait(10)
+        finally:
+            await wait(10)
+
+    @app.task(retries=0)
+    async def flow() -> None:
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(4):
+                await slow()
+
+    async def scenario() -> None:
+        await (await flow.options(key="a").submit()).result()
+
+    simulate(app, scenario)
+
+    assert ["a/1"] == attempts
