@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from cache.errors import CacheError, CodecError
+from cache.errors import CacheError, CodecError, StorageMismatchError
 
 
 class Fatal(Exception):  # noqa: N818  # Applications write `raise Fatal(…)`.
@@ -44,6 +44,10 @@ class FencedError(CacheError):
     def __init__(self, shards: Collection[int]) -> None:
         super().__init__(f"shards {sorted(shards)} have new owners")
         self.shards = shards
+
+
+class UnreadableRecordError(StorageMismatchError):
+    """A stored record cannot be decoded. Its shard is not served, but the other shards are."""
 
 
 def is_final(error: Exception) -> bool:

@@ -21,6 +21,7 @@ from cache.cluster.wire.registry import Reply
 from cache.durable.catalog import Catalog
 from cache.durable.computing import Computations
 from cache.durable.config import AppConfig
+from cache.durable.errors import UnreadableRecordError
 from cache.durable.holds import Holds
 from cache.durable.locations import Opened
 from cache.durable.messages import (
@@ -52,7 +53,6 @@ from cache.errors import (
     OperationTimeoutError,
     OverloadedError,
     RejectedError,
-    StorageMismatchError,
     UnavailableError,
 )
 from cache.retries import BACKGROUND, FOREGROUND
@@ -144,7 +144,11 @@ class Member:
                 )
             await self.store.join(self._offer)
             self._follow_members()
-            await self._reconcile()
+            try:
+                await self._reconcile()
+            except UnreadableRecordError as error:
+                self._note_problem(error)
+                self._workplace.attention.set()  # `_follow` tries those shards again.
             self._spawn(self._watch_keeper(), "watch")
             self._spawn(self._follow(), "follow")
         except BaseException:
@@ -273,7 +277,7 @@ class Member:
             stored, records = contents.pop(number), ShardRecords()
             try:
                 await for_each(runs_first(stored), records.add)
-            except (msgspec.DecodeError, ValueError) as error:
+            except UnreadableRecordError as error:
                 unreadable[number] = error
                 continue
             owner = Owner(number, tokens[number], self._workplace, self._dispatcher, self.ask)
@@ -282,9 +286,8 @@ class Member:
             if stored:
                 await asyncio.sleep(0)
         if unreadable:
-            raise StorageMismatchError(
-                f"shards {sorted(unreadable)} have records that this version cannot read"
-                f" ({unreadable.popitem()[1]}); run the version that wrote them"
+            raise UnreadableRecordError(
+                f"shards {sorted(unreadable)} are not served: {unreadable[min(unreadable)]}"
             )
         if not is_complete:  # The keeper may still list the outdated tokens.
             self.store.hurry()

@@ -13,6 +13,7 @@ from typing import Final
 
 import msgspec
 
+from cache.durable.errors import UnreadableRecordError
 from cache.durable.placement import Workers
 from cache.durable.values import Failure
 
@@ -227,7 +228,16 @@ class ShardRecords:
 
     def add(self, item: tuple[bytes, bytes]) -> None:
         """Decode a key and its value. Unknown kinds are skipped, and so are parts of a missing run."""
-        (key, value), decode = item, msgspec.msgpack.decode
+        try:
+            self._add(*item)
+        except (msgspec.DecodeError, ValueError) as error:
+            raise UnreadableRecordError(
+                f"the record with the key {item[0]!r} cannot be decoded ({error}); run the version that"
+                " wrote it, or restore the record"
+            ) from error
+
+    def _add(self, key: bytes, value: bytes) -> None:
+        decode = msgspec.msgpack.decode
         if (kind := key[:1]) == RUN:
             self.runs[key[1:].decode()] = RunParts(_RUNS.decode(value))
             return

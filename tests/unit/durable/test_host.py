@@ -21,7 +21,7 @@ from cache.durable.host.presence import MemberFiles
 from cache.durable.owner.owner import Owner
 from cache.durable.placement import Offer, Rank
 from cache.durable.store import SHARD_COUNT, ShardWrite, shard_of
-from cache.errors import IndeterminateError, UnavailableError
+from cache.errors import IndeterminateError, StorageMismatchError, UnavailableError
 from tests.simulations.work import run_seed
 from tests.unit.durable.worlds import Host, Worker, simulate_host, wait
 
@@ -426,6 +426,25 @@ async def test_an_unreadable_shard_does_not_hold_up_the_others(
     one.kill()
 
     assert 1 == await two.run(two.code.counter.add(1))
+
+
+@on_host
+async def test_an_unreadable_record_is_named_and_does_not_stop_the_start(
+    host: Host[Code], starts: Starts
+) -> None:
+    one, shard = await host.start(), shard_of("a")
+    await one.run(one.store.write([ShardWrite(shard, one.owned()[shard], {b"ra": b"\xc1"})]))
+    await one.close()
+
+    two = await host.start()
+
+    assert 1 == await two.run(two.code.counter.add(1))
+    with pytest.raises(UnavailableError, match="the key b'ra' cannot be decoded"):
+        await two.run(two.code.app.run("a").status())
+    with pytest.raises(StorageMismatchError, match="the key b'ra' cannot be decoded"):
+        await two.run(two.code.app.report())
+    await two.run(two.store.write([ShardWrite(shard, two.owned()[shard], {b"ra": None})]))
+    await two.run(two.code.step.options(key="a").submit(0))
 
 
 def test_a_late_heartbeat_does_not_revive_a_closed_member(tmp_path: Path) -> None:
