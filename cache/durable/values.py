@@ -8,6 +8,7 @@ import traceback
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import cached_property
+from io import BytesIO
 from pathlib import Path
 from typing import Any, Final
 
@@ -259,6 +260,8 @@ class Failure(msgspec.Struct, frozen=True, array_like=True, gc=False):
     def _without_cause(cls, error: Exception) -> Failure:
         state = object.__getstate__(error)
         values = vars(error) | (state[1] if isinstance(state, tuple) else {})  # With the slots.
+        if _is_http_error(type(error)) and hasattr(values.get("hdrs"), "items"):
+            values["hdrs"] = list(values["hdrs"].items())
         attributes = {str(name): _encode_if_small(value) for name, value in values.items()}
         trace = _trace(error)
         if (root := _root_cause(error)) is not error:
@@ -315,6 +318,7 @@ class Failure(msgspec.Struct, frozen=True, array_like=True, gc=False):
             "__module__": plain.__module__,
             "__init__": Exception.__init__,  # That of a `UnicodeDecodeError` needs the whole input.
             "__str__": lambda _: text,
+            "__getattr__": object.__getattribute__,
         }
         if leaves != [plain]:
             with suppress(TypeError):  # The classes cannot be combined.
@@ -338,7 +342,11 @@ class Failure(msgspec.Struct, frozen=True, array_like=True, gc=False):
                         slot.__set__(error, decode_value(encoded))
                     else:
                         vars(error)[name] = decode_value(encoded)
-                str(error)  # This fails if the class needs an attribute that was not kept.
+                if _is_http_error(kind):
+                    _complete_http_error(error)
+                # These fail if the class needs an attribute that was not kept.
+                str(error)
+                hasattr(error, "_no_such_attribute")
                 return error
         return None
 
@@ -357,6 +365,22 @@ def _loaded(module: str, name: str) -> type[Exception] | None:
 def _is_validation_error(kind: type) -> bool:
     """Return whether this is Pydantic's error, which has neither `args` nor an ordinary constructor."""
     return kind is getattr(sys.modules.get("pydantic_core"), "ValidationError", None)
+
+
+def _is_http_error(kind: type) -> bool:
+    """Return whether this is urllib's error, which is also a response with headers and a file."""
+    return getattr(sys.modules.get("urllib.error"), "HTTPError", None) in kind.__mro__
+
+
+def _complete_http_error(error: Any) -> None:
+    """Give urllib's error its stored headers, and an empty body."""
+    from http.client import HTTPMessage  # noqa: PLC0415  # heavy
+
+    headers, values = HTTPMessage(), vars(error)
+    for name, value in values.get("hdrs") or ():
+        headers[name] = value
+    initialize = sys.modules["urllib.error"].HTTPError.__init__
+    initialize(error, values.get("url"), error.code, error.msg, headers, BytesIO())
 
 
 def _arguments(error: Any) -> Any:

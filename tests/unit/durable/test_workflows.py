@@ -8,7 +8,9 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
+from http.client import HTTPMessage
 from typing import Any
+from urllib.error import HTTPError
 
 import pydantic
 import pytest
@@ -33,6 +35,7 @@ from cache.durable import (
 from cache.durable.check import differences
 from cache.durable.owner import stored_run
 from cache.durable.records import StepRecord, Why, steps_to_repeat
+from cache.durable.values import Failure
 from tests.unit.durable.worlds import crash, deploy, elapsed, simulate, simulate_crashes, wait
 
 
@@ -2187,3 +2190,31 @@ def test_the_timeout_of_a_step_does_not_hide_a_timeout_around_it() -> None:
     simulate(app, scenario)
 
     assert ["a/1"] == attempts
+
+
+def test_the_http_error_of_urllib_keeps_its_status_and_headers() -> None:
+    headers = HTTPMessage()
+    headers["Retry-After"] = "7"
+
+    with HTTPError("http://a/", 429, "Slow down", headers, None) as raised:
+        error = Failure.of(raised).rebuild()
+
+    assert type(error) is HTTPError
+    with error:
+        found = (error.url, error.code, error.reason, error.headers["retry-after"], error.read())
+    assert ("http://a/", 429, "Slow down", "7", b"") == found
+
+
+class WrappingError(Exception):
+    def __getattr__(self, name: str) -> object:
+        return getattr(vars(self)["response"], name)
+
+
+def test_an_exception_that_forwards_to_a_lost_attribute_can_be_inspected() -> None:
+    """`traceback` and `logging` ask an exception for attributes that it may lack."""
+    raised = WrappingError()
+    vars(raised)["response"] = object()
+
+    error = Failure.of(raised).rebuild()
+
+    assert (True, False) == (isinstance(error, WrappingError), hasattr(error, "status"))
