@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Collection
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
@@ -104,4 +105,9 @@ async def _difference(run: StoredRun, spec: TaskSpec | None) -> str:
         # A branch that waits for another one, such as at a semaphore, never reaches a step.
         await asyncio.wait([replaying], timeout=execution.workplace.config.operation_timeout)
         execution.halt()
-    return difference
+    if execution.early_failure is None:
+        return difference
+    place, failure = execution.early_failure
+    lines = re.findall(r'^  File "(.*)", line (\d+)', failure.trace, re.MULTILINE)
+    location = f" ({':'.join(lines[-1])})" if lines else ""
+    return f"before step {place} the code raises {failure}{location}"

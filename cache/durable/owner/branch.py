@@ -50,7 +50,10 @@ async def execute(execution: Execution) -> Outcome:
     except CodecError as error:
         return Changed(str(error))
     root = Branch(execution, "", 0)
-    return await execution.conclude(partial(root.invoke, execution.spec, args, kwargs))
+    outcome = await execution.conclude(partial(root.invoke, execution.spec, args, kwargs))
+    if isinstance(outcome, Failure):
+        execution.note_failure(root.next_place, outcome)
+    return outcome
 
 
 class Step:
@@ -437,7 +440,7 @@ class Branch(Frame):
         assert self._task is not None
         execution = self.execution
         mode, requests = execution.mode, self._task.cancelling()
-        share = await execution.admit(spec.name)
+        share, body = await execution.admit(spec.name), None
         try:
             execution.check()
             # Each attempt gets a copy. A change to the caller's objects would be missing in a replay.
@@ -454,6 +457,8 @@ class Branch(Frame):
             outcome: bytes | Failure = await body.invoke(spec, args, kwargs)
         except Exception as error:  # noqa: BLE001  # The root of the application's code.
             outcome = Failure.of(error)
+            if body is not None:
+                execution.note_failure(body.next_place, outcome)
         finally:
             if share is not None:
                 share.release()
@@ -484,6 +489,8 @@ class Branch(Frame):
                 return await coroutines[number]
             except (Exception, SystemExit) as error:  # noqa: BLE001  # The parent raises it.
                 errors[number] = error
+                if execution.mode is Mode.REPLAY and isinstance(error, Exception):
+                    execution.note_failure(branch.next_place, Failure.of(error))
             finally:  # A gather records no outcome, so a replay would repeat the interrupted step.
                 self._is_interrupted |= branch._is_interrupted
 

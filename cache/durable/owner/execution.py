@@ -141,6 +141,8 @@ class Execution:
         """The place of the step that each branch would make next."""
         self.deadlines: dict[asyncio.Timeout, float] = {}
         """The wall times at which the open attempts time out. A new owner replays the run by then."""
+        self.early_failure: tuple[str, Failure] | None = None
+        """The first recorded step that an exception kept a replay from reaching, and that exception."""
         self.seat = seat
         self._task: asyncio.Task[Any] | None = None
         self._is_halted = False
@@ -222,6 +224,11 @@ class Execution:
     def note_replay(self) -> None:
         """Count a step that matches its record."""
         self._replayed_count += 1
+
+    def note_failure(self, next_place: str, failure: Failure) -> None:
+        """Note that a branch has raised, where it would have made the step at `next_place`."""
+        if self.mode is Mode.REPLAY and next_place in self.run.steps and not self._is_halted:
+            self.early_failure = self.early_failure or (next_place, failure)
 
     async def settle(self) -> None:
         """Let the other branches compare their recorded steps, before this one makes a new step."""

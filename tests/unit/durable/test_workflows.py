@@ -2218,3 +2218,29 @@ def test_an_exception_that_forwards_to_a_lost_attribute_can_be_inspected() -> No
     error = Failure.of(raised).rebuild()
 
     assert (True, False) == (isinstance(error, WrappingError), hasattr(error, "status"))
+
+
+@pytest.mark.parametrize(("where", "place"), [("run", "2"), ("step", "1/2"), ("branch", "1/0/2")])
+def test_check_reports_an_exception_before_a_recorded_step(where: str, place: str) -> None:
+    app, settings = App("local://"), {"pause": 100}
+
+    async def body() -> None:
+        await now()
+        await sleep(settings["pause"])
+
+    step = app.task(body)
+
+    @app.task
+    async def flow() -> None:
+        await (step() if where == "step" else gather(body()))
+
+    async def scenario() -> list[str]:
+        await (step if where == "run" else flow).submit()
+        await wait(1)
+        assert [] == await app.check()
+        settings.clear()
+        return [one.text for one in await app.check()]
+
+    location = f"{__file__}:{body.__code__.co_firstlineno + 2}"
+    expected = f"before step {place} the code raises KeyError: 'pause' ({location})"
+    assert [expected] == simulate(app, scenario)
