@@ -34,20 +34,27 @@ def load_app(_: object, __: object, name: str) -> App:
             fail(str(error), USAGE)
     module, _, attribute = name.partition(":")
     sys.path.insert(0, "")
+    # The other commands take a bare name for the siblings.
+    url = "the app's URL" if ":" in name else f"a URL such as cluster://siblings/{name}"
+    if module.startswith(".") or "/" in module:
+        fail(f"{module} is a path; write MODULE:NAME, such as shop.jobs:app", USAGE)
     previous = IS_INSPECTED.set(True)
     try:
         app = getattr(importlib.import_module(module), attribute or "app", None)
     except (ImportError, ValueError) as error:
-        remedy = "run this in the application's folder"
-        if ":" not in name:  # The other commands take a bare name for the siblings.
-            remedy += f", or write a URL such as cluster://siblings/{name}"
+        remedy = f"run this in the application's folder, or write {url}"
         fail(f"cannot import {module}: {error}; {remedy}", USAGE)
+    except Exception as error:
+        if type(error).__name__ not in ("ImproperlyConfigured", "AppRegistryNotReady"):
+            raise  # The traceback shows the faulty line of the application.
+        remedy = "name the module that sets Django up, such as shop.wsgi:jobs"
+        fail(f"cannot import {module}: {str(error).rstrip('.')}; {remedy}", USAGE)
     finally:
         IS_INSPECTED.reset(previous)
     if isinstance(app, SyncApp):
         app = app.app
     if not isinstance(app, App):
-        fail(f"{name} is not an App of cache.durable; write MODULE:NAME, or the app's URL", USAGE)
+        fail(f"{name} is not an App of cache.durable; write MODULE:NAME, or {url}", USAGE)
     SyncApp(app).close()  # A `submit` during the import has started it.
     return app
 

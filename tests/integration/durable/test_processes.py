@@ -241,6 +241,26 @@ def test_the_commands_inspect_and_steer_runs_without_a_worker(tmp_path: Path) ->
     assert (2, True) == (named.exit_code, "cluster://siblings/nothing" in named.stderr)
 
 
+@pytest.mark.parametrize(
+    ("name", "remedy"),
+    [
+        ("json", "write MODULE:NAME, or a URL such as cluster://siblings/json"),
+        ("./jobs.py", "write MODULE:NAME, such as shop.jobs:app"),
+        ("needs_django:app", "name the module that sets Django up, such as shop.wsgi:jobs"),
+    ],
+)
+def test_an_app_that_cannot_be_loaded_is_answered_with_a_remedy(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, remedy: str
+) -> None:
+    source = "from django.core.exceptions import *\nraise ImproperlyConfigured('No settings.')"
+    (tmp_path / "needs_django.py").write_text(source)
+    monkeypatch.syspath_prepend(tmp_path)
+
+    result = CliRunner().invoke(cli, ["runs", "list", "--app", name])
+
+    assert (2, f"{remedy}\n") == (result.exit_code, result.stderr.rpartition("; ")[2])
+
+
 def test_the_error_of_a_run_cannot_steer_the_terminal(tmp_path: Path) -> None:
     url = f"cluster://siblings/shop?data_dir={tmp_path}"
     app = App(url)
