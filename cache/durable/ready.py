@@ -12,7 +12,7 @@ from io import FileIO
 from typing import Any, Final
 
 from cache.durable.config import Duration, seconds
-from cache.durable.errors import Fatal, TooLargeError
+from cache.durable.errors import Fatal, TooLargeError, UsageError
 from cache.durable.frames import own_call_id
 from cache.forks import watch
 
@@ -83,6 +83,10 @@ async def shell(
             which may drop a name such as "a.b".
         check: whether an exit code other than 0 raises `CommandError`, so that the task is retried.
     """
+    if not command:
+        raise UsageError(
+            "the command is empty; write a program and its arguments, or a line for sh"
+        )
     arguments = ["/bin/sh", "-c", command] if isinstance(command, str) else command
     limit = None if timeout is None else seconds("timeout", timeout)
     own = {} if (key := own_call_id()) is None else {"CACHE_CALL_ID": key}

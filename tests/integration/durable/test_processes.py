@@ -19,7 +19,7 @@ from click.testing import CliRunner, Result
 
 from cache.cli.commands import cli
 from cache.cluster import ClusterConfig, ConsistentConfig, JoinRequested, Node
-from cache.durable import App, SyncApp, TaskFailedError, http, shell
+from cache.durable import App, SyncApp, TaskFailedError, UsageError, http, shell
 from cache.durable import signal as wait_for_signal
 from cache.durable.ready import BODY_BYTES_MAX, OUTPUT_BYTES_MAX
 from cache.errors import ConfigError, CorruptStorageError
@@ -370,6 +370,12 @@ async def test_a_command_may_open_its_output_by_name() -> None:
     done = await shell("echo a; echo b >/dev/stdout; echo c; echo d >&2; echo e >/dev/stderr")
 
     assert ("a\nb\nc\n", "d\ne\n") == (done.stdout, done.stderr)
+
+
+@pytest.mark.parametrize("command", [[], ""])
+async def test_an_empty_command_is_refused(command: str | list[str]) -> None:
+    with pytest.raises(UsageError, match="the command is empty"):
+        await shell(command)
 
 
 async def test_a_command_may_have_a_path_without_a_shell() -> None:
