@@ -11,6 +11,12 @@ class Fatal(Exception):  # noqa: N818  # Applications write `raise Fatal(…)`.
     """Raise this, or a subclass, in a task to fail it without a retry."""
 
 
+class RetryLaterError(Exception):
+    """A task that raises this waits at least `retry_after` seconds before its next attempt."""
+
+    retry_after = 0.0
+
+
 class TaskFailedError(CacheError):
     """A run failed after its last attempt. `__cause__` is the exception of that attempt.
 

@@ -5,14 +5,15 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
-from collections.abc import Iterator
+import time
+from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from io import FileIO
 from typing import Any, Final
 
 from cache.durable.config import Duration, seconds
-from cache.durable.errors import Fatal, TooLargeError, UsageError
+from cache.durable.errors import Fatal, RetryLaterError, TooLargeError, UsageError
 from cache.durable.frames import own_call_id
 from cache.forks import watch
 
@@ -30,6 +31,9 @@ BODY_BYTES_MAX: Final = 1024 * 1024
 
 RETRIED_STATUSES: Final = frozenset({408, 409, 425, 429})
 """The 4xx statuses that are retried. An API answers 409 while it still works on the same idempotency key."""
+
+RETRY_AFTER_MAX: Final = 3600.0
+"""Seconds of the longest pause that a server can ask for."""
 
 _WATCHED: Final = (
     'exec 3<&0 </dev/null; (trap "" TERM; (read _ <&3; kill -KILL 0) >/dev/null 2>&1 & );'
@@ -164,12 +168,13 @@ class HttpResponse:
     body: bytes
 
 
-class HttpError(Exception):
+class HttpError(RetryLaterError):
     """The server has answered `http` with a status of 400 or above."""
 
-    def __init__(self, status: int, body: bytes) -> None:
+    def __init__(self, status: int, body: bytes, retry_after: float = 0.0) -> None:
         super().__init__(f"status {status}: {body[:200].decode(errors='replace')}")
         self.status = status
+        self.retry_after = retry_after
 
 
 class HttpClientError(HttpError, Fatal):
@@ -190,7 +195,8 @@ async def http(
     Redirects are not followed. The arguments are stored on the disk, including the headers.
 
     Raises:
-        HttpError: the status is 500 or above, 408, 409, 425 or 429. The task is retried.
+        HttpError: the status is 500 or above, 408, 409, 425 or 429. The task is retried, but not
+            before the time in the header `Retry-After`, up to an hour.
         HttpClientError: the status is another one of 400 or above.
         TooLargeError: a response with a status below 400 is over 1 MiB.
         TimeoutError, aiohttp.ClientError: no response arrived. The task is retried.
@@ -216,9 +222,24 @@ async def http(
                 )
     if response.status >= 400:
         is_retried = response.status >= 500 or response.status in RETRIED_STATUSES
-        raise (HttpError if is_retried else HttpClientError)(response.status, bytes(content))
+        kind = HttpError if is_retried else HttpClientError
+        raise kind(response.status, bytes(content), _retry_after(response.headers))
     names = {
         name.decode(errors="replace").lower(): value.decode(errors="replace")
         for name, value in response.raw_headers
     }
     return HttpResponse(response.status, names, bytes(content))
+
+
+def _retry_after(headers: Mapping[str, str]) -> float:
+    """Return the seconds that `Retry-After` asks for; 0 if it is missing or malformed (RFC 9110 §10.2.3)."""
+    from email.utils import mktime_tz, parsedate_tz  # noqa: PLC0415  # heavy
+
+    text, pause = headers.get("Retry-After", "").strip(), 0.0
+    with suppress(ValueError, OverflowError):
+        if text.isdecimal():
+            pause = float(text)
+        elif (end := parsedate_tz(text)) is not None:
+            sent = parsedate_tz(headers.get("Date", ""))  # The server's clock may differ.
+            pause = mktime_tz(end) - (time.time() if sent is None else mktime_tz(sent))
+    return min(max(0.0, pause), RETRY_AFTER_MAX)

@@ -16,7 +16,7 @@ import msgspec
 from xxhash import xxh3_64_intdigest
 
 from cache.codec import decode_value, encode_value
-from cache.durable.errors import TaskFailedError, TooLargeError, is_final
+from cache.durable.errors import RetryLaterError, TaskFailedError, TooLargeError, is_final
 from cache.errors import CodecError, ConfigError
 from cache.value_types import (
     UNRESOLVED,
@@ -285,6 +285,15 @@ class Failure(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     def __str__(self) -> str:
         return f"{self.kind}: {self.message}" if self.message else self.kind
+
+    @property
+    def retry_after(self) -> float:
+        """The least number of seconds before the next attempt, see `RetryLaterError`."""
+        if (RetryLaterError.__module__, RetryLaterError.__qualname__) not in self.bases:
+            return 0.0
+        encoded = self.attributes.get("retry_after")
+        pause = None if encoded is None else decode_value(encoded)
+        return pause if isinstance(pause, (int, float)) else 0.0
 
     def rebuild(self) -> Exception:
         """Return an exception of the same class, or a `TaskFailedError` if this process cannot build one."""

@@ -430,7 +430,7 @@ class Branch(Frame):
                 return outcome
             step.end_attempt(outcome)
             pause = backoff(spec.backoff, record.failures, execution.workplace.rng)
-            record.until = execution.workplace.clock.wall() + pause
+            record.until = execution.workplace.clock.wall() + max(pause, outcome.retry_after)
             step.save()
             execution.run.reopen(f"{step.place}/")
             await execution.commit()

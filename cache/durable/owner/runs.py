@@ -472,7 +472,7 @@ class Runs:
         self._cancel_placed(run)
         run.reopen("")
         pause = backoff(spec.backoff, record.failures, self._workplace.rng)
-        self._wait(run, Why.RETRY, self._workplace.clock.wall() + pause)
+        self._wait(run, Why.RETRY, self._workplace.clock.wall() + max(pause, failure.retry_after))
 
     def _fail(self, run: _Run, failure: Failure) -> None:
         record = run.record

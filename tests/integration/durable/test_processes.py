@@ -21,7 +21,7 @@ from cache.cli.commands import cli
 from cache.cluster import ClusterConfig, ConsistentConfig, JoinRequested, Node
 from cache.durable import App, SyncApp, TaskFailedError, UsageError, http, shell
 from cache.durable import signal as wait_for_signal
-from cache.durable.ready import BODY_BYTES_MAX, OUTPUT_BYTES_MAX
+from cache.durable.ready import BODY_BYTES_MAX, OUTPUT_BYTES_MAX, HttpError
 from cache.errors import ConfigError, CorruptStorageError
 from tests.simulations.kills import ROOT, WORKERS, raft_urls, run_kills, running
 
@@ -497,6 +497,24 @@ async def test_a_request_is_retried_with_one_idempotency_key() -> None:
             await (await request.options(key="b").submit("GET", url, timeout="1m")).result()
 
     assert (200, b"[1]", list("aaab")) == (response.status, response.body, keys)
+
+
+@pytest.mark.parametrize(
+    ("header", "expected"),
+    [("120", 120), ("Sun, 06 Nov 1994 08:01:30 GMT", 90), ("9" * 400, 3600), ("-1", 0), ("x", 0)],
+    ids=["seconds", "date", "huge", "negative", "malformed"],
+)
+async def test_the_error_of_a_request_has_its_retry_after(header: str, expected: float) -> None:
+    async def answer(received: web.BaseRequest) -> web.Response:
+        headers = {"Retry-After": header, "Date": "Sun, 06 Nov 1994 08:00:00 GMT"}
+        return web.Response(status=429, headers=headers)
+
+    server = await asyncio.get_running_loop().create_server(web.Server(answer), "127.0.0.1", 0)
+    async with server:
+        with pytest.raises(HttpError) as raised:
+            await http("GET", f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/")
+
+    assert expected == raised.value.retry_after
 
 
 async def test_a_response_header_that_is_not_utf8_can_be_stored() -> None:

@@ -34,6 +34,7 @@ from cache.durable import (
 )
 from cache.durable.check import differences
 from cache.durable.owner import stored_run
+from cache.durable.ready import HttpError
 from cache.durable.records import StepRecord, Why, steps_to_repeat
 from cache.durable.values import Failure
 from tests.unit.durable.worlds import crash, deploy, elapsed, simulate, simulate_crashes, wait
@@ -2244,3 +2245,25 @@ def test_check_reports_an_exception_before_a_recorded_step(where: str, place: st
     location = f"{__file__}:{body.__code__.co_firstlineno + 2}"
     expected = f"before step {place} the code raises KeyError: 'pause' ({location})"
     assert [expected] == simulate(app, scenario)
+
+
+@pytest.mark.parametrize("is_step", [False, True])
+def test_a_retry_waits_as_long_as_the_server_asks(is_step: bool) -> None:
+    app, starts = App("local://"), list[float]()
+
+    @app.task
+    async def request() -> None:
+        starts.append(elapsed())
+        if len(starts) == 1:
+            raise HttpError(429, b"", 600)
+
+    @app.task
+    async def flow() -> None:
+        await request()
+
+    async def scenario() -> None:
+        await (await (flow if is_step else request).submit()).result()
+
+    simulate(app, scenario)
+
+    assert 600 == round(starts[1] - starts[0])
