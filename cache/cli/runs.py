@@ -143,7 +143,7 @@ def schedules(*, as_json: bool, app: App) -> None:
         (
             one.name,
             f"{one.when} {one.zone}",
-            local_time(one.next),
+            local_time(one.next) or "removed",
             "" if one.last is None else f"{one.last.state} {local_time(one.last.submitted)}",
             str(one.missed),
         )

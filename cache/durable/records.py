@@ -194,6 +194,8 @@ class ScheduleRecord(msgspec.Struct, frozen=True, array_like=True):
     """Id of the latest tick's run."""
     missed: int = 0
     """Number of ticks that the latest one replaced."""
+    is_declared: bool = True
+    """Whether the code of its latest worker has it. If not, `last` stays for a rollback."""
 
 
 class SingletonRecord(msgspec.Struct, frozen=True, array_like=True):

@@ -91,7 +91,10 @@ class ScheduleStatus:
     when: str
     zone: str
     next: float | None
-    """The first tick that has not been submitted. It lies in the past if no worker runs the schedule."""
+    """The first tick that has not been submitted. It lies in the past if no worker runs.
+
+    It is None if the code of the schedule's worker no longer declares it.
+    """
     last: RunStatus | None
     missed: int
     """Number of ticks that the last one replaced."""
@@ -193,7 +196,7 @@ class Report:
                     name=name,
                     when=one.when,
                     zone=one.zone,
-                    next=None if due is None else due.timestamp(),
+                    next=None if due is None or not one.is_declared else due.timestamp(),
                     last=self.run(one.run),
                     missed=one.missed,
                 )
@@ -201,7 +204,7 @@ class Report:
         return found
 
     def singletons(self) -> list[SingletonStatus]:
-        """Return the singletons that a worker has ever started, by name."""
+        """Return the singletons that their latest workers have started, by name."""
         return [
             SingletonStatus(name=name, member=one.member, since=one.since, error=one.error)
             for name, one in sorted(

@@ -42,6 +42,7 @@ class Owner:
         self._is_restored = True
         if self.shard.is_lost or not workplace.is_worker:
             return
+        self.schedules.mark_removed(records)
         for name, schedule in workplace.catalog.schedules.items():
             if shard_of(name) == number:
                 spec = workplace.catalog.tasks[name]

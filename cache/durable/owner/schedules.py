@@ -8,13 +8,22 @@ from collections.abc import Coroutine
 from contextlib import suppress
 from typing import Any, Final
 
+from msgspec.structs import replace
+
 from cache.durable.catalog import BACKOFF_MAX, Schedule, TaskSpec, Tick, backoff
 from cache.durable.frames import CURRENT, Frame
 from cache.durable.messages import Submit
 from cache.durable.owner.branch import call_function
 from cache.durable.owner.runs import Runs
 from cache.durable.owner.shard import Shard
-from cache.durable.records import SCHEDULE, SINGLETON, ScheduleRecord, SingletonRecord, key_of
+from cache.durable.records import (
+    SCHEDULE,
+    SINGLETON,
+    ScheduleRecord,
+    ShardRecords,
+    SingletonRecord,
+    key_of,
+)
 from cache.durable.values import Failure
 from cache.errors import CacheError
 
@@ -45,7 +54,19 @@ class Schedules:
             now, run = self._workplace.clock.wall(), "" if stored is None else stored.run
             stored = ScheduleRecord(schedule.when, schedule.zone.key, now, run)
             self._shard.put(key_of(SCHEDULE, spec.name), stored)
+        elif not stored.is_declared:
+            self._shard.put(key_of(SCHEDULE, spec.name), replace(stored, is_declared=True))
         self._spawn(self._tick(spec, schedule, stored), spec.name)
+
+    def mark_removed(self, stored: ShardRecords) -> None:
+        """Record which of the stored schedules and singletons this worker's code lacks."""
+        catalog = self._workplace.catalog
+        for name, record in stored.schedules.items():
+            if record.is_declared and name not in catalog.schedules:
+                self._shard.put(key_of(SCHEDULE, name), replace(record, is_declared=False))
+        for name in stored.singletons:
+            if name not in catalog.singletons:
+                self._shard.put(key_of(SINGLETON, name), None)
 
     def start_singleton(self, spec: TaskSpec) -> None:
         """Run a singleton. Its shard stays here until this member leaves."""

@@ -273,3 +273,28 @@ def test_a_changed_schedule_waits_for_the_last_tick_of_the_old_one() -> None:
     simulate(old, scenario)
 
     assert 1 == len(set(starts))
+
+
+def test_a_removed_schedule_has_no_next_tick_until_it_comes_back() -> None:
+    (old, ticks), new = hourly(), App("local://")
+
+    @old.singleton
+    async def feed() -> None:
+        await wait(9 * HOUR)
+
+    async def listed(app: App) -> tuple[list[bool], int]:
+        await wait(1)
+        report = await app.report()
+        return [one.next is not None for one in report.schedules()], len(report.singletons())
+
+    async def scenario() -> None:
+        for hours in (0, 2):
+            await deploy(old, new)
+            assert ([False], 0) == await listed(new)
+            await wait(hours * HOUR)
+            await deploy(new, old)
+            assert ([True], 1) == await listed(old)
+
+    simulate(old, scenario)
+
+    assert [1] == [missed for _, missed in ticks]
