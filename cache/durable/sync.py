@@ -128,7 +128,17 @@ class SyncRun(Generic[R]):
     def result(self, timeout: Duration | None = None) -> R:
         """Return the result, see `Run.result`. After `timeout`, raise `TimeoutError`; the run goes on."""
         limit = None if timeout is None else seconds("timeout", timeout)
-        result: R = self._call(lambda: asyncio.wait_for(self._run.result(), limit))
+
+        async def wait() -> R:
+            try:
+                return await asyncio.wait_for(self._run.result(), limit)
+            except TimeoutError as error:
+                if error.args or limit is None:  # The library's own timeouts have a text.
+                    raise
+                text = f"run {self.id} has not ended within timeout={limit:g} s; it goes on"
+                raise TimeoutError(text) from None
+
+        result: R = self._call(wait)
         return result
 
     def status(self) -> RunStatus:

@@ -184,6 +184,10 @@ class BaseTask(Generic[P, R]):
             run_id = self._id((await self._caller.request(StepKind.CALL, name, digest, make))[1])
         return Run(self._caller, run_id, codec)
 
+    async def step(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Call the function, in a thread if it blocks. Inside a run, the call is retried and recorded."""
+        return await self._call(args, kwargs)
+
     def run(self, run_id: str) -> Run[R]:
         """Return the handle of a run of this task. Unlike `App.run`, it rebuilds a result's class."""
         return Run(self._caller, check_run_id(run_id), self._spec.signature.result)
@@ -271,10 +275,6 @@ class BlockingTask(BaseTask[P, R]):
         function: Callable[P, R] = self._spec.function
         with plain_call():
             return function(*args, **kwargs)
-
-    async def step(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
-        """Call the function in a thread. Inside a run, the call is a step: it is retried and recorded."""
-        return await self._call(args, kwargs)
 
 
 def check_run_id(run_id: object) -> str:

@@ -20,11 +20,13 @@ from typing import Final
 
 import msgspec
 
+from cache.cluster.config.cluster import SECRET_LENGTH_MIN
 from cache.cluster.discovery.private import read_private, write_private
 from cache.cluster.ids import Address
 from cache.durable.host.entries import Heartbeat
 from cache.durable.host.files import DRAFT, publish
 from cache.durable.placement import Offer, Profile, Rank
+from cache.errors import ConfigError
 from cache.file_locks import lock_file
 
 SUFFIX: Final = ".member"
@@ -50,7 +52,10 @@ class MemberFiles:
         path = self._folder / "secret"
         if not path.exists():
             publish(path, [secrets.token_hex(32).encode()])
-        return read_private(path)
+        secret = read_private(path)
+        if len(secret) < SECRET_LENGTH_MIN or not secret.strip().isprintable():
+            raise ConfigError(f"{path} is damaged; stop all workers, and remove it")
+        return secret
 
     def socket_path(self, member: str) -> Path:
         """Return the path of a member's Unix socket."""

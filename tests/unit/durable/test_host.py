@@ -21,7 +21,7 @@ from cache.durable.host.presence import MemberFiles
 from cache.durable.owner.owner import Owner
 from cache.durable.placement import Offer, Rank
 from cache.durable.store import SHARD_COUNT, ShardWrite, shard_of
-from cache.errors import IndeterminateError, StorageMismatchError, UnavailableError
+from cache.errors import ConfigError, IndeterminateError, StorageMismatchError, UnavailableError
 from tests.simulations.work import run_seed
 from tests.unit.durable.worlds import Host, Worker, simulate_host, wait
 
@@ -455,3 +455,14 @@ def test_a_late_heartbeat_does_not_revive_a_closed_member(tmp_path: Path) -> Non
     files.beat(Heartbeat(Offer(Address("a:1"), Rank.LEAVING), 1))
 
     assert {} == files.living()
+
+
+@pytest.mark.parametrize("content", [b"", bytes(64)], ids=["empty", "zeros"])
+def test_a_damaged_secret_is_named(tmp_path: Path, content: bytes) -> None:
+    (path := tmp_path / "secret").touch(0o600)
+    path.write_bytes(content)
+
+    with pytest.raises(ConfigError) as raised:
+        MemberFiles(tmp_path, "ada").secret()
+
+    assert f"{path} is damaged; stop all workers, and remove it" == str(raised.value)

@@ -1168,3 +1168,30 @@ async def test_a_framework_awaits_a_task_as_it_awaits_the_function() -> None:
     assert inspect.iscoroutinefunction(send.options(key="k"))
     assert not inspect.iscoroutinefunction(resize)
     assert list(inspect.signature(send).parameters) == ["to"]
+
+
+def test_the_timeout_of_a_blocking_wait_names_the_run() -> None:
+    app = App("local://")
+    job = app.task(lambda: None, name="job").options(key="a", delay="1h")
+
+    with SyncApp(app) as jobs, pytest.raises(TimeoutError) as raised:
+        jobs.submit(job).result(0)
+
+    assert "run a has not ended within timeout=0 s; it goes on" == str(raised.value)
+
+
+def test_an_async_task_can_be_called_with_step_like_a_blocking_one() -> None:
+    app = App("local://")
+
+    @app.task
+    async def inner() -> str:
+        return call_id()
+
+    @app.task
+    async def flow() -> str:
+        return await inner.step()
+
+    async def scenario() -> str:
+        return await (await flow.options(key="a").submit()).result()
+
+    assert "a/1" == simulate(app, scenario)
