@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import asynccontextmanager
 from dataclasses import Field
 from types import TracebackType
-from typing import Any, ParamSpec, Protocol, Self, TypedDict, TypeVar, Unpack, overload
+from typing import Any, Final, ParamSpec, Protocol, Self, TypedDict, TypeVar, Unpack, overload
 from zoneinfo import ZoneInfo
 
 from cronsim import CronSimError
@@ -46,6 +46,17 @@ from cache.threads import in_thread
 P = ParamSpec("P")
 R = TypeVar("R")
 F = TypeVar("F", bound=Callable[[], Any])
+
+SHORTHANDS: Final = {
+    "@hourly": "0 * * * *",
+    "@daily": "0 0 * * *",
+    "@midnight": "0 0 * * *",
+    "@weekly": "0 0 * * 0",
+    "@monthly": "0 0 1 * *",
+    "@yearly": "0 0 1 1 *",
+    "@annually": "0 0 1 1 *",
+}
+"""The names of schedules in crontab(5)."""
 
 
 class TaskOptions(TypedDict, total=False):
@@ -151,6 +162,8 @@ class App:
         """
         if function is None:
             return functools.partial(self.task, **options)
+        if isinstance(function, (staticmethod, classmethod)):
+            function = function.__func__
         spec = self._spec(function, options)
         if (limit := options.get("concurrency")) is not None:
             assert spec.queue is not None
@@ -170,7 +183,7 @@ class App:
         Tested by: `tests/unit/durable/test_schedules.py`.
 
         Args:
-            when: a cron expression such as "0 3 * * *". With six fields, the first one is the second.
+            when: a cron expression such as "0 3 * * *" or "@daily". Six fields begin with the second.
             tz: the time zone, such as "Europe/Berlin". A time that a change of clocks skips or repeats
                 ticks once.
             **options: see `TaskOptions`.
@@ -253,6 +266,11 @@ class App:
         if isinstance(function, Task):  # It would count as a blocking function.
             raise ConfigError(
                 f"{function.name} is a task already; declare another function that calls it"
+            )
+        if _is_unbound_method(function):
+            raise ConfigError(
+                f"{function.__qualname__} is a method, and its object cannot be stored; declare a function"
+                " that takes the object's id, or write app.task(instance.method), or @task in an Entity"
             )
         if unknown := options.keys() - TaskOptions.__annotations__.keys():
             known = ", ".join(TaskOptions.__annotations__)
@@ -457,6 +475,7 @@ def _schedule(when: str, tz: str) -> Schedule:
             f"tz={tz!r}: unknown time zone; write a name such as 'Europe/Berlin', and install tzdata if the"
             " system has no zones"
         ) from None
+    when = SHORTHANDS.get(when, when) if isinstance(when, str) else when
     try:
         next(Schedule(when, zone).after(0.0))
     except (CronSimError, StopIteration, AttributeError) as error:
@@ -465,6 +484,20 @@ def _schedule(when: str, tz: str) -> Schedule:
             " in '0 3 * * *'"
         ) from None
     return Schedule(when, zone)
+
+
+def _is_unbound_method(function: Any) -> bool:
+    """Return whether a function of a class takes `self` or `cls`, without an annotation to store it by."""
+    if not inspect.isfunction(function) or hasattr(function, TASK_MARK):
+        return False
+    scope = function.__qualname__.rpartition(".")[0]
+    first = next(iter(inspect.signature(function).parameters.values()), None)
+    return (
+        scope.rpartition(".")[2].isidentifier()
+        and first is not None
+        and first.name in ("self", "cls")
+        and first.annotation is first.empty
+    )
 
 
 def _require_parameters(function: Any, wanted: str, *args: object) -> None:

@@ -5,8 +5,8 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
-from datetime import timedelta
-from typing import Final
+from datetime import datetime, timedelta
+from typing import Final, cast
 
 from cache.cluster.config.checks import require, require_at_most, require_numbers
 from cache.cluster.config.limits import MIB
@@ -138,6 +138,11 @@ def seconds(name: str, duration: Duration) -> float:
     Raises:
         ConfigError: the duration is not understood or not finite. The message begins with `name`.
     """
+    if isinstance(cast(object, duration), datetime):  # cast: a caller without type checks
+        raise ConfigError(
+            f"{name}={duration}: must be a duration; write `when - datetime.now(when.tzinfo)`, or"
+            " `when - await now()` in a workflow"
+        )
     if isinstance(duration, timedelta):
         duration = duration.total_seconds()
     if isinstance(duration, (int, float)) and -math.inf < duration <= 0:

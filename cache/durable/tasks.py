@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import copy
 import functools
+import sys
 from collections.abc import Callable, Coroutine
+from pickle import PicklingError
 from types import GenericAlias
 from typing import Any, Final, Generic, ParamSpec, Self, TypeVar
 
@@ -125,6 +127,27 @@ class BaseTask(Generic[P, R]):
 
     def __repr__(self) -> str:
         return f"<Task {self.name}>"
+
+    def __copy__(self) -> Self:
+        other = object.__new__(type(self))
+        vars(other).update(vars(self))
+        return other
+
+    def __deepcopy__(self, _: object) -> Self:
+        return self
+
+    def __reduce__(self) -> str:
+        """Pickle by name, like a function."""
+        name = vars(self).get("__qualname__", self.name)
+        found: object = sys.modules.get(self.__module__)
+        for part in name.split("."):
+            found = getattr(found, part, None)
+        if found is not self:
+            raise PicklingError(
+                f"task {self.name} is pickled by name, and is not {self.__module__}.{name}; declare it"
+                " with @app.task at the top level of a module, and call options(…) after unpickling"
+            )
+        return str(name)
 
     @property
     def code(self) -> int:

@@ -298,3 +298,15 @@ def test_a_removed_schedule_has_no_next_tick_until_it_comes_back() -> None:
     simulate(old, scenario)
 
     assert [1] == [missed for _, missed in ticks]
+
+
+def test_daily_ticks_at_midnight() -> None:
+    app, ticks = App("local://"), list[datetime]()
+
+    @app.cron("@daily")
+    async def report(tick: Tick) -> None:
+        ticks.append(tick.at)
+
+    simulate(app, lambda: wait(3 * HOUR))
+
+    assert [datetime(2023, 11, 15, tzinfo=UTC)] == ticks

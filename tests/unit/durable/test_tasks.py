@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import enum
 import inspect
+import pickle
 import runpy
 import sys
 from collections.abc import Mapping, Sequence
@@ -1195,3 +1196,40 @@ def test_an_async_task_can_be_called_with_step_like_a_blocking_one() -> None:
         return await (await flow.options(key="a").submit()).result()
 
     assert "a/1" == simulate(app, scenario)
+
+
+def test_a_method_is_refused_unless_it_is_static_or_bound() -> None:
+    app = App("local://")
+
+    class Mailer:
+        async def send(self) -> int:
+            return 1
+
+        @app.task
+        @staticmethod
+        async def count() -> int:
+            return 2
+
+    with pytest.raises(ConfigError, match=r"Mailer\.send is a method.*instance\.method"):
+        app.task(Mailer.send)
+    tasks = (app.task(Mailer().send), Mailer.count)
+
+    async def scenario() -> list[int]:
+        return [await (await one.submit()).result() for one in tasks]
+
+    assert [1, 2] == simulate(app, scenario)
+
+
+@App("local://").task
+def top_level() -> None: ...
+
+
+def test_a_task_pickles_by_name_but_not_with_options() -> None:
+    assert top_level is pickle.loads(pickle.dumps(top_level))
+    with pytest.raises(pickle.PicklingError, match="after unpickling"):
+        pickle.dumps(top_level.options(key="a"))
+
+
+def test_an_instant_as_a_delay_is_answered_with_the_subtraction() -> None:
+    with pytest.raises(ConfigError, match=r"write `when - datetime\.now"):
+        top_level.options(delay=datetime(2030, 1, 1, tzinfo=UTC))  # type: ignore[arg-type]  # The mistake.
