@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 from cache.clock import Clock
 from cache.cluster.config import ClusterConfig
 from cache.cluster.ids import Address
+from cache.cluster.shared_reads.base import SharedMemory
 from cache.cluster.transport.base import Transport
 
 if TYPE_CHECKING:
@@ -45,6 +46,9 @@ class Environment:
 
     has_folders: bool = False
     """Whether a `data_dir` is a real folder that can hold other files."""
+
+    shared_memory: SharedMemory | None = None
+    """The memory that this process can share with its siblings, if it has any."""
 
     pid: Callable[[], int | None] = lambda: None
     """Return the id of this process. A simulated one has none."""

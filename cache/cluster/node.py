@@ -295,6 +295,7 @@ class Node:
         services.upkeep.start()
         services.repair.start()
         services.map_owner.start()
+        services.shared_reader.start()
         await services.partitions.wait_ready()
         await services.dumps.open()
         if self._state is _State.STARTING:
@@ -602,6 +603,8 @@ class Node:
                 steps.push_async_callback(self._resp.close)
 
     async def _stop_services(self) -> None:
+        self._services.shared_reader.close()
+        self._services.map_owner.shared.close()
         self._services.membership.close()
         self._services.consensus.stop()
         self._services.maps.stop()
@@ -626,6 +629,8 @@ class Node:
         self._state = _State.FORKED
         self._guard.forked()
         if self._built is not None:
+            self._services.map_owner.shared.forget()  # First, because the rest would withdraw entries.
+            self._services.shared_reader.close()
             self._services.membership.close()
             self._services.maps.near.close()
             # A child has no event loop on which to notify listeners.

@@ -56,6 +56,8 @@ from cache.cluster.replication.service import ReplicationService
 from cache.cluster.replication.upkeep import Upkeep
 from cache.cluster.routing.router import Router
 from cache.cluster.scope import Scope
+from cache.cluster.shared_reads.caller import SharedReader
+from cache.cluster.shared_reads.owner import SharedOwner
 from cache.cluster.stores.behind import WriteBehind
 from cache.cluster.stores.loading import Loading
 from cache.cluster.stores.stores import Stores
@@ -112,6 +114,7 @@ class Services:
     consistent: Consistent
     maps: OpenMaps
     router: Router
+    shared_reader: SharedReader
     topics: TopicService
     events: ClusterEventSource
     dumps: Dumps
@@ -230,15 +233,9 @@ def _build_upper_layers(
     map_owner = _build_map_owner(context, replication, commits, upkeep)
     dumps = _dumps(context, membership, replication, repair)
     leaving = Leaving(membership, replication, repair, context.finder, map_owner, consensus, dumps)
-    router = Router(
-        config=context.config,
-        tables=partitions,
-        site=replication,
-        dispatch=map_owner.dispatch,
-        operations=OperationIds(context.environment.seed("operations")),
-        clock=clock,
-        metrics=metrics,
-    )
+    memory, rng = context.environment.shared_memory, context.environment.seed("inboxes")
+    shared_reader = SharedReader(replication, membership, memory, rng, metrics)
+    router = _router(context, replication, map_owner, shared_reader)
     topics = TopicService(membership=membership, rpc=context.rpc, scope=scope, metrics=metrics)
     map_owner.serve(TopicOwner(replication, commits, map_owner.changes, metrics).handlers)
     _serve_clients(context, partitions, replication)
@@ -260,6 +257,7 @@ def _build_upper_layers(
         consistent=consistent,
         maps=maps,
         router=router,
+        shared_reader=shared_reader,
         topics=topics,
         events=ClusterEventSource(membership, partitions, repair),
         dumps=dumps,
@@ -269,6 +267,21 @@ def _build_upper_layers(
             inspection, membership, replication, history, meter, metrics, stores=stores, pid=pid
         ),
         work_link=WorkLink(agreed, ShardCalls(context.rpc), membership, consistent, timekeeping),
+    )
+
+
+def _router(
+    context: NodeContext, replication: ReplicationService, owner: MapOwner, shared: SharedReader
+) -> Router:
+    return Router(
+        config=context.config,
+        tables=replication.partitions,
+        site=replication,
+        dispatch=owner.dispatch,
+        operations=OperationIds(context.environment.seed("operations")),
+        clock=context.environment.clock,
+        metrics=context.metrics,
+        shared=shared if shared.is_on else None,
     )
 
 
@@ -285,6 +298,9 @@ def _build_map_owner(
     through = WriteThrough(replication, stores, commits, loads.leases)
     behind = WriteBehind(replication, commits, stores, rng, metrics)
     removals = Removals(replication, commits, stores, loads.leases, events, through)
+    memory, salts = context.environment.shared_memory, context.environment.seed("cells")
+    shared = SharedOwner(replication, memory, salts, metrics)
+    upkeep.on_valid = shared.extend
     return MapOwner(
         replication=replication,
         commits=commits,
@@ -305,6 +321,7 @@ def _build_map_owner(
             **events.handlers,
         },
         loading=Loading(replication, stores),
+        shared=shared,
     )
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Sequence
 from functools import partial
 from random import Random, SystemRandom
@@ -12,6 +13,7 @@ from cache.clock import SystemClock
 from cache.cluster.config import TlsConfig
 from cache.cluster.discovery.siblings import clock_origin
 from cache.cluster.environment import Environment
+from cache.cluster.shared_reads.base import SharedMemory
 from cache.cluster.transport.base import StreamPaths
 from cache.cluster.transport.sockets import SocketTransport
 from cache.metrics import Metrics
@@ -27,7 +29,10 @@ def system_environment(
     paths: StreamPaths | None = None,
     ports: Sequence[int] = (),
 ) -> Environment:
-    """Return the real environment. The arguments configure its `SocketTransport`."""
+    """Return the real environment. The arguments configure its `SocketTransport`.
+
+    Only siblings, which have `paths`, get shared memory.
+    """
     return Environment(
         clock=SystemClock(),
         clock_origin=clock_origin(),
@@ -36,8 +41,21 @@ def system_environment(
         storage=_storage,
         kept_name=_kept_name,
         has_folders=True,
+        shared_memory=None if paths is None else _shared_memory(),
         pid=os.getpid,
     )
+
+
+def _shared_memory() -> SharedMemory | None:
+    """Return the shared memory of a 64-bit Linux, where a word is read in one step, or else None."""
+    origin = clock_origin()
+    if not (origin and hasattr(os, "memfd_create") and sys.maxsize > 2**32):
+        return None
+    try:
+        from cache.cluster.shared_reads.linux import LinuxMemory  # noqa: PLC0415  It loads ctypes.
+    except ImportError:
+        return None
+    return LinuxMemory(origin)
 
 
 # These imports are deferred, so that a node without a `data_dir` does not load SQLite.
@@ -56,5 +74,5 @@ def _kept_name(data_dir: str, proposed: str) -> str:
 
 
 def _entropy(name: str) -> Random:
-    """Return a random stream. The one for handshakes is secure, because any peer can see its nonces."""
-    return SystemRandom() if name == "rpc" else Random()
+    """Return a random stream. Those for handshakes and inboxes are secure, because peers see their output."""
+    return SystemRandom() if name in ("rpc", "inboxes") else Random()

@@ -50,20 +50,21 @@ def run_cluster(
     seed: int | None = None,
     limit: float = 3600.0,
     faults: bool = False,
+    shares_memory: bool = False,
     **config: Any,  # Any: fields of ClusterConfig
 ) -> str | None:
     """Run `scenario` against a fresh cluster of `size` members in the named world.
 
     `faults` puts the fault-injecting proxy between members in `sockets` and `processes`; the other worlds
-    have network faults always.
+    have network faults always. With `shares_memory`, simulated members read each other's entries from shared
+    memory, as siblings do.
 
     Returns:
         The trace hash of a simulated run, else None.
     """
     if world == "simulated":
-        return _run_simulated(
-            scenario, size, default_seed() if seed is None else seed, limit, config
-        )
+        simulated = World(default_seed() if seed is None else seed, shares_memory=shares_memory)
+        return _run_simulated(scenario, size, simulated, limit, config)
     if world == "namespaces":
         config.setdefault("secret", SECRET)
     asyncio.run(_run(scenario, _make(world, faults=faults), size, ClusterConfig.local(**config)))
@@ -81,9 +82,9 @@ def _make(world: Literal["sockets", "processes", "namespaces"], *, faults: bool)
 
 
 def _run_simulated(
-    scenario: Scenario, size: int, seed: int, limit: float, config: dict[str, Any]
+    scenario: Scenario, size: int, world: World, limit: float, config: dict[str, Any]
 ) -> str:  # Any: fields of ClusterConfig
-    world = World(seed)
+    seed = world.seed
     config.setdefault("partition_count", SIMULATED_PARTITIONS)
     settings = ClusterConfig.local(**config)
     try:

@@ -12,7 +12,9 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import sys
+from pathlib import Path
 from typing import Any
 
 import cache
@@ -81,6 +83,12 @@ class Worker:
     async def get(self, key: str) -> Any:  # Any: JSON
         assert self.node is not None
         return await self.node.map("m").get(key)
+
+    async def fork(self) -> bool:
+        """Fork a child that exits at once; return whether it had dropped the shared memory."""
+        if not (child := os.fork()):
+            os._exit("memfd:cachegrid" in Path("/proc/self/maps").read_text())  # noqa: ASYNC240
+        return not (await asyncio.to_thread(os.waitpid, child, 0))[1]
 
     async def hold_lock(self) -> int:
         """Take the lock and keep it; return its token."""

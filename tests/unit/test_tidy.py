@@ -93,6 +93,8 @@ PURE: Final = (
     "cache.cluster.partitions.coordinator",
     "cache.cluster.partitions.shares",
     "cache.cluster.partitions.table",
+    "cache.cluster.shared_reads.cells",
+    "cache.cluster.shared_reads.messages",
     "cache.cluster.stores.retries",
     "cache.cluster.admission.messages",
     "cache.cluster.admission.requests",

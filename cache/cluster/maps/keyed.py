@@ -21,6 +21,7 @@ from cache.cluster.routing.access import MapAccess
 from cache.cluster.routing.state import MapState
 from cache.cluster.routing.updates import Updates, condition_of, format_version, if_equal
 from cache.cluster.wire.messages import NEVER
+from cache.cluster.wire.registry import Reply
 from cache.codec import decode_value
 from cache.durations import DEFAULT
 from cache.entries import ABSENT
@@ -72,9 +73,10 @@ class KeyOperations(OwnedReads[V]):
 
     async def _entry(self, key: Key, *, loads: bool) -> CacheEntry[V] | None:
         encoded, partition = self._access.locate(key)
-        reply = await self._access.requests.call_owner(
-            partition, GetEntry(self._access.name, partition, encoded, loads)
-        )
+        reply: Reply | None = self._access.shared_entry(partition, encoded)
+        if reply is None:
+            request = GetEntry(self._access.name, partition, encoded, loads)
+            reply = await self._access.requests.call_owner(partition, request)
         assert isinstance(reply, Found)
         value = self._unusable.read(self._access.decode, reply.value)
         if reply.value is None or value is ABSENT:

@@ -112,7 +112,10 @@ class DistributedMap(KeyOperations[V], AllKeysOperations[V], Cache[V]):
     async def get_many(self, keys: Iterable[K]) -> dict[K, V]:
         """Return the values of those `keys` that are present: one request per member, in parallel."""
         columns = self._access.columns(check_keys(keys))
-        found = await self._read_many(columns)
+        if self._access.shared is None or not (found := self._access.shared_values(columns)):
+            found = await self._read_many(columns)
+        elif left := [place for place, key in enumerate(columns.keys) if key not in found]:
+            found |= await self._read_many(columns.at(left))
         try:
             values = self._access.decode_items(found)
         except CodecError:

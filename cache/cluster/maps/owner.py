@@ -49,6 +49,7 @@ from cache.cluster.replication.messages import OperationRecord
 from cache.cluster.replication.ownership import Ownership, after
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.service import ReplicationService
+from cache.cluster.shared_reads.owner import SharedOwner
 from cache.cluster.stores.behind import WriteBehind
 from cache.cluster.stores.loading import Loading
 from cache.cluster.stores.stores import Stores, overdue
@@ -97,13 +98,14 @@ class MapOwner:
         behind: WriteBehind,
         handlers: Mapping[type, Handler],
         loading: Loading,
+        shared: SharedOwner,
     ) -> None:
         self._replication = replication
         self._commits = commits
         self._processors = processors
         self._leases = leases
         self.stores = stores
-        self.changes, self.near = changes, near
+        self.changes, self.near, self.shared = changes, near, shared
         self.through, self.behind = through, behind
         self._config = replication.config
         self._clock = replication.clock
@@ -130,6 +132,7 @@ class MapOwner:
         }
         self._unwrapped: dict[type, Handler] = {}
         self._handlers = read_committed(replication, self._uncommitted)
+        shared.wrap(self._handlers)
         for message_type, handler in self._handlers.items():
             replication.rpc.register(message_type, handler)
 

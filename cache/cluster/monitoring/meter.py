@@ -3,6 +3,7 @@
 The meter is off, and costs nothing, until the member has an HTTP port or somebody reads it. It then wraps the
 owner's handlers. A duration therefore lasts from the arrival of a request until its replicas have confirmed
 it. Reads of the member's own memory pass no handler. They count as hits and misses, but have no duration.
+Neither have reads of a sibling's shared memory, which the reader samples for the hot keys.
 """
 
 from __future__ import annotations
@@ -56,6 +57,9 @@ KEYS_REPORTED: Final = 10
 SAMPLE_EVERY: Final = 31
 """Every 31st read is sampled for the hot keys. A prime rarely stays in step with a loop over keys."""
 
+SHARED_SAMPLES_MAX: Final = 4096
+"""Sampled reads of shared memory that wait for the next snapshot. Above it, each stands for more reads."""
+
 SLOW: Final = 0.01
 """A key is slow if a call on it takes at least this many seconds."""
 
@@ -73,7 +77,7 @@ class _Totals(NamedTuple):
     deletes: int = 0
     evicted: int = 0
     asked: int = 0
-    """Reads that reached this member as the owner."""
+    """Reads that reached this member as the owner, and its own reads of a sibling's shared memory."""
     client_reads: int = 0
     client_writes: int = 0
     """Calls of clients, which only their owner can count."""
@@ -122,6 +126,10 @@ class Meter:
         self._is_on = False
         self._until = -math.inf
         self._skipped = 0
+        self._shared_count = 0
+        self._shared_samples: deque[tuple[str, bytes]] = deque(maxlen=SHARED_SAMPLES_MAX)
+        self._shared_reads: Counter[str] = Counter()
+        """Approximate reads of shared memory, by map."""
         self._known_sizes: dict[str, tuple[int, int]] = {}
         self._recount_at = -math.inf
 
@@ -134,6 +142,8 @@ class Meter:
             self._snapshots.clear()
             self._snapshots.append(self._snapshot())
             self._owner.intercept((*READS, *WRITES), self._timed)
+            if shared := self._maps.router.shared:
+                shared.on_hit = self._sample_shared
             self._replication.scope.spawn_if_open(self._take_snapshots(), name="meter")
 
     def totals(self) -> MeterTotals:
@@ -193,9 +203,12 @@ class Meter:
             reads = {name: last.since(first, name).reads for name in last.totals}
             self._trends.append((first.step, durations, reads))
         self._owner.intercept((*READS, *WRITES), None)
+        if shared := self._maps.router.shared:
+            shared.on_hit = None
         self._is_on = False
 
     def _snapshot(self) -> _Snapshot:
+        self._count_shared()
         durations = {kind: list(one.counts) for kind, one in self._durations.items()}
         step = int(self._replication.clock.wall() // STEP)
         return _Snapshot(self._now(), step, self._totals(), durations)
@@ -213,7 +226,8 @@ class Meter:
         return {
             name: one._replace(
                 evicted=evictions.get(name, 0),
-                asked=sum(self._durations.get((name, True), _Durations()).counts),
+                asked=sum(self._durations.get((name, True), _Durations()).counts)
+                + self._shared_reads[name],
                 client_reads=self._durations.get((name, True), _Durations()).of_clients,
                 client_writes=self._durations.get((name, False), _Durations()).of_clients,
             )
@@ -275,10 +289,27 @@ class Meter:
             if place in slow or len(slow) < KEYS_MAX:
                 slow[place] = max(slow.get(place, (0.0, False)), (seconds, is_read))
 
-    def _count_hot(self, name: str, keys: Sequence[bytes]) -> None:
+    def _sample_shared(self, name: str, key: bytes) -> None:
+        """Count a read of shared memory. Any thread may call this."""
+        self._shared_count += 1
+        if not self._shared_count % SAMPLE_EVERY:
+            self._shared_samples.append((name, key))
+
+    def _count_shared(self) -> None:
+        samples = [self._shared_samples.popleft() for _ in range(len(self._shared_samples))]
+        if not samples or not self._snapshots:
+            return
+        weight = max(1, round(self._shared_count / SAMPLE_EVERY / len(samples)))
+        self._shared_count %= SAMPLE_EVERY
+        for name, key in samples:
+            if name in self._shared_reads or len(self._shared_reads) < MAPS_MAX:
+                self._shared_reads[name] += weight * SAMPLE_EVERY
+                self._count_hot(name, (key,), weight)
+
+    def _count_hot(self, name: str, keys: Sequence[bytes], weight: int = 1) -> None:
         step = self._snapshots[-1]
         for key in keys:
-            step.hot[name, key] += 1
+            step.hot[name, key] += weight
         if len(step.hot) > KEYS_MAX:
             step.hot = Counter(dict(step.hot.most_common(KEYS_MAX // 2)))
 

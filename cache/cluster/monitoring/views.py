@@ -579,17 +579,17 @@ def traffic(trends: Sequence[TrendStep], step: float) -> TrafficSeries:
 def keys(picture: Picture) -> NotableKeys:
     """Return the keys whose owners receive most reads, and those with the longest calls."""
     samples = [one for one in picture.samples.values() if one["seconds"] >= SECONDS_MIN]
-    hot: list[HotKey] = []
-    for sample in samples:
+    rates: dict[tuple[str, bytes], float] = {}
+    for sample in samples:  # Each sibling reports its own reads of shared memory.
         for name, key, count in sample["hot"]:
-            total = sum(
-                one["maps"][name]["asked"] / one["seconds"]
-                for one in samples
-                if name in one["maps"]
-            )
-            reads = count / sample["seconds"]
-            share = min(1.0, reads / total) if total else None
-            hot.append({"map": name, "key": key_text(key), "reads": reads, "share": share})
+            rates[name, key] = rates.get((name, key), 0.0) + count / sample["seconds"]
+    hot: list[HotKey] = []
+    for (name, key), reads in rates.items():
+        total = sum(
+            one["maps"][name]["asked"] / one["seconds"] for one in samples if name in one["maps"]
+        )
+        share = min(1.0, reads / total) if total else None
+        hot.append({"map": name, "key": key_text(key), "reads": reads, "share": share})
     slow: dict[tuple[str, bytes], SlowKey] = {}
     calls = (call for sample in samples for call in sample["slow"])
     for name, key, seconds, is_read in sorted(calls, key=lambda call: -call[2]):

@@ -54,8 +54,8 @@ class ReadSource(Protocol):
     now: Callable[[], float]
     decode: Callable[[bytes], object]
 
-    def look_up(self, key: Key) -> Entry | tuple[int, bytes] | None:
-        """Return the live entry of a locally served key, None if it is absent, or the place to `fetch`."""
+    def look_up(self, key: Key) -> Entry | bytes | tuple[int, bytes] | None:
+        """Return a served entry, a sibling's encoded value, None if absent, or the place to `fetch`."""
         ...
 
     def fetch(
@@ -111,8 +111,8 @@ class OwnedReads(Generic[V]):
                     return value[0]
         source = self._reads_from
         found = source.look_up(key)  # type: ignore[arg-type]
-        raw = None
-        if found is not None and type(found) is not Entry:
+        raw = found if type(found) is bytes else None
+        if type(found) is tuple:
             raw = await source.fetch(found, max_staleness)  # type: ignore[arg-type]
         try:
             if type(found) is Entry:
@@ -134,7 +134,7 @@ class OwnedReads(Generic[V]):
     @overload
     def read_here(self, key: Key, missing: D) -> V | D: ...
     def read_here(self, key: object, missing: object) -> object:
-        """Return the value of `key` if this member owns it or has it in a near cache, else `missing`."""
+        """Return the value of `key` if this member can read it without a request, else `missing`."""
         if type(key) is str and (value := self._recent.get(key)) is not None:
             now = self._now()
             if now <= self._validity.until:

@@ -8,6 +8,7 @@ A value in this cache takes one lookup. Rules:
   partition stops being served.
 * Only the node's thread adds values, atomically with its read of the replica. Any thread may read them.
 * Only immutable values are cached, so that all readers can share one object.
+* The entries that are published to siblings follow the first rule, too, so this class withdraws them.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from collections.abc import Callable, Collection
 from typing import Final
 
 from cache.cluster.replication.entries import Entry
+from cache.cluster.shared_reads.cells import CellWriter
 
 VALUE_BYTES_MAX: Final = 4096
 """Largest encoded value to cache. For larger ones, the memory costs more than decoding does."""
@@ -49,6 +51,7 @@ class RecentReads:
         "_maps",
         "_passed",
         "_turns",
+        "cells",
         "forgotten",
         "size_bytes",
     )
@@ -63,6 +66,8 @@ class RecentReads:
         """Approximate memory in use."""
         self.forgotten = 0
         """How often the limit was reached."""
+        self.cells: CellWriter | None = None
+        """The entries in shared memory, once a sibling reads them."""
 
     def of(self, map_name: str) -> dict[str, object]:
         """Return the values of a map by key, always in the same dictionary. Do not modify it.
@@ -107,6 +112,8 @@ class RecentReads:
 
     def forget(self, map_name: str, key: bytes, entry: Entry) -> None:
         """Remove the value of a key whose entry is about to be replaced or removed."""
+        if self.cells is not None:
+            self.cells.withdraw(map_name, key)
         values, raw = self._maps.get(map_name), entry.value
         if not values or raw is None or key[:1] != TEXT:
             return
@@ -116,6 +123,12 @@ class RecentReads:
             return
         if value is not None:
             self.size_bytes -= OVERHEAD_BYTES + len(key) + len(raw)
+
+    def stop_serving(self) -> None:
+        """Remove all values and published entries, because a partition is about to stop being served."""
+        if self.cells is not None:
+            self.cells.clear()
+        self.clear()
 
     def clear(self) -> None:
         """Remove all values."""

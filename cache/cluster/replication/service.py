@@ -380,7 +380,7 @@ class ReplicationService:
         serves = serves and not self._has_retired and not self.awaits_dumps
         before, now = self.serving[partition], ownership.replica if ownership and serves else None
         if before is not None and before is not now and before.recent is not None:
-            before.recent.clear()
+            before.recent.stop_serving()
             before.recent = None
         self.serving[partition] = now
         self.budget.accounts.clear()

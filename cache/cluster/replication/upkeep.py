@@ -33,6 +33,8 @@ class Upkeep:
         self._stalls = metrics.counter("replication.stalls")
         self._expired = metrics.counter("replication.expired")
         self._sweeps: list[Callable[[float], None]] = []
+        self.on_valid: Callable[[float], None] = lambda until: None
+        """Called with each new end of the validity."""
 
     def on_sweep(self, sweep: Callable[[float], None]) -> None:
         """Call `sweep` with the current instant every `SWEEP_INTERVAL`."""
@@ -51,6 +53,7 @@ class Upkeep:
                 self._stalls.add()
                 await replication.partitions.revalidate()
             replication.validity.until = replication.clock.monotonic() + STALL_LIMIT
+            self.on_valid(replication.validity.until)
             await asyncio.sleep(VALID_INTERVAL)
 
     async def _sweep(self) -> None:

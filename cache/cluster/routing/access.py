@@ -7,15 +7,16 @@ from copy import copy
 from typing import Any, Protocol
 
 from cache.cluster.ids import MemberId
-from cache.cluster.maps.messages import Get, Modification, Modify, Value
+from cache.cluster.maps.messages import Found, Get, Modification, Modify, Value
 from cache.cluster.owner.operations import wire_ttl
 from cache.cluster.partitions.table import key_hasher, map_seed, partition_of
-from cache.cluster.replication.entries import Entry
+from cache.cluster.replication.entries import Entry, remaining
 from cache.cluster.replication.recent import OVERHEAD_BYTES, VALUE_BYTES_MAX
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.routing.columns import Columns
 from cache.cluster.routing.outcomes import each
 from cache.cluster.routing.router import Router
+from cache.cluster.shared_reads.cells import name_prefix
 from cache.cluster.wire.messages import NEVER
 from cache.cluster.wire.registry import Reply
 from cache.codec import (
@@ -109,6 +110,10 @@ class MapAccess:
         # Any: a value of the map, or a pair of a value and its expiry time.
         self.recent_bytes_max = VALUE_BYTES_MAX if remembers else -1
         """Size of the largest value that `recent` accepts."""
+        may_share = self._reads_here and near is None and not watches_reads
+        self.shared = router.shared if may_share and name not in router.config.stores else None
+        """The entries that siblings have published, if this handle may read them."""
+        self._prefix = name_prefix(name)
         self._key_limit = router.config.limits.key_bytes_max
         self._value_limit = router.config.limits.value_bytes_max
 
@@ -181,7 +186,7 @@ class MapAccess:
         found = self.look_up(key)
         if isinstance(found, tuple):
             return await self.fetch(found, None, deadline)
-        return None if found is None else found.value
+        return found.value if isinstance(found, Entry) else found
 
     async def peek(self, key: Key, deadline: float) -> bytes | None:
         """Read a key like `read`, but do not load it from the map's store."""
@@ -198,10 +203,11 @@ class MapAccess:
             return None  # A fetch would load the row.
         return await near.fetch(partition, encoded, deadline)
 
-    def look_up(self, key: Key) -> Entry | tuple[int, bytes] | None:
+    def look_up(self, key: Key) -> Entry | bytes | tuple[int, bytes] | None:
         """Return the live entry of a key from local memory, or None if the key is absent.
 
-        If local memory cannot decide, return (partition, encoded key) for `fetch`.
+        A sibling's entry is returned as its encoded value. If local memory cannot decide, return (partition,
+        encoded key) for `fetch`.
         """
         try:  # Inlines `locate`, because this is the hot path.
             encoded = b"s" + key.encode() if type(key) is str else encode_key(key)
@@ -222,7 +228,49 @@ class MapAccess:
                 if entry is None or now >= entry.expires_at or entry.value is None:
                     return None
                 return entry
+        elif self.shared is not None and replica is None:
+            if fields := self._read_shared(partition, encoded):
+                return fields[0]
         return partition, encoded
+
+    def _read_shared(
+        self, partition: int, encoded: bytes, *, counts_miss: bool = True
+    ) -> tuple[bytes, int, int, float] | None:
+        """Return the fields of an entry that a sibling has published, or None. Thread-safe."""
+        shared = self.shared
+        assert shared is not None, "checked by the caller"
+        cells = shared.cells[partition]
+        if cells is None:
+            shared.is_wanted = True
+            return None
+        fields = cells.read(self._prefix + encoded)
+        if fields is None:
+            shared.misses.value += counts_miss
+            return None
+        shared.hits.value += 1
+        if shared.on_hit is not None:
+            shared.on_hit(self.name, encoded)
+        return fields
+
+    def shared_entry(self, partition: int, encoded: bytes) -> Found | None:
+        """Return the response to `GetEntry` from shared memory, or None if the owner has to be asked."""
+        if self.shared is None or self._serving[partition] is not None:
+            return None
+        cells, fields = self.shared.cells[partition], self._read_shared(partition, encoded)
+        if cells is None or fields is None:
+            return None
+        value, hlc, origin, expires_at = fields
+        return Found(value, remaining(expires_at, cells.now()), hlc, origin)
+
+    def shared_values(self, columns: Columns[K]) -> dict[K, bytes | None]:
+        """Return the encoded values of those keys that are in shared memory."""
+        read, serving = self._read_shared, self._serving
+        places = zip(columns.keys, columns.partitions, columns.encoded, strict=True)
+        return {
+            key: fields[0]
+            for key, partition, encoded in places
+            if serving[partition] is None and (fields := read(partition, encoded))
+        }
 
     def fetch(
         self, place: tuple[int, bytes], max_staleness: float | None, deadline: float | None = None
@@ -288,13 +336,13 @@ class MapAccess:
         """Return a copy of this object that passes its requests to `recorder`, for a pipeline."""
         other = copy(self)
         other.requests = recorder
-        other.near = None
+        other.near = other.shared = None
         other._reads_here = other.is_loaded = False  # A read may follow a write in the pipeline.
         other.recent, other.recent_bytes_max = {}, -1
         return other
 
     def read_here(self, key: Key) -> Entry | bytes | None:
-        """Return the live entry of an owned key, or the encoded value from the near cache. Thread-safe.
+        """Return the live entry of an owned key, or the encoded value from the near cache or shared memory.
 
         Another thread may read without a lock while the event loop changes the replica:
 
@@ -313,6 +361,9 @@ class MapAccess:
             return None
         encoded, partition = self.locate(key)
         replica = self._serving[partition]
+        if replica is None and self.shared is not None:
+            fields = self._read_shared(partition, encoded, counts_miss=False)  # `get` follows.
+            return fields[0] if fields else None
         now = self.now()
         if replica is None:
             return None if near is None else near.peek(encoded, now)

@@ -28,6 +28,7 @@ from cache.cluster.routing.gather import Reads, Sets
 from cache.cluster.routing.outcomes import gave_up
 from cache.cluster.routing.routes import Route, routes_of
 from cache.cluster.routing.site import Site, TableSource
+from cache.cluster.shared_reads.caller import SharedReader
 from cache.cluster.waiters import TopicWaiters
 from cache.cluster.wire.messages import Done
 from cache.cluster.wire.registry import Reply
@@ -68,6 +69,7 @@ class Router:
         site: the calling process.
         dispatch: runs a request whose owner is this member.
         operations: issues the operation ids of this process.
+        shared: the entries that siblings have published, if this process has siblings.
     """
 
     def __init__(
@@ -80,12 +82,14 @@ class Router:
         operations: OperationIds,
         clock: Clock,
         metrics: Metrics,
+        shared: SharedReader | None = None,
     ) -> None:
         self.config = config
         self.policies = Policies(config.maps)
         self.clock = clock
         self._now = clock.monotonic
         self.site = site
+        self.shared = shared
         self._tables = tables
         self._dispatch = dispatch
         self.operations = operations

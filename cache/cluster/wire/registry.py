@@ -100,6 +100,7 @@ from cache.cluster.replication.messages import (
     ReplicateEach,
     Versions,
 )
+from cache.cluster.shared_reads.messages import ShareMemory
 from cache.cluster.topics.messages import (
     Appended,
     AppendMessage,
@@ -174,6 +175,7 @@ Request = (
     | FindEntries
     | GetNear
     | NearPoll
+    | ShareMemory
     | TellInterest
     | Deliver
     | AppendMessage

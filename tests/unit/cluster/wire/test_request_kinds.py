@@ -54,6 +54,7 @@ TRAITS: Final = {
     "StreamPing PushPull CompareMembers CompareClocks": Trait.NONE,
     "PushTable TableChanges FetchTable CheckTable": Trait.NONE,
     "CaughtUp ReleasePartitions Unreachable Fenced": Trait.NONE,
+    "ShareMemory": Trait.NONE,
     "FetchProgress FetchView Inspect Drain AskToJoin ReviewJoins": Trait.NONE,
     "FindGroup KnowGroup ForgetGroup ReserveMember EnlistReplica": Trait.NONE,
     "OfferGroup CallGroup QueryGroup CallShard": Trait.NONE,
