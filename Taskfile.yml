@@ -146,6 +146,7 @@ tasks:
       - "{{.PYTHON}} -m tests.simulations.campaign --load ledgers --seeds {{div (int .SEEDS) 3}} --jobs {{.JOBS}}"
       - "{{.PYTHON}} -m tests.simulations.campaign --load features --seeds {{div (int .SEEDS) 3}} --jobs {{.JOBS}}"
       - "{{.PYTHON}} -m tests.simulations.campaign --load outside --seeds {{div (int .SEEDS) 10}} --jobs {{.JOBS}}"
+      - "{{.PYTHON}} -m tests.simulations.campaign --load siblings --seeds {{div (int .SEEDS) 10}} --jobs {{.JOBS}}"
       - "{{.PYTHON}} -m tests.simulations.campaign --load near --seeds {{div (int .SEEDS) 10}} --jobs {{.JOBS}}"
       - "{{.PYTHON}} -m tests.simulations.campaign --load crowds --seeds {{div (int .SEEDS) 30}} --jobs {{.JOBS}}"
       - "{{.PYTHON}} -m tests.simulations.campaign --load severed --seeds {{div (int .SEEDS) 30}} --jobs {{.JOBS}}"

@@ -38,6 +38,7 @@ from tests.mutations.node import NODE_MUTATIONS
 from tests.mutations.quorums import QUORUM_MUTATIONS
 from tests.mutations.raft import RAFT_MUTATIONS
 from tests.mutations.resilience import RESILIENCE_MUTATIONS
+from tests.mutations.shared_reads import SHARED_READ_MUTATIONS
 from tests.mutations.strangers import STRANGER_MUTATIONS
 from tests.mutations.targets import ROOT, locate
 from tests.mutations.writes import WRITE_MUTATIONS
@@ -61,6 +62,7 @@ ALL: Final = (
     *GROUP_MUTATIONS,
     *DURABLE_MUTATIONS,
     *RESILIENCE_MUTATIONS,
+    *SHARED_READ_MUTATIONS,
 )
 
 SEEDS: Final = 400

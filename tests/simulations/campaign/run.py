@@ -42,6 +42,7 @@ from tests.simulations.campaign.outside import Outside
 from tests.simulations.campaign.raft import RAFT, draw_raft, run_raft
 from tests.simulations.campaign.result import Result
 from tests.simulations.campaign.schedule import Schedule, draw, draw_severed, parse
+from tests.simulations.campaign.siblings import SIBLINGS, SiblingLoad, siblings_settings
 from tests.simulations.campaign.tight import TIGHT, Tight, draw_tight, tight_settings
 
 LIVENESS_BOUND: Final = 60.0
@@ -107,6 +108,11 @@ def _tight(schedule: Schedule) -> Work:
     return _clients(schedule, bind, tight_settings(schedule.seed))
 
 
+def _siblings(schedule: Schedule) -> Work:
+    bind = partial(SiblingLoad, seed=schedule.seed, pace=LOAD_PACE)
+    return _clients(schedule, bind, siblings_settings(schedule.seed))
+
+
 def _ledgers(schedule: Schedule) -> Work:
     def bind(cluster: TestCluster, history: History) -> Clients:
         return Ledgers(cluster, history, schedule.seed, LOAD_PACE)
@@ -137,6 +143,7 @@ LOADS: Final[Mapping[str, Callable[[Schedule], Work]]] = MappingProxyType(
         "severed": _entries,
         "outside": _outside,
         TIGHT: _tight,
+        SIBLINGS: _siblings,
         "ledgers": _ledgers,
         "features": _features,
         CONSISTENT: _consistent,
