@@ -34,6 +34,7 @@ from benchmarks.speed import (
     loops,
     memory,
     mixed,
+    shared,
     startup,
     stream,
 )
@@ -66,6 +67,7 @@ PARTS: Final[dict[str, Callable[[Report], Awaitable[None] | None]]] = {
     "accelerated": accelerated.measure,
     "loops": loops.measure,
     "mixed": mixed.measure,
+    "shared": shared.measure,
     "fairness": fairness.measure,
     "stream": stream.measure,
     "elastic": elastic.measure,
