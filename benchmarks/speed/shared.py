@@ -36,7 +36,6 @@ async def measure(report: Report) -> None:
         remote = [key for key in KEYS if users.owner_of(key) != node.id]
         await users.get(remote[0])
         await asyncio.sleep(ATTACH_SECONDS)
-        await users.get_many(remote)
 
         rounds: dict[str, Round] = {
             "awaited": await_each(users.get),

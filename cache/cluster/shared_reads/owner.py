@@ -27,6 +27,9 @@ from cache.metrics import Metrics
 
 PUBLISHING: Final = (Get, GetEntry, GetMany)
 
+PUBLISHED_MAX: Final = 16
+"""Entries that one request may publish. Publishing costs more than a key of a batch, and may be in vain."""
+
 
 class SharedOwner:
     """Publishes entries in shared memory, which it creates when the first sibling requests it."""
@@ -72,7 +75,7 @@ class SharedOwner:
         replication, cells = self._replication, self._cells
         if cells is None or map_name in replication.config.stores:
             return
-        serving = replication.serving
+        serving, last = replication.serving, self._published.value + PUBLISHED_MAX
         for partition, key in places:
             replica = serving[partition] if 0 <= partition < len(serving) else None
             if replica is None or replica.pending:
@@ -81,6 +84,8 @@ class SharedOwner:
             if entries and (entry := entries.get(key)) and cells.publish(map_name, key, entry):
                 replica.recent = replication.recent
                 self._published.value += 1
+                if self._published.value == last:
+                    break
         self._overflows.value = cells.overflows
 
     def _on_share(self, message: ShareMemory, peer: Peer) -> Done:

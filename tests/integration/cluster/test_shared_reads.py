@@ -14,6 +14,7 @@ from cache.cluster import LimitsConfig, MapPolicy
 from cache.cluster.maps.map import DistributedMap
 from cache.cluster.monitoring.meter import SAMPLE_EVERY
 from cache.cluster.shared_reads.cells import name_prefix
+from cache.cluster.shared_reads.owner import PUBLISHED_MAX
 from cache.errors import ClosedError, NoQuorumError
 from cache.testing import TestCluster
 from cache.testing.running import run_cluster
@@ -125,6 +126,21 @@ async def test_batches_and_decorated_calls_are_published(team: Siblings) -> None
 
     await team.do(lambda: team.users.set_many(items))
     assert [False, False, True] == [await team.do(hits_of_reading) > 0 for _ in range(3)]
+
+
+@among_siblings()
+async def test_a_large_batch_is_published_in_steps(team: Siblings) -> None:
+    await team.share()
+    owner = team.users.owner_of(KEY)
+    keys = [key for key in range(400) if team.users.owner_of(key) == owner][: 2 * PUBLISHED_MAX]
+    await team.do(lambda: team.users.set_many(dict.fromkeys(keys, 0)))
+
+    hits = []
+    for _ in range(3):
+        await team.do(lambda: team.users.get_many(keys))
+        hits.append(team.reading("shared.hits"))
+
+    assert [0, PUBLISHED_MAX, 3 * PUBLISHED_MAX] == hits
 
 
 @among_siblings()
