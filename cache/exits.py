@@ -28,7 +28,7 @@ hold a lock that the member needs to leave.
 
 def call_at_child_exit(leave: Callable[[], None]) -> None:
     """Call `leave` at the end of this process, if `multiprocessing` or Celery's prefork pool started it."""
-    if util := _child_utilities():
+    if util := child_utilities():
         util.Finalize(None, leave, exitpriority=0)
     if signals := sys.modules.get("celery.signals"):
         own_pid = os.getpid()
@@ -66,10 +66,10 @@ def are_pools_stopping() -> bool:
 
 def is_child_exiting() -> bool:
     """Return whether this is a child of `multiprocessing` that has run its finalizers."""
-    return (util := _child_utilities()) is not None and bool(util.is_exiting())
+    return (util := child_utilities()) is not None and bool(util.is_exiting())
 
 
-def _child_utilities() -> ModuleType | None:
+def child_utilities() -> ModuleType | None:
     """Return `multiprocessing.util` if `multiprocessing` started this process."""
     util = sys.modules.get("multiprocessing.util")
     return util if util is not None and util.process.parent_process() is not None else None

@@ -27,6 +27,7 @@ from cache.durable.catalog import Catalog, EntitySpec, Schedule, TaskSpec, Tick,
 from cache.durable.check import Difference, differences
 from cache.durable.config import AppConfig, Duration, seconds
 from cache.durable.entities import TASK_MARK, E, Entities, Entity
+from cache.durable.frames import CURRENT
 from cache.durable.host.store import HostStore
 from cache.durable.locations import OnCluster, OnHost, location_of
 from cache.durable.member import Member
@@ -135,6 +136,8 @@ class App:
         self._catalog = Catalog()
         self._caller = Caller(self.config)
         self._is_open = False
+        self._inherited: Member | None = None
+        """The member of the process that forked this one. Its finalizers must not run here."""
         self._wait_for = wait_for
         """Blocks a thread until the app's loop has run its call. `WorkSimulator` replaces it."""
         watch(self, App._forked)
@@ -374,7 +377,8 @@ class App:
         self._is_open, self._caller.member = False, None
 
     def _forked(self) -> None:
-        self._inherited = self._caller.member  # Its finalizers must not run in this process.
+        self._inherited = self._caller.member or self._inherited
+        CURRENT.set(None)  # A process pool serves other runs than the one that forked it.
         self._forget_member()
 
     def _running_loop(self) -> asyncio.AbstractEventLoop | None:

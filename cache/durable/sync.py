@@ -16,7 +16,7 @@ from cache.durable.locations import OnCluster
 from cache.durable.reports import RunStatus
 from cache.durable.tasks import BaseTask, Run
 from cache.errors import ClosedError
-from cache.exits import call_at_sigterm
+from cache.exits import call_at_sigterm, child_utilities
 from cache.forks import watch
 from cache.threads import late_lock
 
@@ -29,6 +29,7 @@ class SyncApp:
 
     It starts at its first call. Call `start` when a worker boots, so that stored runs and schedules continue
     without a request. If the app already runs on an event loop, calls from other threads go there.
+    A child that `multiprocessing` forks from a running app executes runs only if it calls `start` first.
 
     Args:
         app: the application.
@@ -55,7 +56,7 @@ class SyncApp:
     def start(self) -> None:
         """Start the app in this process, unless it is running. See `App.start` for the errors."""
         if not IS_INSPECTED.get():
-            self._loop()
+            self._loop(is_requested=True)
 
     def close(self) -> None:
         """Close the app, see `App.close`. A later call starts it again."""
@@ -63,7 +64,7 @@ class SyncApp:
             check_may_wait(loop)
             self.app._wait_for(submit(loop, self.app.close))
 
-    def _loop(self) -> asyncio.AbstractEventLoop:
+    def _loop(self, *, is_requested: bool = False) -> asyncio.AbstractEventLoop:
         with self._lock():
             if (loop := self.app._running_loop()) is None:
                 thread = loop_thread()
@@ -72,6 +73,8 @@ class SyncApp:
                 call_at_sigterm(thread.exit)
                 loop = thread.loop()
                 is_worker = self._is_worker and not (thread.is_ending or IS_INSPECTED.get())
+                if not is_requested and self.app._inherited is not None and child_utilities():
+                    is_worker = False  # The child of a task's process pool only wants to submit.
                 location = self.app._location
                 lender = location.source if isinstance(location, OnCluster) else None
                 try:

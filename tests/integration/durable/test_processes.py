@@ -160,6 +160,47 @@ def test_a_task_can_use_caches_and_thread_pools_while_its_process_exits(
     assert ("2 1\n", "") == (done.stdout, done.stderr)
 
 
+POOLED = """
+import multiprocessing, sys
+from cache.durable import App, SyncApp, UsageError, call_id
+
+app = App(sys.argv[1])
+jobs, job = SyncApp(app), app.task(lambda: None, name="job")
+
+def identity():
+    try:
+        return call_id()
+    except UsageError:
+        return None
+
+def works(is_started):
+    if is_started:
+        jobs.start()
+    jobs.submit(job)
+    return app._caller.member._workplace.is_worker
+
+def in_pool(function, *args):
+    with multiprocessing.get_context("fork").Pool(1) as pool:
+        return pool.apply(function, args)
+
+@app.task(retries=0)
+def compute():
+    return in_pool(identity), in_pool(works, False), in_pool(works, True)
+
+print(jobs.submit(compute).result(timeout=60))
+"""
+
+
+def test_the_process_pool_of_a_task_is_neither_in_its_run_nor_a_worker(tmp_path: Path) -> None:
+    """A pool outlives the run that forked it. Its children may be daemons, and end with the pool."""
+    url = f"cluster://siblings/shop?data_dir={tmp_path}"
+    command = [sys.executable, "-W", "ignore:This process", "-c", POOLED, url]
+
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+
+    assert ("(None, False, True)\n", "") == (done.stdout, done.stderr)
+
+
 LATE = """
 import atexit
 from cache.durable import App, SyncApp
