@@ -100,6 +100,7 @@ class _Instance(Generic[L]):
 
     def __init__(self, name: str) -> None:
         self.loop = asyncio.get_running_loop()
+        self.started_at = self.loop.time()
         self.guard = LoopGuard(name)
         self.scope = Scope(f"cache.{name}")
         self.starting: L | None = None
@@ -229,10 +230,13 @@ class OpenedCache(ConnectedCache[V], Generic[V, L]):
         return await asyncio.shield(self._begin().ready)
 
     async def _open_for_call(self) -> DistributedMap[V]:
-        instance = self._begin()
+        """Open the cache. Calls wait for the quorum only in the first `operation_timeout` of a start."""
+        instance, timeout = self._begin(), self.config.operation_timeout
+        if (left := instance.started_at + timeout - instance.loop.time()) > 0:
+            await asyncio.wait([instance.ready], timeout=left)
         while not instance.ready.done():
-            if not (await asyncio.wait([instance.ready], timeout=self.config.operation_timeout))[0]:
-                self._check_start(instance.starting)
+            self._check_start(instance.starting)
+            await asyncio.wait([instance.ready], timeout=timeout)
         return instance.ready.result()
 
     def _check_start(self, starting: L | None) -> None:

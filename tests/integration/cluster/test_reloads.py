@@ -368,13 +368,15 @@ async def test_a_call_does_not_wait_without_end_for_the_member_quorum(tmp_path: 
 
     async with host(0) as first, host(1, peers=(first.node.address,)) as second:
         await second.set("n", 100)
-        await asyncio.gather(first.close(), second.close())
+        await first.close()
     address = f"127.0.0.1:{free_port()}"
     first, second = host(0, bind=address, operation_timeout=0.05), host(1, peers=(address,))
     try:
+        with pytest.raises(NoQuorumError, match="1 of 2 members"):
+            await asyncio.wait_for(first.get("n"), 5.0)
         for call in (first.get("n"), first.namespace("a").clear(), count_hit(first, "a", 1, 1, 1)):
             with pytest.raises(NoQuorumError, match="1 of 2 members"):
-                await asyncio.wait_for(call, 5.0)
+                call.send(None)  # It does not wait at all.
 
         assert 101 == await second.incr("n")
     finally:
