@@ -45,8 +45,7 @@ class StartProgress(WireMessage, frozen=True, tag=56):
     is_loading: bool
     """Whether the member has dumps whose entries have not reached their owners, or may write one."""
     lived: SecondsRemaining
-    """Seconds since the cluster started after a full stop, or infinity if unknown. It is `NEVER` while an
-    empty cluster awaits its quorum."""
+    """Seconds since the cluster started after a full stop, or infinity if unknown."""
     before: SecondsRemaining
     """Seconds before the cluster's start for which earlier runs kept every tombstone."""
     downtime: SecondsRemaining = 0.0

@@ -38,7 +38,7 @@ class DeleteHistory:
     """The period for which the cluster has the tombstones of all deletes.
 
     Args:
-        began_at: the instant at which the cluster started; infinite while an empty one awaits its quorum.
+        began_at: the instant at which the cluster started.
         before: seconds before that in which no tombstone was discarded; infinite without earlier runs.
         downtime: the age of the latest dump at the start; 0 without one.
         runs: the earlier runs, according to the latest dump.

@@ -7,6 +7,7 @@ The steps, from start to shutdown:
    partition that is not loaded.
 3. `open`: every other node sends the entries of its dumps to their owners. All nodes then wait as `start.py`
    decides. Until some member serves, the partitions also reject clients and other members.
+   A start pauses below the member quorum, see `_is_paused`. No other step depends on the quorum.
 4. A loaded dump is kept until this member serves and other members, if any, have replicas, or for
    `LOADED_LIFETIME`. Serving members look for dumps whose reader or writer was killed.
 5. `write`: the last members stop serving and write their replicas. `write_after_migration` records that
@@ -24,7 +25,7 @@ import os
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import BinaryIO, Final
 
@@ -244,10 +245,8 @@ class Dumps:
         self._found: list[_Dump] = []
         self._ignored: set[Path] = set()
         """Files that this member cannot load. It examines each of them once."""
-        self._kept: list[tuple[float, Path, BinaryIO]] = []
-        """Loaded dumps that are still kept, each with the instant of loading."""
-        self._quorum_at = math.inf
-        """The instant at which the member quorum was first met. No entry can change before."""
+        self._kept: list[tuple[float, _Dump]] = []
+        """Loaded dumps that are still kept, each with the instant since which it has been served."""
         self._dump_names: list[str] = []
         self._shares: list[Share] = []
         """The names and shares of the dumps that were found, until this member serves."""
@@ -264,6 +263,10 @@ class Dumps:
         self._footprint = Footprint()
         """Measured when this member begins to leave."""
         self._start: Start | None = None
+        """The start, until this member serves. It stays if the member leaves before."""
+        self._opening: asyncio.Task[None] | None = None
+        """Continues the start after `open` has returned."""
+        self._members_changed = asyncio.Event()
         self._leaving_since: float = math.inf
         """Version of the table at which this member began to leave."""
         self._held: set[int] = set()
@@ -271,7 +274,7 @@ class Dumps:
         self._loaded = metrics.counter("dumps.entries_loaded")
         self._written = metrics.counter("dumps.entries_written")
         replication.rpc.register(FetchProgress, self._on_fetch_progress)
-        membership.subscribe(self._note_quorum)
+        membership.subscribe(self._members_changed.set)
         watch(self, Dumps.close)
 
     # -- start -------------------------------------------------------------------------------
@@ -383,10 +386,6 @@ class Dumps:
                 await asyncio.sleep(0)
             self._keep(dump, count)
             loaded += count
-        if not loaded and self._history.before == math.inf:
-            # Nothing can be deleted before the quorum is met, and no tombstone can expire.
-            self._history = replace(self._history, began_at=math.inf)
-            self._note_quorum()
         return loaded
 
     def _members_needed(self) -> int:
@@ -513,13 +512,16 @@ class Dumps:
                 " keys that were deleted in between may be back. Clear the maps for which that matters",
                 dump.path,
             )
-        path = dump.path.with_suffix(READ)
         with suppress(OSError):
-            dump.path.rename(path)
-        self._kept.append((self._clock.monotonic(), path, dump.file))
+            dump.path = dump.path.rename(dump.path.with_suffix(READ))
+        self._kept.append((self._clock.monotonic(), dump))
 
     async def open(self) -> None:
         """Send the entries of all dumps to their owners, and wait until this member may serve.
+
+        Below the member quorum, only a member with unloaded dumps waits here. Any other one returns and
+        rejects all calls, and its start continues in the background. Workers that start in turn could
+        otherwise never meet the quorum.
 
         A member with dumps turned off does not wait, because others may need it to find each other.
 
@@ -529,45 +531,30 @@ class Dumps:
         if self._config.dump_lifetime is None:
             self._stage = Stage.SERVING
             return
-        config, has_loaded = self._config, self._history.is_known
         known = [member.id for member in self._others()]  # Later ones may have formed a cluster.
-        start, started_at = self._begin_start(known)
-        while True:
-            if not (has_loaded or start.is_ordinary_join) and await self._until_quorum():
-                start, started_at = self._begin_start(known)
-            is_late = self._clock.monotonic() >= started_at + config.join_timeout
-            await self._ask_others(is_late=is_late)
-            self.find()  # After the requests, because members that are gone by now have dumped.
-            if start.is_ordinary_join or self._has_room():
-                await self._bring()
-            elif self.is_closing and len(self._others()) + 1 < self._members_needed():
+        start = self._begin_start(known)
+        while not start.is_over:
+            if self._is_paused() and not self._found:
+                self._opening = self._replication.scope.spawn(self._open_later(start), name="dumps")
+                return
+            start = await self._until_quorum(start)
+            await self._run_round(start)
+            if self._is_stuck(start):
                 self.close()  # First, because writing removes the loaded dumps that are still locked.
                 await self.write()
                 raise ClosedError(f"node {self._replication.member} was closed during its start")
-            elif is_late:
-                self._warn_of_few_members()
-                await self._bring()
-            now, others = self._clock.monotonic(), [member.id for member in self._others()]
-            start.advance(self._progress(), now, others=others, is_folder_busy=self.others_load())
-            if start.is_over:
-                break
-            await asyncio.sleep(PROGRESS_INTERVAL)
-        if start.phase is Phase.INCOMPLETE:
-            self._awaited.merge(dict.fromkeys(self._last_run, config.tombstone_lifetime), now)
-            logger.warning(
-                "dumps.incomplete: entries of the last run may be missing, and no other host brought them"
-                " within %g s; serving without them. Other hosts join at their first call, unless they"
-                " use SyncCache.start() or `async with`",
-                now - started_at,
-            )
-        self._stage, self._start = Stage.SERVING, None
-        self._replication.set_awaiting_dumps(awaits=False)
-        self._replication.partitions.expects_dumps = False
-        if self._folder is not None:
-            self._replication.scope.spawn(self._watch_folder(), name="dumps")
+        self._serve(start)
 
-    def _begin_start(self, known: Sequence[MemberId]) -> tuple[Start, float]:
-        """Return a start whose timeouts count from now, and this instant."""
+    async def _open_later(self, start: Start) -> None:
+        """Continue a start that `open` has left below the member quorum. `begin_leave` ends it."""
+        while not start.is_over:
+            start = await self._until_quorum(start)
+            await self._run_round(start)
+        self._serve(start)
+        self.discard_copied()
+
+    def _begin_start(self, known: Sequence[MemberId]) -> Start:
+        """Return a start whose timeouts count from now."""
         config, now = self._config, self._clock.monotonic()
         self._start = Start(
             self._replication.member,
@@ -577,44 +564,86 @@ class Dumps:
             absent_deadline=now + config.join_timeout,
             busy_deadline=now + config.join_timeout + config.leave_timeout,
         )
-        return self._start, now
+        return self._start
 
-    async def _until_quorum(self) -> bool:
-        """Wait for the member quorum if dumps are not loaded yet; return whether it waited.
+    def _is_paused(self) -> bool:
+        """Return whether the member quorum is missing, unless `Node.close` waits for the end of `open`."""
+        is_awaited = self.is_closing and self._opening is None
+        return not (self._membership.standing().has_quorum or is_awaited)
 
-        No owner accepts them below the quorum. All timeouts and the delete history restart after the wait.
-        Otherwise the cluster would serve without the dumps, or outlive them without having served.
+    async def _until_quorum(self, start: Start) -> Start:
+        """Wait while the start is paused; return the start to continue with.
+
+        No owner accepts a dump below the quorum, and the member that completes it may bring one. All
+        timeouts therefore restart after a wait. So does the delete history, unless tombstones age here.
         """
+        if not self._is_paused():
+            return start
         warn_at = -math.inf
-        while not (standing := self._membership.standing()).has_quorum:
-            self.find()
-            if self.is_closing or not await self._has_unloaded_dumps():
-                break
-            if not self._kept:  # Otherwise their tombstones expire during the wait.
+        self._replication.set_awaiting_dumps(awaits=True)
+        while self._is_paused():
+            if not self._has_entries():
                 self._history = DeleteHistory()
-            if (now := self._clock.monotonic()) >= warn_at:
-                warn_at = now + QUORUM_WARNING_INTERVAL
+            self.find()
+            if self._found and (now := self._clock.monotonic()) >= warn_at:
+                warn_at, standing = now + QUORUM_WARNING_INTERVAL, self._membership.standing()
                 logger.warning(
                     "node.awaits_quorum members=%d member_quorum=%d: the dumps are not loaded below the"
                     " quorum; start the others now, or lower member_quorum on all members",
                     *(standing.quorum_count, standing.member_quorum),
                 )
+            self._members_changed.clear()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(PROGRESS_INTERVAL):
+                    await self._members_changed.wait()
+        return self._begin_start(start.known)
+
+    async def _run_round(self, start: Start) -> None:
+        """Request the others' progress, send the found dumps, and advance the start."""
+        is_late = self._clock.monotonic() >= start.absent_deadline
+        await self._ask_others(is_late=is_late)
+        self.find()  # After the requests, because members that are gone by now have dumped.
+        if start.is_ordinary_join or self._has_room():
+            await self._bring()
+        elif is_late and not self._is_stuck(start):
+            self._warn_of_few_members()
+            await self._bring()
+        if not self._is_paused():
+            now, others = self._clock.monotonic(), [member.id for member in self._others()]
+            start.advance(self._progress(), now, others=others, is_folder_busy=self.others_load())
+        if not start.is_over:
             await asyncio.sleep(PROGRESS_INTERVAL)
-        return warn_at > -math.inf
 
-    async def _has_unloaded_dumps(self) -> bool:
-        """Return whether this host or another member has dumps that no member has loaded.
+    def _is_stuck(self, start: Start) -> bool:
+        """Return whether this member closes, and too few members are left to take its dumps."""
+        is_short = len(self._others()) + 1 < self._members_needed()
+        return self.is_closing and is_short and not start.is_ordinary_join
 
-        A member that serves has loaded them. A member without data does not wait, because the workers of
-        a host start after the member that represents it.
-        """
-        if self._found or not self._config.data:
-            return bool(self._found)
-        answers = [one for one in await asyncio.gather(*map(self._ask, self._others())) if one]
-        if any(one.stage is Stage.SERVING for one in answers):
-            return False
-        starting = [one for one in answers if one.stage is Stage.STARTING]
-        return self.others_load() or any(one.is_loading for one in starting)
+    def _serve(self, start: Start) -> None:
+        """End the start, and open the partitions."""
+        now = self._clock.monotonic()
+        if start.phase is Phase.INCOMPLETE:
+            self._await_last_run()
+            logger.warning(
+                "dumps.incomplete: entries of the last run may be missing, and no other host brought them"
+                " within %g s; serving without them. Other hosts join at their first call, unless they"
+                " use SyncCache.start() or `async with`",
+                now - start.absent_deadline + self._config.join_timeout,
+            )
+        self._stage, self._start = Stage.SERVING, None
+        self._kept = [(now, dump) for _, dump in self._kept]
+        self._replication.set_awaiting_dumps(awaits=False)
+        self._replication.partitions.expects_dumps = False
+        if self._folder is not None:
+            self._replication.scope.spawn(self._watch_folder(), name="dumps")
+
+    def _await_last_run(self) -> None:
+        """Let later starts wait for the dumps that this one has not seen."""
+        seconds = dict.fromkeys(self._last_run, self._config.tombstone_lifetime)
+        self._awaited.merge(seconds, self._clock.monotonic())
+
+    def _has_entries(self) -> bool:
+        return any(copy.entry_count for copy in self._replication.copies.values())
 
     def _others(self) -> list[Member]:
         local = self._membership.local().id
@@ -656,7 +685,7 @@ class Dumps:
             try:
                 return await self._repair.bring(self._offer(block, written_at))
             except CacheError:
-                if self._clock.monotonic() >= deadline:
+                if self._clock.monotonic() >= deadline or self._is_paused():
                     raise
             await asyncio.sleep(PROGRESS_INTERVAL)
 
@@ -683,7 +712,7 @@ class Dumps:
         return StartProgress(
             stage=Stage.DUMPING if is_leaving and self._lost_since_leaving() else stage,
             is_loading=bool(self._found) or may_dump,
-            lived=max(NEVER, self._clock.monotonic() - self._history.began_at),
+            lived=self._clock.monotonic() - self._history.began_at,
             before=history.before,
             downtime=history.downtime,
             was_last=len(self._owned) >= self._config.partition_count,
@@ -723,9 +752,7 @@ class Dumps:
             now = self._clock.monotonic()
             if known := [answer for answer in answers if answer.lived < math.inf]:
                 one = known[0]
-                began_at = math.inf if one.lived == NEVER else now - one.lived
-                self._history = DeleteHistory(began_at, one.before, one.downtime, one.runs)
-                self._note_quorum()
+                self._history = DeleteHistory(now - one.lived, one.before, one.downtime, one.runs)
             elif len(answers) == len(others) and (
                 is_late or knows_last_run([self._progress(), *answers])
             ):
@@ -762,33 +789,26 @@ class Dumps:
                     await self._ask_others(is_late=True)
                     await self._bring()
 
-    def _note_quorum(self) -> None:
-        if self._membership.standing().has_quorum:
-            now = self._clock.monotonic()
-            self._quorum_at = min(self._quorum_at, now)
-            self._history = replace(self._history, began_at=min(self._history.began_at, now))
-
     def discard_copied(self) -> None:
         """Remove the loaded dumps once their entries have as many replicas as possible.
 
         A lone member removes them when it starts serving. Its later changes exist nowhere else, so loading
         the old dump again after a crash would restore deleted keys.
         """
-        self._note_quorum()
-        if not self._kept or self._quorum_at == math.inf:
+        if not self._kept or self._stage is Stage.STARTING:
             return
         possible = sum(one.holds_data for one in self._membership.members())
         copies = min(self._config.replica_count, possible)
         rows = self._replication.partitions.table.rows
-        is_old = self._clock.monotonic() >= max(self._kept[0][0], self._quorum_at) + LOADED_LIFETIME
+        is_old = self._clock.monotonic() >= self._kept[0][0] + LOADED_LIFETIME
         if is_old or all(len(row.replicas) >= copies for row in rows):
             self.discard()
 
     def discard(self) -> None:
         """Remove the loaded dumps, because other members or a new dump have their entries."""
         while self._kept:
-            _, path, file = self._kept.pop()
-            self._remove(path, file)
+            _, dump = self._kept.pop()
+            self._remove(dump.path, dump.file)
 
     def _remove(self, path: Path, file: BinaryIO) -> None:
         with suppress(OSError):
@@ -797,8 +817,8 @@ class Dumps:
 
     def close(self) -> None:
         """Unlock all dumps, so that another member can load them. Idempotent."""
-        for file in (*(dump.file for dump in self._found), *(file for _, _, file in self._kept)):
-            file.close()
+        for dump in (*self._found, *(dump for _, dump in self._kept)):
+            dump.file.close()
         self._found.clear()
         self._kept.clear()
 
@@ -820,6 +840,8 @@ class Dumps:
     def begin_leave(self) -> None:
         """Record that this member begins to leave: from now on other leavers may write dumps."""
         partitions = self._replication.partitions
+        if self._opening is not None and self._opening.cancel() and not self._progress().was_last:
+            self._await_last_run()
         self._stage, self._leaving_since = Stage.MIGRATING, partitions.table.id.version
         if self._folder is not None:
             partitions.expects_dumps = True
@@ -890,6 +912,9 @@ class Dumps:
         )
 
     async def _write(self, folder: Path, copies: Mapping[int, PartitionReplica]) -> int | None:
+        if self._start is not None and not self._has_entries():
+            self.close()  # This member has never served, so a new dump would claim too much.
+            return 0
         self.discard()  # Older dumps must go even if the new one cannot be written.
         now, count = self._clock.monotonic(), 0
         name = _dump_name(self._replication.member)

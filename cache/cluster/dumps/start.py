@@ -61,7 +61,9 @@ class Start:
         self._saw_migrating = False
         """Whether a companion migrates its entries here, so that this cluster is the one that has them."""
         self._me = me
-        self._companions = set(known)
+        self.known = tuple(known)
+        self.absent_deadline = absent_deadline
+        self._companions = set(self.known)
         """Members that cannot have formed another cluster."""
         self._partition_count = partition_count
         self._is_only_host = is_only_host

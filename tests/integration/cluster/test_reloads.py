@@ -427,10 +427,10 @@ def test_a_host_without_a_dump_costs_no_dump_below_the_member_quorum(
         for index, delay in zip(order, (2.0, 8.0, 0.0), strict=True):
             starts[index] = asyncio.ensure_future(cluster.restart(index, peers=peers))
             await cluster.sleep(delay)
-        assert starts[0].done() == (order[0] == 0), "it waits with a host that has a dump"
         await asyncio.gather(*starts.values())
 
         assert 101 == await cluster.member(2).map("shop").incr("n")
+        await cluster.sleep(3.0)  # The loaded dumps are removed.
 
     timeouts: dict[str, Any] = {
         "join_timeout": 1.0,
@@ -459,5 +459,77 @@ def test_a_host_that_meets_the_member_quorum_by_a_merge_waits_for_the_entries(
         cluster.heal()
 
         assert 101 == await (await empty).map("shop").incr("n")
+        await cluster.sleep(3.0)  # The loaded dumps are removed.
 
     run_cluster(scenario, size=0, partition_count=2, member_quorum=2, join_timeout=1.0)
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+def test_a_host_without_a_dump_waits_for_the_dump_that_meets_its_member_quorum(
+    tmp_path: Path, is_restarted: bool
+) -> None:
+    """Host 0 was killed, and starts long before host 1. A stop below the quorum leaves no dump."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await add_hosts(cluster, tmp_path, 2)
+        await cluster.member(0).map("shop").set("n", 100)
+        peers = tuple(member.address for member in cluster.members)
+        await cluster.kill(0)
+        await cluster.remove_member(1)
+        await cluster.restart(0, peers=peers)
+        if is_restarted:
+            await cluster.remove_member(0)
+            assert [] == dumps_in(tmp_path / "0")
+            await cluster.restart(0, peers=peers)
+        await cluster.sleep(12.0)
+
+        with patch.object(Dumps, "_bring", AsyncMock()):
+            second = asyncio.ensure_future(cluster.restart(1, peers=peers))
+            await cluster.sleep(0.3)
+            counting = asyncio.ensure_future(cluster.member(0).map("shop").incr("n"))
+            await cluster.sleep(0.3)
+
+        assert 101 == await counting
+        await second
+        await cluster.sleep(3.0)  # The loaded dump is removed.
+
+    run_cluster(scenario, size=0, partition_count=2, member_quorum=2, **SHORT_TIMEOUTS)
+
+
+async def crash_after_loading(
+    cluster: TestCluster, folder: Path
+) -> tuple[asyncio.Future[Any], tuple[str, ...]]:  # Any: a member
+    """Stop three hosts, start two, and kill host 1. Return the start of host 0, and all addresses."""
+    await add_hosts(cluster, folder, 3)
+    peers = tuple(member.address for member in cluster.members)
+    await cluster.member(0).map("shop").set_many(COUNTERS)
+    await cluster.remove_member(1)  # The dump of host 0 gets partitions that host 1 will own again.
+    await asyncio.gather(*map(cluster.remove_member, (0, 2)))
+    with patch.object(Dumps, "_keep", autospec=True, side_effect=Dumps._keep) as keep:
+        starts = [asyncio.ensure_future(cluster.restart(index, peers=peers)) for index in (0, 1)]
+        await cluster.sleep(0.7)
+    readers = {call.args[0]._folder.name: call.args[0] for call in keep.call_args_list}
+    assert {"0", "1"} == readers.keys()
+    readers["1"].close()  # A simulated kill releases no file lock.
+    assert starts[1].cancel()
+    return starts[0], peers
+
+
+def test_a_host_that_has_loaded_its_dump_does_not_time_out_below_the_member_quorum(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """It rejects calls, and still waits for the missing dump when the quorum is met again."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        start, peers = await crash_after_loading(cluster, tmp_path)
+        shop = (await start).map("shop")
+        await cluster.sleep(5.0)
+
+        with pytest.raises(NoQuorumError):
+            await shop.get("n")
+        await asyncio.gather(*(cluster.restart(index, peers=peers) for index in (1, 2)))
+        assert COUNTERS == await shop.get_many(COUNTERS)
+        await cluster.sleep(3.0)  # The loaded dumps are removed.
+
+    run_cluster(scenario, size=0, partition_count=8, member_quorum=2, **SHORT_TIMEOUTS)
+    assert "dumps.incomplete" not in caplog.text
