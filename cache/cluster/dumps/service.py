@@ -9,7 +9,8 @@ The steps, from start to shutdown:
    decides. Until some member serves, the partitions also reject clients and other members.
    A start pauses below the member quorum, see `_is_paused`. No other step depends on the quorum.
 4. A loaded dump is kept until this member serves and other members, if any, have replicas, or for
-   `LOADED_LIFETIME`. Serving members look for dumps whose reader or writer was killed.
+   `LOADED_LIFETIME`. It is loaded again if a partition is lost before. Serving members look for dumps whose
+   reader or writer was killed.
 5. `write`: the last members stop serving and write their replicas. `write_after_migration` records that
    others have the data.
 
@@ -247,6 +248,8 @@ class Dumps:
         """Files that this member cannot load. It examines each of them once."""
         self._kept: list[tuple[float, _Dump]] = []
         """Loaded dumps that are still kept, each with the instant since which it has been served."""
+        self._loss_count = 0
+        """How often a partition has lost its entries during the start."""
         self._dump_names: list[str] = []
         self._shares: list[Share] = []
         """The names and shares of the dumps that were found, until this member serves."""
@@ -275,6 +278,7 @@ class Dumps:
         self._written = metrics.counter("dumps.entries_written")
         replication.rpc.register(FetchProgress, self._on_fetch_progress)
         membership.subscribe(self._members_changed.set)
+        replication.partitions.subscribe(self._load_again_if_lost)
         watch(self, Dumps.close)
 
     # -- start -------------------------------------------------------------------------------
@@ -655,9 +659,23 @@ class Dumps:
             return  # Valid dumps could be removed as outdated.
         for dump in self._valid_dumps():
             try:
-                self._keep(dump, await self._bring_one(dump))
+                loss_count, count = self._loss_count, await self._bring_one(dump)
+                if loss_count == self._loss_count:
+                    self._keep(dump, count)
             except CacheError as error:  # The next round retries the whole dump.
                 logger.info("dumps.put_off path=%s error=%s", dump.path, error)
+
+    def _load_again_if_lost(self, old: Table, new: Table) -> None:
+        """Queue the loaded dumps again if a member has died with some of their entries.
+
+        This ends when a member serves, because the partition could then have lost a later delete.
+        """
+        if self._stage is not Stage.STARTING or self._start is None or self._start.is_ordinary_join:
+            return
+        if any(new.rows[one].lost > old.rows[one].lost for one in new.changed_since(old)):
+            self._loss_count += 1
+            self._found += [dump for _, dump in self._kept]
+            self._kept, self._shares = [], []
 
     async def _bring_one(self, dump: _Dump) -> int:
         count = size = 0
@@ -738,7 +756,9 @@ class Dumps:
     def _settled_version(self) -> int:
         table = self._replication.partitions.table
         is_moving = any(row.joining for row in table.rows) or self._repair.orphans()
+        live = {member.id for member in self._membership.members()}
         is_behind = any(one.id not in table.addresses for one in self._others())
+        is_behind = is_behind or any(live.isdisjoint(row.replicas) for row in table.rows)
         return UNSETTLED if is_moving or is_behind else epoch_of(table.id)
 
     async def _ask_others(self, *, is_late: bool) -> None:

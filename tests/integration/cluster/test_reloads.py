@@ -533,3 +533,21 @@ def test_a_host_that_has_loaded_its_dump_does_not_time_out_below_the_member_quor
 
     run_cluster(scenario, size=0, partition_count=8, member_quorum=2, **SHORT_TIMEOUTS)
     assert "dumps.incomplete" not in caplog.text
+
+
+@pytest.mark.parametrize("member_quorum", [1, 2])
+def test_dumps_are_loaded_again_if_a_starting_member_dies_with_their_entries(
+    tmp_path: Path, member_quorum: int
+) -> None:
+    """Host 1 owns partitions of the dump of host 0, and dies while both wait for host 2."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        start, peers = await crash_after_loading(cluster, tmp_path)
+        await cluster.sleep(0.1)
+
+        await asyncio.gather(start, *(cluster.restart(index, peers=peers) for index in (1, 2)))
+
+        assert COUNTERS == await cluster.member(2).map("shop").get_many(COUNTERS)
+        await cluster.sleep(3.0)  # The loaded dumps are removed.
+
+    run_cluster(scenario, size=0, partition_count=8, replica_count=1, member_quorum=member_quorum)
