@@ -21,7 +21,7 @@ from cache.integrations.rate import count_hit
 from cache.testing import TestCluster, run_cluster
 from tests.integration.inside import node_of, run_on
 from tests.ports import free_port
-from tests.simulations.reloads import simulated
+from tests.simulations.reloads import outages, simulated
 
 COUNTERS = {f"counter-{number}": 1 for number in range(30)}
 
@@ -36,6 +36,12 @@ SHORT_TIMEOUTS: dict[str, Any] = {
 @pytest.mark.parametrize("seed", range(20))
 def test_random_reloads_keep_everything_without_an_alarm(seed: int, tmp_path: Path) -> None:
     assert [] == simulated.run(seed, tmp_path, reload_count=2)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(4))
+def test_random_outages_with_a_member_quorum_keep_everything(seed: int, tmp_path: Path) -> None:
+    assert [] == outages.run(seed, tmp_path, outage_count=1)
 
 
 async def add_hosts(cluster: TestCluster, folder: Path, count: int) -> None:

@@ -11,10 +11,13 @@ import tempfile
 from itertools import product
 from pathlib import Path
 from random import Random
+from typing import Final
 
 import cache.cluster.opened  # noqa: F401  (workers start faster when the library is imported before the fork)
-from tests.simulations.reloads import simulated
+from tests.simulations.reloads import outages, simulated
 from tests.simulations.reloads.supervisor import LAYOUTS, SECRET_VARIABLE, Supervisor
+
+SIMULATIONS: Final = {"simulated": simulated.run, "quorum": outages.run}
 
 
 def main() -> int:
@@ -22,7 +25,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(
         prog="./task reloads --", description="Random reloads of workers."
     )
-    layouts = [*LAYOUTS, "simulated"]
+    layouts = [*LAYOUTS, *SIMULATIONS]
     parser.add_argument("--layouts", nargs="+", choices=layouts, default=layouts)
     parser.add_argument("--seeds", type=int, default=3, help="runs for each layout")
     parser.add_argument("--first", type=int, default=0, help="the first seed")
@@ -33,8 +36,8 @@ def main() -> int:
     for seed, name in product(range(options.first, options.first + options.seeds), options.layouts):
         folder = Path(tempfile.mkdtemp(prefix="reloads-"))
         os.environ["XDG_RUNTIME_DIR"] = str(folder)
-        if name == "simulated":
-            found = simulated.run(seed, folder, options.reloads)
+        if name in SIMULATIONS:
+            found = SIMULATIONS[name](seed, folder, options.reloads)
         else:
             found = Supervisor(LAYOUTS[name], folder, Random(seed)).run(options.reloads)
         if found:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import logging
+from collections.abc import Coroutine
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -26,7 +27,14 @@ SPREADS: Final = (0.0, 0.01, 0.03, 0.1, 0.3, 1.0)
 
 def run(seed: int, folder: Path, reload_count: int) -> list[str]:
     """Fill the cache and reload its workers `reload_count` times; return the broken promises."""
-    world, root = World(seed), logging.getLogger()
+    world = World(seed)
+    record(world, _Deployment(world, folder).run(reload_count), folder)
+    return worker.violations(folder / "journal")
+
+
+def record(world: World, scenario: Coroutine[None, None, None], folder: Path) -> None:
+    """Run a scenario, and write the log of all processes to the journal in `folder`."""
+    root = logging.getLogger()
     handler, level = logging.FileHandler(folder / "journal"), root.level
 
     def format_line(record: logging.LogRecord) -> str:
@@ -37,12 +45,11 @@ def run(seed: int, folder: Path, reload_count: int) -> list[str]:
     root.setLevel(logging.INFO)
     try:
         with patch.object(handler, "format", format_line):
-            world.run(_Deployment(world, folder).run(reload_count))
+            world.run(scenario)
     finally:
         root.setLevel(level)
         root.removeHandler(handler)
         handler.close()
-    return worker.violations(folder / "journal")
 
 
 class _Deployment:

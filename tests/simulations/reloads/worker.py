@@ -68,13 +68,13 @@ async def use(shop: cache.Cache[Any], counter: str, keys: Sequence[str]) -> None
         journal.info("ERROR %r", error)
 
 
-def violations(path: Path) -> list[str]:
+def violations(path: Path, alarms: Sequence[str] = ALARMS) -> list[str]:
     """Return the lines of a journal that show a lost or deleted key, a count given twice, or an alarm."""
     counts: set[str] = set()
     found = []
     for line in path.read_text().splitlines():
         message = line.split(" ", 2)[-1]
-        if message.startswith(("WRONG", *ALARMS)) or message in counts:
+        if message.startswith(("WRONG", *alarms)) or message in counts:
             found.append(line)
         elif message.startswith("COUNTED"):
             counts.add(message)
