@@ -6,7 +6,8 @@ scenario stays within the promises of `docs/deploys.md`:
 * The stop takes less than `tombstone_lifetime`. Below the quorum, any time may pass between two starts.
 * Once enough workers run to meet the quorum, the others start within `join_timeout`.
 * A worker is killed during the stop only if each partition has another replica.
-* A worker is killed during the start only before any worker serves.
+* A worker is killed during the start only before any worker serves, and within `tombstone_lifetime` of the
+  first load. Later, the loaded dumps are outlived.
 """
 
 from __future__ import annotations
@@ -213,7 +214,9 @@ class _Hosts:
             elif waiting[0][0] == place[0]:
                 await asyncio.sleep(self._rng.uniform(0, spread))
             else:
-                await asyncio.sleep(self._rng.choice((*GAPS, LONG_GAP)))
+                await asyncio.sleep(gap := self._rng.choice((*GAPS, LONG_GAP)))
+                if gap == LONG_GAP and self._loaded_count():
+                    faults, is_faulty = 0, False
             if is_faulty:
                 faults -= 1
                 waiting += await self._interrupt()
