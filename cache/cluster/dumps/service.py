@@ -900,6 +900,8 @@ class Dumps:
         The dump is empty if another member stays. Siblings without other hosts write one only if their
         timestamps are ahead of the clock, to keep versions rising.
         """
+        if self._start is not None:  # The successor may die before it serves, so the dumps stay.
+            self.close()
         others = self._others()
         is_last = all(member.leaving for member in others)
         if is_last and wall_of(self._replication.hlc.last) > self._clock.wall():

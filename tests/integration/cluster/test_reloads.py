@@ -39,7 +39,7 @@ def test_random_reloads_keep_everything_without_an_alarm(seed: int, tmp_path: Pa
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", [0, 1, 2, 756])
 def test_random_outages_with_a_member_quorum_keep_everything(seed: int, tmp_path: Path) -> None:
     assert [] == outages.run(seed, tmp_path, outage_count=1)
 
