@@ -75,6 +75,16 @@ def child_utilities() -> ModuleType | None:
     return util if util is not None and util.process.parent_process() is not None else None
 
 
+def is_pool_child() -> bool:
+    """Return whether this process belongs to a `multiprocessing.Pool` or a `ProcessPoolExecutor`.
+
+    Only its target tells it from the worker of a server such as uvicorn, which is spawned in the same way.
+    """
+    process = (util := child_utilities()) and util.process.current_process()
+    module = getattr(getattr(process, "_target", None), "__module__", None)
+    return module in ("multiprocessing.pool", "concurrent.futures.process")
+
+
 def call_at_sigterm(leave: Callable[[], None]) -> bool:
     """Call `leave` before SIGTERM ends this process. A handler of the application stays in place.
 

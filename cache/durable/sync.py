@@ -12,11 +12,11 @@ from cache.cluster.opened import ClusterCache
 from cache.durable.app import App
 from cache.durable.config import Duration, seconds
 from cache.durable.errors import UsageError
-from cache.durable.locations import OnCluster
+from cache.durable.locations import InMemory, OnCluster
 from cache.durable.reports import RunStatus
 from cache.durable.tasks import BaseTask, Run
 from cache.errors import ClosedError
-from cache.exits import call_at_sigterm, child_utilities
+from cache.exits import call_at_sigterm, child_utilities, is_pool_child
 from cache.forks import watch
 from cache.threads import late_lock
 
@@ -29,7 +29,8 @@ class SyncApp:
 
     It starts at its first call. Call `start` when a worker boots, so that stored runs and schedules continue
     without a request. If the app already runs on an event loop, calls from other threads go there.
-    A child that `multiprocessing` forks from a running app executes runs only if it calls `start` first.
+    A child of a process pool executes runs only if it calls `start` first. So does any child that
+    `multiprocessing` forks from a running app.
 
     Args:
         app: the application.
@@ -73,8 +74,7 @@ class SyncApp:
                 call_at_sigterm(thread.exit)
                 loop = thread.loop()
                 is_worker = self._is_worker and not (thread.is_ending or IS_INSPECTED.get())
-                if not is_requested and self.app._inherited is not None and child_utilities():
-                    is_worker = False  # The child of a task's process pool only wants to submit.
+                is_worker = is_worker and (is_requested or not self._only_submits())
                 location = self.app._location
                 lender = location.source if isinstance(location, OnCluster) else None
                 try:
@@ -90,6 +90,13 @@ class SyncApp:
                 else:
                     (thread.adopt_worker if is_worker else thread.adopt)(self.app)
             return loop
+
+    def _only_submits(self) -> bool:
+        """Return whether this process is a helper, which may be a daemon and may be ended at any time."""
+        if self.app._inherited is not None:
+            return child_utilities() is not None
+        # No other process could execute the runs in this one's memory.
+        return is_pool_child() and not isinstance(self.app._location, InMemory)
 
     def call(
         self, function: Callable[P, Coroutine[Any, Any, R]], /, *args: P.args, **kwargs: P.kwargs

@@ -201,6 +201,40 @@ def test_the_process_pool_of_a_task_is_neither_in_its_run_nor_a_worker(tmp_path:
     assert ("(None, False, True)\n", "") == (done.stdout, done.stderr)
 
 
+SPAWNED = """
+import multiprocessing, sys
+from concurrent.futures import ProcessPoolExecutor
+from cache.durable import App, SyncApp
+
+app = App(sys.argv[1])
+jobs, job = SyncApp(app), app.task(lambda: None, name="job")
+
+def report():
+    jobs.submit(job)
+    print(app._caller.member._workplace.is_worker, flush=True)
+
+if __name__ == "__main__":
+    spawn = multiprocessing.get_context("spawn")
+    with multiprocessing.get_context("forkserver").Pool(1) as pool:
+        pool.apply(report)
+    with ProcessPoolExecutor(1, spawn) as pool:
+        pool.submit(report).result()
+    server = spawn.Process(target=report)
+    server.start()
+    server.join()
+"""
+
+
+def test_a_spawned_process_becomes_a_worker_unless_it_belongs_to_a_pool(tmp_path: Path) -> None:
+    """uvicorn starts its workers like the last process."""
+    (script := tmp_path / "spawned.py").write_text(SPAWNED)
+    command = [sys.executable, str(script), f"cluster://siblings/shop?data_dir={tmp_path}"]
+
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+
+    assert "False\nFalse\nTrue\n" == done.stdout, done.stderr
+
+
 LATE = """
 import atexit
 from cache.durable import App, SyncApp
