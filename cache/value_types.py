@@ -100,7 +100,10 @@ class ValueType:
         try:
             return msgspec.convert(data, self._annotation, dec_hook=_rebuild_other)
         except Exception as error:  # The validators of a class may raise anything.
-            raise CodecError(f"the value does not fit the type {self._name}: {error}") from error
+            problem = type(error).__name__
+            with suppress(Exception):  # So may the `__str__` of their exception.
+                problem = str(error)
+            raise CodecError(f"the value does not fit the type {self._name}: {problem}") from error
 
 
 def annotated_function(function: Callable[..., Any]) -> Any:

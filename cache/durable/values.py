@@ -10,7 +10,7 @@ from contextlib import suppress
 from functools import cached_property
 from io import BytesIO
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import msgspec
 from xxhash import xxh3_64_intdigest
@@ -28,6 +28,8 @@ from cache.value_types import (
 )
 
 # Any: values and annotations of every kind, in this whole module.
+
+T = TypeVar("T")
 
 TEXT_MAX: Final = 2000
 """Characters that are kept of an exception's message, and of its traceback."""
@@ -229,7 +231,8 @@ class Signature:
             if len(stored) < len(self._codecs):
                 self._signature.bind(*args, **kwargs)
         except (TypeError, CodecError, ConfigError, msgspec.DecodeError) as error:
-            raise CodecError(f"the stored arguments do not fit {self._name}: {error}") from error
+            text = f"the stored arguments do not fit {self._name}: {message_of(error)}"
+            raise CodecError(text) from error
         return args, kwargs
 
 
@@ -250,35 +253,29 @@ class Failure(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     @classmethod
     def of(cls, error: Exception) -> Failure:
-        """Describe an exception. Its arguments and attributes are kept if they are plain data."""
+        """Describe an exception. Its arguments and attributes are kept if they are plain data.
+
+        This never raises, because the run would stay without an outcome.
+        """
         failure = cls._without_cause(error)
-        if isinstance(error, TaskFailedError) and isinstance(error.__cause__, Exception):
-            return msgspec.structs.replace(failure, cause=cls._without_cause(error.__cause__))
+        with suppress(Exception):
+            if isinstance(error, TaskFailedError) and isinstance(error.__cause__, Exception):
+                return msgspec.structs.replace(failure, cause=cls._without_cause(error.__cause__))
         return failure
 
     @classmethod
     def _without_cause(cls, error: Exception) -> Failure:
-        state = object.__getstate__(error)
-        values = vars(error) | (state[1] if isinstance(state, tuple) else {})  # With the slots.
-        if _is_http_error(type(error)) and hasattr(values.get("hdrs"), "items"):
-            values["hdrs"] = list(values["hdrs"].items())
-        attributes = {str(name): _encode_if_small(value) for name, value in values.items()}
-        trace = _trace(error)
-        if (root := _root_cause(error)) is not error:
-            trace = (
-                f"{_trace(root)}{type(root).__qualname__}: {_message(root)}\nThat led to:\n{trace}"
-            )
+        kind = type(error)
         return cls(
-            str(type(error).__module__),
-            type(error).__qualname__,
-            _message(error),
-            _valid(trace),
-            is_final(error),
-            _encode_if_small(_arguments(error)),
-            {name: value for name, value in attributes.items() if value is not None},
+            *_name_of(kind),
+            message_of(error),
+            _valid(_read(_full_trace, error, "")),
+            _read(is_final, error, default=False),
+            _read(lambda one: _encode_if_small(_arguments(one)), error, None),
+            _read(_attributes, error, {}),
             tuple(
-                (str(one.__module__), one.__qualname__)
-                for one in type(error).__mro__[1:]
+                _name_of(one)
+                for one in kind.__mro__[1:]
                 if issubclass(one, Exception) and one is not Exception
             ),
         )
@@ -293,7 +290,7 @@ class Failure(msgspec.Struct, frozen=True, array_like=True, gc=False):
             return 0.0
         encoded = self.attributes.get("retry_after")
         pause = None if encoded is None else decode_value(encoded)
-        return pause if isinstance(pause, (int, float)) else 0.0
+        return min(pause, sys.float_info.max) if isinstance(pause, (int, float)) else 0.0
 
     def rebuild(self) -> Exception:
         """Return an exception of the same class, or a `TaskFailedError` if this process cannot build one."""
@@ -366,9 +363,11 @@ class _FinalError(TaskFailedError, CodecError):
 
 def _loaded(module: str, name: str) -> type[Exception] | None:
     kind: Any = sys.modules.get(module)
-    for part in name.split("."):
-        kind = getattr(kind, part, None)
-    return kind if isinstance(kind, type) and issubclass(kind, Exception) else None
+    with suppress(Exception):  # The `__getattr__` of a lazy module may raise anything.
+        for part in name.split("."):
+            kind = getattr(kind, part)
+        return kind if isinstance(kind, type) and issubclass(kind, Exception) else None
+    return None
 
 
 def _is_validation_error(kind: type) -> bool:
@@ -392,6 +391,26 @@ def _complete_http_error(error: Any) -> None:
     initialize(error, values.get("url"), error.code, error.msg, headers, BytesIO())
 
 
+def _read(part: Callable[[Any], T], error: BaseException, default: T) -> T:
+    """Return a part of an exception, or `default`. Any property or method of its class may raise."""
+    with suppress(Exception, SystemExit):
+        return part(error)
+    return default
+
+
+def _name_of(kind: type) -> tuple[str, str]:
+    return _valid(str(kind.__module__)), _valid(kind.__qualname__)
+
+
+def _attributes(error: Exception) -> dict[str, bytes]:
+    state = object.__getstate__(error)
+    values = vars(error) | (state[1] if isinstance(state, tuple) else {})  # With the slots.
+    if _is_http_error(type(error)) and hasattr(values.get("hdrs"), "items"):
+        values["hdrs"] = list(values["hdrs"].items())
+    encoded = {_valid(str(name)): _encode_if_small(value) for name, value in values.items()}
+    return {name: value for name, value in encoded.items() if value is not None}
+
+
 def _arguments(error: Any) -> Any:
     if isinstance(error, OSError):  # Its `args` lack the file names.
         return OSError.__reduce__(error)[1]
@@ -408,6 +427,13 @@ def _validation_error(kind: Any, title: str, *lines: Any) -> Exception:
     ]
     error: Exception = kind.from_exception_data(title, details, hide_input=True)
     return error
+
+
+def _full_trace(error: Exception) -> str:
+    if (root := _read(_root_cause, error, error)) is error:
+        return _trace(error)
+    cause = f"{_trace(root)}{type(root).__qualname__}: {message_of(root)}"
+    return f"{cause}\nThat led to:\n{_trace(error)}"
 
 
 def _trace(error: Exception) -> str:
@@ -427,11 +453,9 @@ def _root_cause(error: Exception) -> Exception:
     return error
 
 
-def _message(error: Exception) -> str:
-    try:
-        return _valid(str(error)[:TEXT_MAX])
-    except Exception:  # noqa: BLE001  # The `__str__` of an application's class may raise anything.
-        return ""
+def message_of(error: BaseException) -> str:
+    """Return the text of an exception in a form that can be stored; empty if its `__str__` raises."""
+    return _read(lambda one: _valid(str(one)[:TEXT_MAX]), error, "")
 
 
 def _valid(text: str) -> str:

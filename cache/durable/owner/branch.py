@@ -21,7 +21,7 @@ from cache.durable.owner.shard import Workplace
 from cache.durable.owner.stacks import is_timing_out, time_left
 from cache.durable.owner.threads import Threads
 from cache.durable.records import Attempt, RunState, StepKind, StepRecord, Why
-from cache.durable.values import PACKAGE, Failure, digest_of
+from cache.durable.values import PACKAGE, Failure, digest_of, message_of
 from cache.errors import CodecError
 
 # Any: the results of the application's functions, in this whole module.
@@ -527,7 +527,7 @@ def decode_result(decode: Callable[[bytes], T], name: str, result: bytes) -> T:
         return decode(result)
     except CodecError as error:
         if isinstance(branch := CURRENT.get(), Branch):
-            branch.stop(Changed(f"the recorded result of {name}: {error}"))
+            branch.stop(Changed(f"the recorded result of {name}: {message_of(error)}"))
         raise
 
 

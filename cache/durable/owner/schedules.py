@@ -133,6 +133,9 @@ class Schedules:
         try:
             await call_function(spec, (), {}, self._workplace.threads)
         except Exception as error:
-            logger.exception("durable.singleton_failed name=%s", spec.name)
+            with suppress(
+                Exception
+            ):  # `logging` reads attributes of the exception, which may raise.
+                logger.exception("durable.singleton_failed name=%s", spec.name)
             return str(Failure.of(error))
         return None

@@ -59,8 +59,10 @@ class Threads:
         except RuntimeError:
             self._room.release()
             raise
-        with suppress(TimeoutError):
+        try:  # From Python 3.12, `suppress` would also strip an `ExceptionGroup`.
             return await result
+        except TimeoutError:
+            pass
         raise timeouts.pop()
 
 

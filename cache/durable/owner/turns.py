@@ -17,7 +17,7 @@ from cache.durable.owner.replies import Replies
 from cache.durable.owner.runs import Runs
 from cache.durable.owner.shard import Shard
 from cache.durable.records import ENTITY, key_of
-from cache.durable.values import Failure, UnknownFields, digest_of
+from cache.durable.values import Failure, UnknownFields, digest_of, message_of
 from cache.errors import CodecError, OverloadedError, UnavailableError
 
 
@@ -129,7 +129,9 @@ class Turns:
             if limit.expired():
                 text = f"{request.method} took over half of operation_timeout; mark it with @task"
                 return Failure.of(TimeoutError(text))
-            return Failure.of(error if isinstance(error, Exception) else RuntimeError(repr(error)))
+            if isinstance(error, Exception):
+                return Failure.of(error)
+            return Failure.of(RuntimeError(f"{type(error).__name__}({message_of(error)})"))
 
     def _apply(self, request: CallEntity, turn: Turn, state: bytes, reply: bytes) -> bool:
         """Apply the effects of a turn, all or none; return whether it had any."""

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, ClassVar
 from unittest import mock
 
 import pytest
@@ -1233,3 +1233,67 @@ def test_a_task_pickles_by_name_but_not_with_options() -> None:
 def test_an_instant_as_a_delay_is_answered_with_the_subtraction() -> None:
     with pytest.raises(ConfigError, match=r"write `when - datetime\.now"):
         top_level.options(delay=datetime(2030, 1, 1, tzinfo=UTC))  # type: ignore[arg-type]  # The mistake.
+
+
+def _refuse(*_: object) -> Any:
+    raise RuntimeError("refused")
+
+
+@pytest.mark.parametrize(
+    "members",
+    [
+        *({name: property(_refuse)} for name in ("args", "__dict__", "__cause__", "__traceback__")),
+        {"__str__": lambda _: sys.exit()},
+        {"__module__": "\udc80"},
+        {"__init__": lambda self: setattr(self, "\udc80", 1)},
+    ],
+    ids=lambda members: next(iter(members)),
+)
+def test_an_exception_that_resists_inspection_still_fails_its_run(members: dict[str, Any]) -> None:
+    app = App("local://")
+
+    @app.task(retries=1)
+    async def odd() -> None:
+        raise type("OddError", (Exception,), members)
+
+    async def scenario() -> object:
+        run = await odd.submit()
+        await wait(5)
+        with pytest.raises(TaskFailedError, match="OddError"):
+            await asyncio.wait_for(run.result(), 1)
+        return (await run.status()).failures
+
+    assert 2 == simulate(app, scenario)
+
+
+@dataclass
+class Checked:
+    errors: ClassVar[list[Exception]] = []
+
+    def __post_init__(self) -> None:
+        if self.errors:
+            raise self.errors.pop()
+
+
+def _state_after_validator_raises(error: Exception, **options: Any) -> str:
+    app = App("local://")
+
+    @app.task(**options)
+    async def take(value: Checked) -> None:
+        pass
+
+    async def scenario() -> str:
+        run = await take.options(delay=1).submit(Checked())
+        Checked.errors.append(error)
+        await wait(5)
+        assert not Checked.errors
+        return (await run.status()).state
+
+    return simulate(app, scenario)
+
+
+def test_a_validator_with_an_unprintable_error_leaves_its_run_changed() -> None:
+    mute = type("MuteError", (Exception,), {"__str__": _refuse})
+
+    assert "changed" == _state_after_validator_raises(mute())
+    assert "changed" == _state_after_validator_raises(LookupError("\udc80"))
