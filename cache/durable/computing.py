@@ -32,7 +32,7 @@ from cache.durable.owner.gates import Gate, Slot
 from cache.durable.owner.shard import Workplace
 from cache.durable.owner.stacks import awaits_lock
 from cache.durable.store import Keeper
-from cache.durable.values import Failure
+from cache.durable.values import Failure, outage_behind
 from cache.errors import CodecError
 
 _PREVIOUS: Final = {
@@ -166,6 +166,8 @@ class Computations:
         try:
             args, kwargs = spec.signature.decode(request.arguments)
         except CodecError as error:
+            if (outage := outage_behind(error)) is not None:
+                return Progress(Stage.ENDED, failure=outage)
             return Progress(Stage.CHANGED, str(error).encode())
         frame = Stepless(request.call_id, request.token, request.version)
         try:

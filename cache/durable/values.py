@@ -140,6 +140,14 @@ def check_size(encoded: bytes, what: str, bytes_max: int) -> None:
         )
 
 
+def outage_behind(error: CodecError) -> Failure | None:
+    """Return the `OSError` of a validator that caused `error`. The code may still fit the value."""
+    cause = error.__cause__
+    while isinstance(cause, CodecError):
+        cause = cause.__cause__
+    return Failure.of(cause) if isinstance(cause, OSError) else None
+
+
 def digest_of(*parts: object) -> int:
     """Return a hash of texts, numbers and bytes that is the same in every process."""
     return xxh3_64_intdigest(msgspec.msgpack.encode(parts))

@@ -21,7 +21,7 @@ from cache.durable.owner.shard import Workplace
 from cache.durable.owner.stacks import is_timing_out, time_left
 from cache.durable.owner.threads import Threads
 from cache.durable.records import Attempt, RunState, StepKind, StepRecord, Why
-from cache.durable.values import PACKAGE, Failure, digest_of, message_of
+from cache.durable.values import PACKAGE, Failure, digest_of, message_of, outage_behind
 from cache.errors import CodecError
 
 # Any: the results of the application's functions, in this whole module.
@@ -48,7 +48,9 @@ async def execute(execution: Execution) -> Outcome:
     try:
         args, kwargs = execution.spec.signature.decode(execution.run.arguments)
     except CodecError as error:
-        return Changed(str(error))
+        # A failure would end the clean-up of a cancelled run, which the next owner can still make.
+        outage = outage_behind(error) if execution.mode is Mode.FORWARD else None
+        return outage or Changed(str(error))
     root = Branch(execution, "", 0)
     outcome = await execution.conclude(partial(root.invoke, execution.spec, args, kwargs))
     if isinstance(outcome, Failure):
@@ -457,6 +459,8 @@ class Branch(Frame):
             outcome: bytes | Failure = await body.invoke(spec, args, kwargs)
         except Exception as error:  # noqa: BLE001  # The root of the application's code.
             outcome = Failure.of(error)
+            if body is None and isinstance(error, CodecError):
+                outcome = outage_behind(error) or outcome
             if body is not None:
                 execution.note_failure(body.next_place, outcome)
         finally:

@@ -32,6 +32,7 @@ from cache.durable import (
     TooLargeError,
     UnknownRunError,
     UsageError,
+    Workers,
     call_id,
     gather,
     sleep,
@@ -1297,3 +1298,8 @@ def test_a_validator_with_an_unprintable_error_leaves_its_run_changed() -> None:
 
     assert "changed" == _state_after_validator_raises(mute())
     assert "changed" == _state_after_validator_raises(LookupError("\udc80"))
+
+
+@pytest.mark.parametrize("on", [None, Workers()])
+def test_an_os_error_in_a_validator_is_a_failed_attempt(on: Workers | None) -> None:
+    assert "done" == _state_after_validator_raises(OSError(), on=on)
