@@ -17,6 +17,7 @@ from cache.errors import ConfigError
 
 if TYPE_CHECKING:
     from cache.durable import App, Run, RunStatus
+    from cache.durable.reports import Report
 
 STATES: Final = ("waiting", "running", "changed", "done", "failed", "cancelled")
 ERROR_LENGTH_MAX: Final = 80
@@ -83,7 +84,7 @@ def runs() -> None:
 @app_option
 def list_(*, state: str | None, task: str | None, limit: int, as_json: bool, app: App) -> None:
     """Show the latest runs, and the number of runs in each state."""
-    report = run(app.report())
+    report = _report(app)
     found = report.runs(state=state, task=task)
     if as_json:
         _say_records({"counts": report.counts(), "runs": found[-limit:]})
@@ -103,7 +104,7 @@ def list_(*, state: str | None, task: str | None, limit: int, as_json: bool, app
 @app_option
 def show(run_id: str, *, as_json: bool, app: App) -> None:
     """Show one run, with its steps as a timeline."""
-    report = run(app.report())
+    report = _report(app)
     if (status := report.run(run_id)) is None:
         fail(f"no run has the id {run_id}; finished runs are forgotten after a while", NOT_FOUND)
     steps, trace = report.steps(run_id), report.traceback(run_id)
@@ -134,7 +135,7 @@ def show(run_id: str, *, as_json: bool, app: App) -> None:
 @app_option
 def schedules(*, as_json: bool, app: App) -> None:
     """Show the cron schedules and the singletons."""
-    report = run(app.report())
+    report = _report(app)
     crons, singletons = report.schedules(), report.singletons()
     if as_json:
         _say_records({"schedules": crons, "singletons": singletons})
@@ -165,7 +166,7 @@ def retry(run_ids: tuple[str, ...], *, task: str | None, app: App) -> None:
     if bool(run_ids) == (task is not None):
         fail("name either runs, or a task with --failed", USAGE)
     if task is not None:
-        run_ids = tuple(one.id for one in run(app.report()).runs(state="failed", task=task))
+        run_ids = tuple(one.id for one in _report(app).runs(state="failed", task=task))
     refusal = "has not failed, or is a step, which only its workflow can retry"
     _change(app, run_ids, lambda one: one.retry(), "retried", refusal)
 
@@ -215,10 +216,19 @@ def check(app: App, *, as_json: bool) -> None:
     if as_json:
         _say_records(differences)
     else:
-        lines = [f"{one.run}  {one.task}: {one.text}" for one in differences]
+        lines = [
+            f"{one.run}  {one.task}: {one.text}" if one.run else one.text for one in differences
+        ]
         say(*lines or ["the code can continue all unfinished runs"])
     if differences:
         raise SystemExit(NOT_FOUND)
+
+
+def _report(app: App) -> Report:
+    report = run(app.report())
+    for text in report.unreadable:
+        warn(text)
+    return report
 
 
 def _change(

@@ -28,7 +28,10 @@ from cache.errors import CodecError
 
 @dataclass(frozen=True, slots=True)
 class Difference:
-    """The first place at which the code does not match an unfinished or failed run."""
+    """The first place at which the code does not match an unfinished or failed run.
+
+    For a record that cannot be decoded, `run` and `task` are empty.
+    """
 
     run: str
     task: str
@@ -67,7 +70,8 @@ async def differences(report: Report, catalog: Catalog, config: AppConfig) -> li
         threads=Threads(1),
         bodies=Gate(1),
     )
-    shard, found = Shard(0, 0, workplace), []
+    shard = Shard(0, 0, workplace)
+    found = [Difference("", "", text) for text in report.unreadable]
     scope.spawn(workplace.committer.run(), name="commit")
     try:
         for status in report.runs():

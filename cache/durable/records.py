@@ -227,6 +227,7 @@ class ShardRecords:
     replies: dict[bytes, ReplyRecord] = field(default_factory=dict)
     schedules: dict[str, ScheduleRecord] = field(default_factory=dict)
     singletons: dict[str, SingletonRecord] = field(default_factory=dict)
+    unreadable: list[str] = field(default_factory=list)
 
     def add(self, item: tuple[bytes, bytes]) -> None:
         """Decode a key and its value. Unknown kinds are skipped, and so are parts of a missing run."""
@@ -273,10 +274,13 @@ def runs_first(stored: Mapping[bytes, bytes]) -> Iterator[tuple[bytes, bytes]]:
 
 
 def decode_shard(stored: Mapping[bytes, bytes]) -> ShardRecords:
-    """Decode all records of a shard at once."""
+    """Decode all records of a shard for a report. Those that cannot be decoded go to `unreadable`."""
     found = ShardRecords()
     for item in runs_first(stored):
-        found.add(item)
+        try:
+            found.add(item)
+        except UnreadableRecordError as error:
+            found.unreadable.append(str(error))
     return found
 
 

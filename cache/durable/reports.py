@@ -143,6 +143,8 @@ class Report:
         """The wall time at which the work was read."""
         self.is_abandoned = False
         """True if no worker lived, so that nothing ran. Only `cache dashboard` finds that out."""
+        self.unreadable = [text for shard in self._shards for text in shard.unreadable]
+        """Describes each record that cannot be decoded. The report lacks it, and its shard is not served."""
         self.stored: dict[str, RunParts] = {
             run_id: run for shard in self._shards for run_id, run in shard.runs.items()
         }

@@ -21,7 +21,7 @@ from cache.durable.host.presence import MemberFiles
 from cache.durable.owner.owner import Owner
 from cache.durable.placement import Offer, Rank
 from cache.durable.store import SHARD_COUNT, ShardWrite, shard_of
-from cache.errors import ConfigError, IndeterminateError, StorageMismatchError, UnavailableError
+from cache.errors import ConfigError, IndeterminateError, UnavailableError
 from tests.simulations.work import run_seed
 from tests.unit.durable.worlds import Host, Worker, simulate_host, wait
 
@@ -441,8 +441,10 @@ async def test_an_unreadable_record_is_named_and_does_not_stop_the_start(
     assert 1 == await two.run(two.code.counter.add(1))
     with pytest.raises(UnavailableError, match="the key b'ra' cannot be decoded"):
         await two.run(two.code.app.run("a").status())
-    with pytest.raises(StorageMismatchError, match="the key b'ra' cannot be decoded"):
-        await two.run(two.code.app.report())
+    report = await two.run(two.code.app.report())
+    assert report.entities()
+    assert "the key b'ra' cannot be decoded" in report.unreadable[0]
+    assert report.unreadable == [one.text for one in await two.run(two.code.app.check())]
     await two.run(two.store.write([ShardWrite(shard, two.owned()[shard], {b"ra": None})]))
     await two.run(two.code.step.options(key="a").submit(0))
 
