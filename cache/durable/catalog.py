@@ -75,7 +75,7 @@ class TaskSpec:
     @cached_property
     def is_async(self) -> bool:
         """Whether the function runs on the event loop. Otherwise it runs in a thread."""
-        return inspect.iscoroutinefunction(self.function)
+        return any(map(inspect.iscoroutinefunction, (self.function, type(self.function).__call__)))
 
     def timeout_error(self) -> TimeoutError:
         """Return the error of an attempt that took too long."""

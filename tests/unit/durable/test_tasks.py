@@ -1303,3 +1303,18 @@ def test_a_validator_with_an_unprintable_error_leaves_its_run_changed() -> None:
 @pytest.mark.parametrize("on", [None, Workers()])
 def test_an_os_error_in_a_validator_is_a_failed_attempt(on: Workers | None) -> None:
     assert "done" == _state_after_validator_raises(OSError(), on=on)
+
+
+def test_an_object_with_an_async_call_method_is_an_async_task() -> None:
+    class Doubler:
+        async def __call__(self, number: int) -> int:
+            await sleep(1)
+            return 2 * number
+
+    app = App("local://")
+    double = app.task(Doubler(), name="double")
+
+    async def scenario() -> int:
+        return await (await double.submit(2)).result()
+
+    assert 4 == simulate(app, scenario)
