@@ -24,7 +24,7 @@ from cache.retries import doubled
 # Any: the application's functions and values, in this whole module.
 
 BACKOFF_MAX: Final = 300.0
-"""Seconds of the longest pause before a retry."""
+"""Seconds of the longest pause before a retry, unless the first pause is longer."""
 
 _STATES: Final = msgspec.msgpack.Decoder(dict[str, bytes])
 
@@ -41,7 +41,7 @@ class Tick:
 
 def backoff(first: float, failures: int, rng: Random) -> float:
     """Return the seconds before a retry: `first`, doubled for each further failure, plus up to a quarter."""
-    return doubled(first * rng.uniform(1.0, 1.25), failures, longest=max(first, BACKOFF_MAX))
+    return doubled(first, failures, longest=max(first, BACKOFF_MAX / 1.25)) * rng.uniform(1.0, 1.25)
 
 
 def source_digest(function: Callable[..., Any]) -> int:

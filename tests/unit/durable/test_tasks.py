@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
+from random import Random
 from typing import Any, ClassVar
 from unittest import mock
 
@@ -39,6 +40,7 @@ from cache.durable import (
     task,
     token,
 )
+from cache.durable.catalog import backoff
 from cache.durable.store import Contents, MemoryStore, ShardWrite, shard_of
 from cache.durable.values import digest_of
 from cache.errors import (
@@ -1318,3 +1320,11 @@ def test_an_object_with_an_async_call_method_is_an_async_task() -> None:
         return await (await double.submit(2)).result()
 
     assert 4 == simulate(app, scenario)
+
+
+@pytest.mark.parametrize(("first", "least", "most"), [(1, 240, 300), (3600, 3600, 4500)])
+def test_the_longest_pause_has_jitter(first: int, least: int, most: int) -> None:
+    pauses = {backoff(first, 20, Random(seed)) for seed in range(5)}
+
+    assert 5 == len(pauses)
+    assert least <= min(pauses) < max(pauses) <= most
