@@ -483,10 +483,10 @@ def _schedule(when: str, tz: str) -> Schedule:
     try:
         next(Schedule(when, zone).after(0.0))
     except (CronSimError, StopIteration, AttributeError) as error:
-        raise ConfigError(
-            f"when={when!r}: {str(error) or 'it never ticks'}; write minute, hour, day, month and weekday, as"
-            " in '0 3 * * *'"
-        ) from None
+        remedy = "write minute, hour, day, month and weekday, as in '0 3 * * *'"
+        if "day-of-week" in str(error):
+            remedy += "; weekdays run from sun (0) to sat (6), so write 'fri-sat,sun' for 'fri-sun'"
+        raise ConfigError(f"when={when!r}: {str(error) or 'it never ticks'}; {remedy}") from None
     return Schedule(when, zone)
 
 

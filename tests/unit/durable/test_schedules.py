@@ -310,3 +310,10 @@ def test_daily_ticks_at_midnight() -> None:
     simulate(app, lambda: wait(3 * HOUR))
 
     assert [datetime(2023, 11, 15, tzinfo=UTC)] == ticks
+
+
+def test_a_range_of_weekdays_that_wraps_is_refused_with_the_remedy() -> None:
+    with pytest.raises(ConfigError, match="write 'fri-sat,sun'"):
+        App("local://").cron("0 3 * * mon-sun")
+
+    App("local://").cron("0 3 * * fri-sat,sun")
