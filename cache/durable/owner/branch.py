@@ -325,11 +325,16 @@ class Branch(Frame):
         """
         execution, run = self.execution, self.execution.run
         if asyncio.current_task() is not self._task:
-            raise UsageError(
+            misuse = UsageError(
                 f"{name} is a step of run {run.record.id}, but runs in another asyncio task, where a replay"
                 " cannot find it; use cache.durable.gather instead of asyncio's gather, tasks or wait_for,"
                 " and make steps outside to_thread"
             )
+            # `asyncio.wait` would hide the error, and the body would continue without this step.
+            if execution.is_under_way and execution.mode is Mode.FORWARD:
+                assert self._task is not None
+                self._task.get_loop().call_soon_threadsafe(execution.halt, Failure.of(misuse))
+            raise misuse
         try:
             return self._advance(kind, name, digest)
         except (TooLargeError, UsageError, asyncio.CancelledError) as error:

@@ -24,6 +24,8 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, Final, Protocol, TypeVar
 
+from msgspec.structs import replace
+
 from cache.durable.catalog import TaskSpec
 from cache.durable.owner.gates import Slot
 from cache.durable.owner.stacks import awaits_lock
@@ -183,8 +185,12 @@ class Execution:
         try:
             self.check()
             outcome = await body()
-        except asyncio.CancelledError:
+        except asyncio.CancelledError as error:
             outcome = None
+            if isinstance(self._outcome, Failure) and not self._outcome.trace:
+                # The place at which the body was halted is the best hint at the cause.
+                trace = Failure.of(Exception().with_traceback(error.__traceback__)).trace
+                self._outcome = replace(self._outcome, trace=trace)
         except Exception as error:  # noqa: BLE001  # The root of the application's code.
             outcome = Failure.of(error)
         self._task = None

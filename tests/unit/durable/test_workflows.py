@@ -949,6 +949,12 @@ async def _too_many(step: Any) -> None:
         await step(0)
 
 
+async def _hidden(step: Any) -> None:
+    task = asyncio.create_task(step(0))
+    task.add_done_callback(asyncio.Task.exception)  # The simulator refuses an unread exception.
+    await asyncio.wait([task])
+
+
 async def _timed_out(step: Any) -> None:
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(1):
@@ -973,11 +979,21 @@ async def _timed_out_in_a_branch(step: Any) -> None:
         (lambda step: gather(step(600), step(600)), "exceed run_bytes_max=1,000"),
         (lambda step: asyncio.gather(step(0)), "use cache.durable.gather instead"),
         (lambda step: asyncio.create_task(step(0)), "make steps outside to_thread"),
+        (_hidden, "in another asyncio task"),
         (lambda step: gather(restart()), "restart ends a whole run"),
         (_timed_out, "follows a step that asyncio.timeout interrupted"),
         (_timed_out_in_a_branch, "follows a step that asyncio.timeout interrupted"),
     ],
-    ids=["steps", "bytes", "asyncio.gather", "another task", "restart", "timeout", "branch"],
+    ids=[
+        "steps",
+        "bytes",
+        "asyncio.gather",
+        "another task",
+        "wait",
+        "restart",
+        "timeout",
+        "branch",
+    ],
 )
 def test_a_misuse_fails_the_run_at_once_with_the_remedy(
     body: Callable[[Any], Awaitable[object]], text: str
