@@ -236,11 +236,14 @@ class MapAccess:
     def _read_shared(
         self, partition: int, encoded: bytes, *, counts_miss: bool = True
     ) -> tuple[bytes, int, int, float] | None:
-        """Return the fields of an entry that a sibling has published, or None. Thread-safe."""
+        """Return the fields of an entry that a sibling has published, or None. Thread-safe.
+
+        A stalled member gets None, as for its own keys, so that a caller who polls lets the event loop run.
+        """
         shared = self.shared
         assert shared is not None, "checked by the caller"
         cells = shared.cells[partition]
-        if cells is None:
+        if cells is None or self.now() > self.validity.until:
             shared.is_wanted = True
             return None
         fields = cells.read(self._prefix + encoded)

@@ -52,6 +52,10 @@ class Siblings:
         """Return the value that any thread of the reader gets without a request."""
         return self.users.read_here(KEY, None)
 
+    def batch(self, *keys: str) -> dict[str, bytes | None]:
+        """Return the encoded values that `get_many` takes from shared memory."""
+        return self.users._access.shared_values(self.users._access.columns(keys))
+
     def reading(self, name: str) -> float:
         return self.node.stats().readings[name]
 
@@ -284,6 +288,18 @@ async def test_the_loss_of_the_quorum_ends_reads_from_a_live_owner(team: Sibling
     await team.cluster.sleep(2.0)
 
     assert (None, None) == (cell(), team.node._services.shared_reader.cells[team.partition])
+
+
+@among_siblings()
+async def test_a_reader_that_blocks_its_loop_goes_back_to_requests(team: Siblings) -> None:
+    """A hit does not yield. A loop that polls a key would otherwise starve its member permanently."""
+    await team.share()
+    assert 1 == team.shared()
+
+    await team.cluster.pause(team.reader)
+    await team.cluster.sleep(1.1)
+
+    assert (None, {}) == (team.shared(), team.batch(KEY))
 
 
 @among_siblings()
