@@ -112,7 +112,7 @@ class DistributedMap(KeyOperations[V], AllKeysOperations[V], Cache[V]):
     async def get_many(self, keys: Iterable[K]) -> dict[K, V]:
         """Return the values of those `keys` that are present: one request per member, in parallel."""
         columns = self._access.columns(check_keys(keys))
-        if self._access.shared is None or not (found := self._access.shared_values(columns)):
+        if not (found := self._access.shared_values(columns)):
             found = await self._read_many(columns)
         elif left := [place for place, key in enumerate(columns.keys) if key not in found]:
             found |= await self._read_many(columns.at(left))

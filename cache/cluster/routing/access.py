@@ -266,14 +266,27 @@ class MapAccess:
         return Found(value, remaining(expires_at, cells.now()), hlc, origin)
 
     def shared_values(self, columns: Columns[K]) -> dict[K, bytes | None]:
-        """Return the encoded values of those keys that are in shared memory."""
-        read, serving = self._read_shared, self._serving
-        places = zip(columns.keys, columns.partitions, columns.encoded, strict=True)
-        return {
-            key: fields[0]
-            for key, partition, encoded in places
-            if serving[partition] is None and (fields := read(partition, encoded))
-        }
+        """Return the encoded values of each owner that has all of its keys in shared memory.
+
+        A request reads an owner's keys at one instant. Cells mixed with a later response could show half of
+        a transaction.
+        """
+        shared, prefix = self.shared, self._prefix
+        found: dict[K, bytes | None] = {}
+        if shared is None or self.now() > self.validity.until:
+            return found
+        for owner, batch in columns.by_owner(self.router.owners, len(columns.keys)):
+            if (cells := shared.cells[batch.partitions[0]]) is None:
+                shared.is_wanted |= owner != self.site.member
+            elif (values := cells.read_all(map(prefix.__add__, batch.encoded))) is None:
+                shared.misses.value += len(batch.keys)
+            else:
+                shared.hits.value += len(values)
+                found.update(zip(batch.keys, values, strict=True))
+                if shared.on_hit is not None:
+                    for encoded in batch.encoded:
+                        shared.on_hit(self.name, encoded)
+        return found
 
     def fetch(
         self, place: tuple[int, bytes], max_staleness: float | None, deadline: float | None = None

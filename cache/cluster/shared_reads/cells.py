@@ -2,7 +2,8 @@
 
 One process writes, and any thread of any process reads without a lock. The layout, in native 64-bit words:
 
-    header   a mutex (8 words), its first word while held, a salt, the lease, the number of slots
+    header   a mutex (8 words), its first word while held, a salt, the lease, the number of slots,
+             the number of cells ever published
     slots    tag (12 bits), length of the body in bytes (24), position of the cell in words (28); 0 is free
     cells    checksum, then the body: expiry, version, length of the name, name, value
 
@@ -12,14 +13,14 @@ The lease is one word: the millisecond at which it ends (40 bits), and the term 
         =>  the owner would respond to a `Get` with this value
 
 The writer destroys a cell's checksum to withdraw it, and raises the term to withdraw all cells. A slot is
-only a hint. No step relies on the order in which a processor performs loads or stores: a torn cell fails its
-checksum, and a renewed lease cannot revive a cell, because it carries the term in the same word.
+only a hint. The invariant does not rely on the order in which a processor performs loads or stores: a torn
+cell fails its checksum, and a renewed lease cannot revive a cell, because its word includes the term.
 """
 
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from mmap import mmap
 from typing import Final
 
@@ -30,7 +31,7 @@ from cache.cluster.replication.entries import Entry
 Memory = mmap | bytearray
 
 WORD: Final = 8
-MUTEX, HELD, SALT, LEASE, SLOT_COUNT, SLOTS = 0, 8, 9, 10, 11, 16
+MUTEX, HELD, SALT, LEASE, SLOT_COUNT, PUBLISHED, SLOTS = 0, 8, 9, 10, 11, 12, 16
 """Positions in the header, in words."""
 
 TERM_BITS: Final = 24
@@ -106,6 +107,18 @@ class CellReader:
             return None
         return bytes(body[end:]), hlc, origin, expires_at
 
+    def read_all(self, names: Iterable[bytes]) -> list[bytes] | None:
+        """Return the values that the names had at one instant, or None if only the owner can tell.
+
+        If no cell was published meanwhile, each cell that was read was valid when the call began.
+        """
+        published, values = self._words[PUBLISHED], []
+        for name in names:
+            if (fields := self.read(name)) is None:
+                return None
+            values.append(fields[0])
+        return values if published == self._words[PUBLISHED] else None
+
 
 class CellWriter:
     """Publishes and withdraws the entries of one owner. Cells are appended until the memory is full.
@@ -166,6 +179,7 @@ class CellWriter:
         self._positions.setdefault(map_name, {})[key] = position
         self._next += size
         self._appended += 1
+        self._words[PUBLISHED] += 1  # Before the cell becomes valid; see `read_all`.
         self._memory[start : start + length] = body
         self._words[position] = xxh3_64_intdigest(body, self._salt ^ self._term)
         self._words[at] = hashed >> TAG_SHIFT << TAG_SHIFT | length << LENGTH_SHIFT | position

@@ -123,7 +123,7 @@ async def test_batches_and_decorated_calls_are_published(team: Siblings) -> None
 
     async def hits_of_reading() -> float:
         before = team.reading("shared.hits")
-        assert items == await team.users.get_many([*items, "absent"])
+        assert items == await team.users.get_many(items)
         middle = team.reading("shared.hits")
         assert [n * n for n in range(10)] == [await square(n) for n in range(10)]
         return min(middle - before, team.reading("shared.hits") - middle)
@@ -144,7 +144,24 @@ async def test_a_large_batch_is_published_in_steps(team: Siblings) -> None:
         await team.do(lambda: team.users.get_many(keys))
         hits.append(team.reading("shared.hits"))
 
-    assert [0, PUBLISHED_MAX, 3 * PUBLISHED_MAX] == hits
+    assert [0, 0, 2 * PUBLISHED_MAX] == hits
+
+
+@among_siblings()
+async def test_a_batch_sees_all_of_an_atomic_write_or_nothing(team: Siblings) -> None:
+    """One request reads an owner's keys at one instant, so `MGET` never shows half a transaction."""
+    await team.share()
+    users = team.users
+    other = next(key for key in range(99) if users.partition_of(key) == team.partition)
+    await team.do(lambda: users.set(other, 1))
+    team.cluster.link(team.reader, team.owner, latency=0.1)
+
+    async with asyncio.TaskGroup() as group:
+        read = group.create_task(team.do(lambda: users.get_many([KEY, other, "absent"])))
+        await team.cluster.sleep(0.01)
+        await team.writer.set_many({KEY: 2, other: 2})
+
+    assert {KEY: 2, other: 2} == read.result()
 
 
 @among_siblings()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Iterator
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -12,6 +13,7 @@ from cache.cluster.replication.entries import Entry
 from cache.cluster.shared_reads.cells import (
     LEASE,
     SIZE_MIN,
+    SLOTS,
     TURNS,
     WORD,
     CellReader,
@@ -82,12 +84,29 @@ def test_a_renewed_lease_revives_no_cell_of_an_earlier_term() -> None:
     assert pair.get(b"k") is None
 
 
+def test_a_batch_never_mixes_the_cells_before_and_after_a_write() -> None:
+    pair = Pair()
+    first, second = name_prefix("m") + b"a", name_prefix("m") + b"b"
+    pair.put(b"a", b"old")
+    pair.put(b"b", b"old")
+    assert [b"old", b"old"] == pair.reader.read_all([first, second])
+
+    def interrupted() -> Iterator[bytes]:
+        yield first
+        pair.writer.withdraw("m", b"a")
+        pair.writer.withdraw("m", b"b")
+        pair.put(b"b", b"new")
+        yield second
+
+    assert pair.reader.read_all(interrupted()) is None
+
+
 def test_any_damaged_byte_gives_the_value_or_nothing() -> None:
     """A torn cell is a mix of two writes, so some byte of it differs."""
     pair = Pair()
     empty = bytes(pair.memory)
     pair.put(b"k", b"value")
-    changed = [at for at, byte in enumerate(pair.memory) if byte != empty[at]]
+    changed = [at for at in range(SLOTS * WORD, SIZE_MIN) if pair.memory[at] != empty[at]]
 
     seen = []
     for at in changed:
