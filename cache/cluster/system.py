@@ -14,6 +14,7 @@ from cache.cluster.config import TlsConfig
 from cache.cluster.discovery.siblings import clock_origin
 from cache.cluster.environment import Environment
 from cache.cluster.shared_reads.base import SharedMemory
+from cache.cluster.shared_reads.cells import INSTANT_MAX
 from cache.cluster.transport.base import StreamPaths
 from cache.cluster.transport.sockets import SocketTransport
 from cache.metrics import Metrics
@@ -48,7 +49,7 @@ def system_environment(
 
 def _shared_memory() -> SharedMemory | None:
     """Return the shared memory of a 64-bit Linux, where a word is read in one step, or else None."""
-    origin = clock_origin()
+    origin = clock_origin() if SystemClock.monotonic() < INSTANT_MAX else ""
     if not (origin and hasattr(os, "memfd_create") and sys.maxsize > 2**32):
         return None
     try:

@@ -34,6 +34,9 @@ WORD: Final = 8
 MUTEX, HELD, SALT, LEASE, SLOT_COUNT, PUBLISHED, SLOTS = 0, 8, 9, 10, 11, 12, 16
 """Positions in the header, in words."""
 
+INSTANT_MAX: Final = (1 << 39) / 1000
+"""The latest start of a member that shares memory: half the range of a lease. `faketime` exceeds it."""
+
 TERM_BITS: Final = 24
 TERM_MASK: Final = (1 << TERM_BITS) - 1
 TAG_SHIFT: Final = 52

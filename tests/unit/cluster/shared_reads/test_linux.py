@@ -13,8 +13,10 @@ from pathlib import Path
 
 import pytest
 
+from cache.clock import SystemClock
 from cache.cluster.shared_reads.base import Segment
 from cache.cluster.shared_reads.cells import SIZE_MIN, WORD, Memory
+from cache.cluster.system import _shared_memory
 
 if sys.platform != "linux" or not hasattr(os, "memfd_create"):
     pytest.skip("needs Linux", allow_module_level=True)
@@ -76,6 +78,17 @@ def test_a_closed_segment_is_marked_and_unmapped() -> None:
 def test_a_process_with_another_clock_gets_no_memory(segment: Segment) -> None:
     with pytest.raises(OSError, match="another clock"):
         received(segment, LinuxMemory("boot/5"))
+
+
+def test_a_clock_beyond_the_range_of_a_lease_turns_sharing_off(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Under `faketime`, the monotonic clock counts from 1970."""
+    assert _shared_memory() is not None
+
+    monkeypatch.setattr(SystemClock, "monotonic", lambda: 1.8e9)
+
+    assert _shared_memory() is None
 
 
 def test_both_ends_reject_another_user(segment: Segment, monkeypatch: pytest.MonkeyPatch) -> None:
