@@ -12,6 +12,7 @@ import pytest
 from cache import cached
 from cache.cluster import LimitsConfig, MapPolicy
 from cache.cluster.maps.map import DistributedMap
+from cache.cluster.membership.members import MemberState
 from cache.cluster.monitoring.meter import SAMPLE_EVERY
 from cache.cluster.shared_reads.cells import name_prefix
 from cache.cluster.shared_reads.owner import PUBLISHED_MAX
@@ -152,7 +153,7 @@ async def test_a_batch_sees_all_of_an_atomic_write_or_nothing(team: Siblings) ->
     """One request reads an owner's keys at one instant, so `MGET` never shows half a transaction."""
     await team.share()
     users = team.users
-    other = next(key for key in range(99) if users.partition_of(key) == team.partition)
+    other = next(k for k in map(str, range(99)) if users.partition_of(k) == team.partition)
     await team.do(lambda: users.set(other, 1))
     team.cluster.link(team.reader, team.owner, latency=0.1)
 
@@ -255,6 +256,23 @@ async def test_the_cells_of_a_replaced_owner_never_return(team: Siblings) -> Non
     for _ in range(200):
         assert cell() is None
         await cluster.sleep(0.01)
+
+
+@among_siblings()
+async def test_a_reader_skips_a_suspect_and_follows_the_table(team: Siblings) -> None:
+    await team.share()
+    cluster, cells = team.cluster, team.node._services.shared_reader.cells
+    owner = cluster.member(team.owner).id
+
+    await cluster.pause(team.owner)
+    while all(one.state is MemberState.ALIVE for one in team.node.members()):
+        await cluster.sleep(0.05)
+    assert (owner, None) == (team.users.owner_of(KEY), cells[team.partition])
+
+    await cluster.kill(team.owner)
+    await cluster.wait_for_convergence()
+    owners = team.node.partition_table().owners
+    assert [one != team.node.id for one in owners] == [one is not None for one in cells]
 
 
 @among_siblings()

@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 from collections.abc import Iterator
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from xxhash import xxh3_64_intdigest
 
 from cache.clock import FrozenClock
 from cache.cluster.replication.entries import Entry
 from cache.cluster.shared_reads.cells import (
+    BYTES_PER_SLOT,
     LEASE,
     SIZE_MIN,
     SLOTS,
+    TAG_SHIFT,
     TURNS,
     WORD,
     CellReader,
@@ -99,6 +103,20 @@ def test_a_batch_never_mixes_the_cells_before_and_after_a_write() -> None:
         yield second
 
     assert pair.reader.read_all(interrupted()) is None
+
+
+def test_a_key_never_gets_the_cell_of_another_with_the_same_slot_and_tag() -> None:
+    pair = Pair()
+    keys: dict[tuple[int, int], bytes] = {}
+    for key in (b"%d" % number for number in itertools.count()):
+        hashed = xxh3_64_intdigest(name_prefix("m") + key, 7)
+        place = (hashed % (SIZE_MIN // BYTES_PER_SLOT), hashed >> TAG_SHIFT)
+        if (twin := keys.setdefault(place, key)) != key:
+            break
+
+    pair.put(twin, b"v")
+
+    assert (b"v", None) == (pair.get(twin), pair.get(key))
 
 
 def test_any_damaged_byte_gives_the_value_or_nothing() -> None:
