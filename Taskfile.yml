@@ -75,7 +75,6 @@ tasks:
     internal: true
     cmds:
       - task: test-unit
-      - task: test-accelerated
       - task: test-cluster
       - task: test-structures
       - task: test-consensus
@@ -90,10 +89,6 @@ tasks:
   test-unit:
     desc: Unit tests and the examples of the documentation; arguments after -- go to pytest
     cmds: ["{{.PYTHON}} -m pytest tests/unit tests/contract tests/simulations tests/mutations tests/fuzz tests/docs -m '{{.ONLY}}' -n {{.JOBS}} --dist worksteal {{.CLI_ARGS}}"]
-
-  test-accelerated:
-    desc: Reads of owned keys, compiled in a copy of the package (skipped without a C compiler); arguments after -- go to pytest instead
-    cmds: ["{{.PYTHON}} -m tests.compiled {{.CLI_ARGS}}"]
 
   test-cluster:
     desc: Whole clusters, simulated and over real processes - formation, replication, crashes, leaves, joins; arguments after -- go to pytest
@@ -240,9 +235,9 @@ tasks:
     desc: Fifty member processes on this machine, a tenth of them killed
     cmds: ["{{.PYTHON}} benchmarks/bench_processes.py {{.CLI_ARGS}}"]
 
-  accelerate:
-    desc: Compile reads of owned keys for this checkout and its Python (undo with -- --remove); a changed source runs in Python again
-    cmds: ["{{.PYTHON}} -m cache.compiling {{.CLI_ARGS}}"]
+  compile:
+    desc: Compile the core for this checkout and its Python (undo with -- --remove)
+    cmds: ["{{.PYTHON}} -m cache.native.building --strict {{.CLI_ARGS}}"]
 
   docs:
     desc: Build the searchable documentation with its API reference (serve it with python -m http.server -d site -b 127.0.0.1); a dead link fails it

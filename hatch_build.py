@@ -1,7 +1,7 @@
-"""The hatchling build hook, which adds compiled modules to the wheel if `CACHEGRID_ACCELERATE=1`.
+"""The hatchling build hook, which adds the compiled core to a wheel.
 
-Without that variable, and for editable installs, the build needs no compiler, and the wheel works on every
-Python and platform.
+Without a compiler, or with `CACHEGRID_BUILD=pure`, the result is the pure wheel. With
+`CACHEGRID_BUILD=compiled` a missing compiler fails the build. An editable install compiles nothing.
 """
 
 from __future__ import annotations
@@ -17,31 +17,32 @@ from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
 sys.path.insert(0, str(Path(__file__).resolve().parent))
 
-from cache.accelerator import FOLDER
-from cache.compiling import REQUIREMENTS, compile_sources
+from cache.errors import ConfigError
+from cache.native.building import FILE_NAME, build
 
 
-class Accelerate(BuildHookInterface[BuilderConfig]):
-    """Compiles into a temporary folder and adds the resulting files to the wheel."""
-
-    def dependencies(self) -> list[str]:
-        """Return the additional build requirements."""
-        return list(REQUIREMENTS) if self._is_asked() else []
+class CompileCore(BuildHookInterface[BuilderConfig]):
+    """Compiles into a temporary folder and adds the resulting file to the wheel."""
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:  # Any: hatchling's
-        """Compile the modules, and tag the wheel for this Python and platform only."""
-        if version != "standard" or not self._is_asked():
+        """Compile the core, and tag the wheel for this Python and platform only."""
+        wanted = os.environ.get("CACHEGRID_BUILD", "")
+        if wanted not in ("", "pure", "compiled"):
+            raise ConfigError(f"CACHEGRID_BUILD is {wanted!r}; use pure or compiled, or unset it")
+        self._folder = tempfile.TemporaryDirectory(prefix="cachegrid-")
+        if version != "standard" or wanted == "pure":
             return
-        self._folder = tempfile.TemporaryDirectory(prefix="accelerate-")
-        for path in compile_sources(Path(self._folder.name)):
-            build_data["force_include"][str(path)] = f"cache/{FOLDER}/{path.name}"
+        try:
+            core = build(Path(self._folder.name))
+        except ConfigError as error:
+            if wanted == "compiled":
+                raise
+            self.app.display_warning(f"{error}. This wheel is pure Python.")
+            return
+        build_data["force_include"][str(core)] = f"cache/native/{FILE_NAME}"
         build_data["pure_python"] = False
         build_data["infer_tag"] = True
 
     def finalize(self, version: str, build_data: dict[str, Any], artifact_path: str) -> None:
         """Remove the temporary folder."""
-        if "_folder" in self.__dict__:
-            self._folder.cleanup()
-
-    def _is_asked(self) -> bool:
-        return os.environ.get("CACHEGRID_ACCELERATE", "") not in ("", "0")
+        self._folder.cleanup()

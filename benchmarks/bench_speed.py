@@ -27,7 +27,6 @@ import json
 
 from benchmarks.bars import HEADER, RATIO, Bar, figures_from
 from benchmarks.speed import (
-    accelerated,
     calls,
     elastic,
     fairness,
@@ -64,7 +63,6 @@ def plain(report: Report) -> None:
 PARTS: Final[dict[str, Callable[[Report], Awaitable[None] | None]]] = {
     "calls": calls.measure,
     "plain": plain,
-    "accelerated": accelerated.measure,
     "loops": loops.measure,
     "mixed": mixed.measure,
     "shared": shared.measure,

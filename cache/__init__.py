@@ -36,11 +36,11 @@ from cache.errors import (
 
 if TYPE_CHECKING:
     from cache.cluster.opened import ClusterCache
-    from cache.cluster.replication.owned import accelerated
     from cache.decorator import Cached, CacheInfo, cached
     from cache.flights import Loaded
     from cache.interface import Cache, CacheEntry, CacheStats
     from cache.local import LocalCache, NullCache
+    from cache.native.choice import accelerated
     from cache.opening import open_cache as open  # noqa: A004  # `cache.open`, as `gzip.open`
     from cache.serializers import SignedPickle
     from cache.sync import SyncCache, SyncLock
@@ -109,7 +109,7 @@ def __getattr__(name: str) -> object:
         "NullCache": ("cache.local", "NullCache"),
         "SyncCache": ("cache.sync", "SyncCache"),
         "SyncLock": ("cache.sync", "SyncLock"),
-        "accelerated": ("cache.cluster.replication.owned", "accelerated"),
+        "accelerated": ("cache.native.choice", "accelerated"),
         "cached": ("cache.decorator", "cached"),
         "open": ("cache.opening", "open_cache"),
     }

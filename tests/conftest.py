@@ -16,6 +16,7 @@ from hypothesis import settings
 
 from tests.budget import pytest_runtest_call  # noqa: F401  # a hook for all tests
 from tests.redis_servers import redis_servers  # noqa: F401  # a fixture for all tests
+from tests.twins import side  # noqa: F401  # a fixture for all tests
 
 INTEGRATION = Path(__file__).parent / "integration"
 OTHERS = Path(__file__).parent / "others"

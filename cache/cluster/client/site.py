@@ -22,7 +22,7 @@ from cache.cluster.ids import Address, MemberId
 from cache.cluster.loop_guard import LoopGuard
 from cache.cluster.partitions.messages import TableId
 from cache.cluster.partitions.table import Table, empty_table
-from cache.cluster.replication.owned import Validity
+from cache.cluster.replication.owned_reads import Validity
 from cache.cluster.replication.recent import RecentReads
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.usage import MapUsage

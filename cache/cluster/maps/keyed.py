@@ -16,7 +16,7 @@ from cache.cluster.maps.messages import (
     Remaining,
     TimeToLive,
 )
-from cache.cluster.replication.owned import OwnedReads
+from cache.cluster.replication.owned_reads import OwnedReads
 from cache.cluster.routing.access import MapAccess
 from cache.cluster.routing.state import MapState
 from cache.cluster.routing.updates import Updates, condition_of, format_version, if_equal

@@ -10,7 +10,7 @@ from cache.cluster.config.maps import HIDDEN
 from cache.cluster.maps.map import DistributedMap
 from cache.cluster.near.caller import NearReader
 from cache.cluster.near.settings import NearCache
-from cache.cluster.replication.owned import Counts
+from cache.cluster.replication.owned_reads import Counts
 from cache.cluster.routing.access import MapAccess
 from cache.cluster.routing.router import Router
 from cache.cluster.routing.state import MapState

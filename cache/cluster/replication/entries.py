@@ -17,8 +17,10 @@ import msgspec
 from cache.cluster.hlc import LOADED, loaded_above
 from cache.cluster.replication.messages import EntryRecord
 from cache.cluster.wire.messages import NEVER
+from cache.native.choice import twin
 
 
+@twin
 class Entry(msgspec.Struct, frozen=True, gc=False):
     """The value, version and expiry that a replica stores for a key."""
 

@@ -1,11 +1,6 @@
 """Reads one key on a member: from the cache of decoded values, else the local replica, else the owner.
 
-These are the most frequent calls, so a cached read runs only their first few lines. The module can be
-compiled (`cache.accelerator`). Two rules keep the compiled and the interpreted form equivalent:
-
-* Arguments from callers are annotated as `object`. Otherwise compiled code would raise a `TypeError` before
-  this code could explain what is wrong with a key.
-* The compiler sees only this file, so no code of another module is compiled in.
+These are the most frequent calls, so a cached read runs only their first few lines.
 """
 
 from __future__ import annotations

@@ -22,7 +22,7 @@ from cache.cluster.replication.budget import MemoryBudget
 from cache.cluster.replication.entries import Entry, Stamper, entry_of, shared_origin
 from cache.cluster.replication.messages import EntryRecord, OperationRecord
 from cache.cluster.replication.operations import DROPPED, SPAN_BITS, Callers, Unsorted
-from cache.cluster.replication.owned import Validity
+from cache.cluster.replication.owned_reads import Validity
 from cache.cluster.replication.ownership import (
     Ownership,
     ServingHook,

@@ -11,7 +11,7 @@ from typing import Protocol
 
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.partitions.table import Table
-from cache.cluster.replication.owned import Validity
+from cache.cluster.replication.owned_reads import Validity
 from cache.cluster.replication.recent import RecentReads
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.usage import MapUsage

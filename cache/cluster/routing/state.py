@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final, NoReturn
 
-from cache.cluster.replication.owned import Counts
+from cache.cluster.replication.owned_reads import Counts
 from cache.errors import ClosedError
 from cache.flights import SingleFlight
 from cache.unusable_values import Unusable

@@ -1,0 +1,1 @@
+"""The compiled core: its C sources, the choice between it and Python, and its build."""

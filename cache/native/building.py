@@ -1,0 +1,78 @@
+"""Compiles the core for the running Python: `python -m cache.native.building`, or `./task compile`.
+
+It needs a C compiler and Python's headers, and reads `CC` and `CFLAGS`. Windows is not supported.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import shlex
+import subprocess
+import sys
+import sysconfig
+import tempfile
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+from cache.errors import ConfigError
+from cache.native.choice import FOLDER, sources_digest
+
+FILE_NAME: Final = f"_core{sysconfig.get_config_var('EXT_SUFFIX')}"
+
+FLAGS: Final = ("-std=c11", "-O2", "-Wall", "-Wextra", "-fPIC", "-fvisibility=hidden")
+
+
+def build(folder: Path = FOLDER, flags: Sequence[str] = ()) -> Path:
+    """Compile the core into `folder` and return its file, which is replaced atomically.
+
+    Raises:
+        ConfigError: the compiler or Python's headers are missing, or the compiler reported an error.
+    """
+    compiler = os.environ.get("CC") or "cc"
+    is_apple = sys.platform == "darwin"
+    with tempfile.TemporaryDirectory(dir=folder, suffix=".tmp") as scratch:
+        made = Path(scratch, FILE_NAME)
+        command = [
+            *shlex.split(compiler),
+            *FLAGS,
+            *(["-bundle", "-undefined", "dynamic_lookup"] if is_apple else ["-shared"]),
+            *shlex.split(os.environ.get("CFLAGS", "")),
+            *flags,
+            f"-I{sysconfig.get_path('include')}",
+            f'-DSOURCES_DIGEST="{sources_digest()}"',
+            *map(str, sorted(FOLDER.glob("*.c"))),
+            f"-o{made}",
+        ]
+        try:
+            subprocess.run(command, check=True)  # noqa: S603  # The user chooses the compiler.
+        except (OSError, subprocess.CalledProcessError) as error:
+            remedy = "it needs a C compiler and the headers of Python"
+            raise ConfigError(f"cannot compile the core with {compiler}; {remedy}") from error
+        return made.replace(folder / FILE_NAME)
+
+
+def is_current() -> bool:
+    """Return whether the core in this package was built from the present sources."""
+    built = FOLDER / FILE_NAME
+    return built.exists() and str(sources_digest()).encode() in built.read_bytes()
+
+
+def main() -> None:
+    """Run the command line."""
+    parser = argparse.ArgumentParser(prog="python -m cache.native.building")
+    parser.add_argument("--remove", action="store_true", help="go back to pure Python")
+    parser.add_argument("--strict", action="store_true", help="treat warnings as errors")
+    arguments = parser.parse_args()
+    if arguments.remove:
+        (FOLDER / FILE_NAME).unlink(missing_ok=True)
+    elif not is_current():
+        try:
+            build(flags=["-Werror"] if arguments.strict else [])
+        except ConfigError as error:
+            parser.exit(1, f"{error}\n")
+
+
+if __name__ == "__main__":
+    main()
