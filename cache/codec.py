@@ -8,7 +8,7 @@ A value with tags is 2, the length of the tags in two bytes, the tags as Message
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from collections.abc import Set as AbstractSet
 from typing import Final, TypeVar, cast
 
@@ -16,6 +16,7 @@ import msgpack
 
 from cache.errors import CodecError, WrongTypeError
 from cache.msgpack_extensions import pack, unpack, without_numpy
+from cache.native.choice import twin
 
 K = TypeVar("K")
 
@@ -73,25 +74,43 @@ def encode_keys(keys: Iterable[str | bytes | int]) -> list[bytes]:
         CodecError: see `encode_key`.
     """
     given = list(keys)
-    if set(map(type, given)) == {str}:
-        try:
-            encoded = ("s" + "\0s".join(cast("list[str]", given))).encode().split(b"\0")
-        except UnicodeEncodeError:
-            encoded = []  # `encode_key` below reports the invalid key.
-        if len(encoded) == len(given):  # Otherwise a key contains NUL.
-            return encoded
-    return [encode_key(key) for key in given]
+    return encode_texts(given) or [encode_key(key) for key in given]
 
 
-def decode_items(encoded: Iterable[tuple[K, bytes | None]]) -> dict[K, object]:
-    """Decode the values of many keys, omitting keys without a value. Raw bytes take a fast path.
+@twin
+def encode_texts(keys: Sequence[object], /) -> list[bytes] | None:
+    """Return the canonical bytes of keys, or None unless all are exactly `str` and valid Unicode."""
+    if not set(map(type, keys)) <= {str}:
+        return None
+    texts = cast("Sequence[str]", keys)
+    try:
+        encoded = ("s" + "\0s".join(texts)).encode().split(b"\0")
+    except UnicodeEncodeError:
+        return None
+    # The lengths differ if a key contains NUL.
+    return encoded if len(encoded) == len(texts) else [b"s" + text.encode() for text in texts]
 
-    Raises:
-        CodecError: see `decode_value`.
-    """
+
+@twin
+def total_size(values: Sequence[bytes | None], /) -> int:
+    """Return the total length of encoded keys or values. None counts as empty."""
+    return sum(map(len, filter(None, values)))
+
+
+@twin
+def largest_size(values: Sequence[bytes | None], /) -> int:
+    """Return the greatest length among encoded keys or values, or 0."""
+    return max(map(len, filter(None, values)), default=0)
+
+
+@twin
+def decode_items(
+    encoded: dict[K, bytes | None], decode: Callable[[bytes], object], /
+) -> dict[K, object]:
+    """Decode the values of many keys, omitting keys without a value. Raw bytes bypass `decode`."""
     return {
-        key: one[1:] if one and one[0] == RAW_TAG else decode_value(one)
-        for key, one in encoded
+        key: one[1:] if one and one[0] == RAW_TAG else decode(one)
+        for key, one in encoded.items()
         if one is not None
     }
 

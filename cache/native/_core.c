@@ -38,6 +38,8 @@ core_free(void *module)
 
 static PyModuleDef_Slot core_slots[] = {
     {Py_mod_exec, core_exec},
+    {Py_mod_exec, batches_exec},
+    {Py_mod_exec, copying_exec},
     {Py_mod_exec, entry_exec},
     {0, NULL},
 };

@@ -19,6 +19,7 @@
  * them as an array. */
 typedef struct {
     PyTypeObject *entry_type;
+    PyObject *readable_name;
 } CoreState;
 
 static inline CoreState *
@@ -57,6 +58,22 @@ as_double(PyObject *number, double *result)
     return *result != -1.0 || !PyErr_Occurred();
 }
 
+/* columns.c */
+
+/* Copies `count` sequences into tuples, which no callback can change, and returns their common length or -1
+ * with an exception. In both cases the caller must call drop_columns. */
+Py_ssize_t take_columns(PyObject *const *given, PyObject **tuples, int count);
+void drop_columns(PyObject **tuples, int count);
+
+/* Moves `item` into slot `i` of a new list. If `item` is NULL, it discards the list and sets it to NULL. */
+void fill_list(PyObject **list, Py_ssize_t i, PyObject *item);
+
+/* Returns false, with a TypeError, unless `object` is exactly a dict. */
+bool is_dict(PyObject *object);
+
+/* Calls hasher(key, seed). Returns false with an exception if that fails. */
+bool hash_key(PyObject *hasher, PyObject *key, PyObject *seed, uint64_t *hash);
+
 /* entry.c */
 
 typedef struct {
@@ -70,7 +87,20 @@ typedef struct {
 /* Returns a new entry, or NULL with a TypeError if `value` is neither bytes nor None. Borrows `value`. */
 PyObject *entry_new(PyTypeObject *type, PyObject *value, uint64_t hlc, uint64_t origin, double expires_at);
 
+/* Returns `object` as a borrowed entry, or NULL with a TypeError. */
+static inline Entry *
+as_entry(CoreState *state, PyObject *object)
+{
+    if (!Py_IS_TYPE(object, state->entry_type)) {
+        PyErr_Format(PyExc_TypeError, "a compiled Entry is needed, not %s", Py_TYPE(object)->tp_name);
+        return NULL;
+    }
+    return (Entry *)object;
+}
+
 /* Each source adds its types and functions to the module with one function, which _core.c lists. */
+int batches_exec(PyObject *module);
+int copying_exec(PyObject *module);
 int entry_exec(PyObject *module);
 
 #endif

@@ -13,6 +13,7 @@ from cache.cluster.wire.messages import (
     WireMessage,
     require_equal_lengths,
 )
+from cache.codec import total_size
 
 MANY_BYTES_MAX: Final = 8 * 1024 * 1024
 """Bytes of the values in one `Many`. All other replies on its stream wait behind it."""
@@ -55,7 +56,7 @@ class Many(WireMessage, frozen=True, tag=63):
     def shortened(self, frame_bytes_max: int) -> Many:
         """Return the first values that fit into one reply."""
         limit = min(MANY_BYTES_MAX, frame_bytes_max // 2)
-        if sum(map(len, filter(None, self.values))) <= limit:
+        if total_size(self.values) <= limit:
             return self
         totals = accumulate(len(value or b"") for value in self.values)
         return Many(self.values[: max(1, sum(total <= limit for total in totals))])

@@ -7,7 +7,6 @@ It does not await between reading and writing, except under the key lock of writ
 from __future__ import annotations
 
 import asyncio
-import math
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import partial
 from typing import Any, Final, TypeVar
@@ -47,7 +46,7 @@ from cache.cluster.replication.commits import Commits
 from cache.cluster.replication.entries import Entry, Stamper, expiry_of, is_loaded
 from cache.cluster.replication.messages import OperationRecord
 from cache.cluster.replication.ownership import Ownership, after
-from cache.cluster.replication.replica import PartitionReplica
+from cache.cluster.replication.replica import PartitionReplica, read_values
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.shared_reads.owner import SharedOwner
 from cache.cluster.stores.behind import WriteBehind
@@ -74,7 +73,6 @@ PIPELINED: Final = (Get, Set, Modify, Execute, TimeToLive, GetEntry)
 """The request types that a pipeline may contain."""
 
 DONE: Final = Done()
-ABSENT: Final = Entry(None, 0, 0, -math.inf)
 
 
 class MapOwner:
@@ -197,25 +195,15 @@ class MapOwner:
 
     def _read_many(self, message: GetMany) -> Many:
         replication, now = self._replication, self._clock.monotonic()
-        name, serving = message.map, replication.serving
+        name, backup = message.map, message.backup
         replication.check_member_quorum()
-        if not message.keys:
-            return Many([])
-        if min(message.partitions) < 0 or max(message.partitions) >= len(serving):
-            raise NotOwnerError("a partition is outside the table")
-        places = zip(message.partitions, message.keys, strict=True)
-        if now > replication.validity.until:
-            return Many([self._read(name, *place, message.backup) for place in places])
-        # `_read` rejects partitions that are not served, and records accesses for maps that track them.
-        return Many(
-            [
-                (entry.value if now < (entry := entries.get(key, ABSENT)).expires_at else None)
-                if (replica := serving[partition]) is not None
-                and (entries := replica.readable.get(name)) is not None
-                else self._read(name, partition, key, message.backup)
-                for partition, key in places
-            ]
-        )
+
+        def read(partition: int, key: bytes) -> bytes | None:
+            """Reject a partition that is not served, and record the access if the map tracks them."""
+            return self._read(name, partition, key, backup)
+
+        serving = [] if now > replication.validity.until else replication.serving
+        return Many(read_values(serving, name, message.partitions, message.keys, now, read))
 
     def _on_time_to_live(self, message: TimeToLive, peer: Peer | None) -> Answer:
         ownership = self._replication.serve(message.partition, reading=True)

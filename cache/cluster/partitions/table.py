@@ -16,6 +16,7 @@ from xxhash import xxh3_64_intdigest, xxh32_intdigest
 from cache.cluster.ids import Address, MemberId, parse_address
 from cache.cluster.partitions.messages import RowRecord, TableChanges, TableId, TableRecord
 from cache.errors import RemoteProtocolError
+from cache.native.choice import twin
 
 ANCESTORS_MAX: Final = 64
 """Maximum number of ancestors in a table. Each stands for all earlier tables of its coordinator."""
@@ -249,8 +250,9 @@ def partition_of(
     return hasher(key, seed) % partition_count
 
 
+@twin
 def partitions_of(
-    keys: Iterable[bytes], seed: int, partition_count: int, hasher: KeyHasher = xxh3_64_intdigest
+    keys: Iterable[bytes], seed: int, partition_count: int, hasher: KeyHasher, /
 ) -> list[int]:
     """Return the partition of each key, as `partition_of` would, without a call for each."""
     return [hasher(key, seed) % partition_count for key in keys]

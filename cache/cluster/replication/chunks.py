@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
 from cache.cluster.replication.differences import Key
@@ -12,9 +12,14 @@ from cache.cluster.replication.messages import CopyEntries, EntryRecord, Offer
 from cache.cluster.replication.operations import RECORD_BYTES, fitted, in_chunks, without_keys
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.wire.messages import NEVER
+from cache.codec import total_size
+from cache.native.choice import twin
 
 OVERHEAD_BYTES: Final = 48
 """Approximate bytes of an entry on the wire, besides its key and value."""
+
+EntryColumns = tuple[list[bytes], list[bytes | None], list[int], list[int], list[float]]
+"""The keys, values, timestamps, origins and instants of expiry of some entries."""
 
 
 def chunks(
@@ -97,58 +102,70 @@ class Cutter:
         """
         maps: list[str] = []
         counts: list[int] = []
-        keys: list[bytes] = []
-        entries: list[Entry] = []
+        columns: EntryColumns = ([], [], [], [], [])
         left = self._chunk_bytes
         while left > 0 and self._names:
             name = self._names[-1]
-            taken, found, size = self._take(name, left)
+            taken, size = self._take(name, left)
             left -= size
-            if taken:
+            if taken[0]:
                 maps.append(name)
-                counts.append(len(taken))
-                keys += taken
-                entries += found
+                counts.append(len(taken[0]))
+                for column, more in zip(columns, taken, strict=True):
+                    column.extend(more)  # type: ignore[attr-defined]  # Both are the same kind of list.
             if self._at >= len(self._keys[name]):
                 self._names.pop()
                 self._at = 0
         self.size_bytes = self._chunk_bytes - left
+        keys, values, hlcs, origins, ends = columns
         if not keys:
             return None
-        origins, ends = [e.origin for e in entries], [e.expires_at for e in entries]
-        is_endless = ends.count(math.inf) == len(ends)
+        is_endless = ends[0] == math.inf and ends.count(ends[0]) == len(ends)
         return CopyEntries(
             partition,
             epoch,
             maps,
             counts,
             keys,
-            [e.value for e in entries],
-            [e.hlc for e in entries],
+            values,
+            hlcs,
             origins[:1] if origins.count(origins[0]) == len(origins) else origins,
             [NEVER] if is_endless else [remaining(end, now) for end in ends],
         )
 
-    def _take(self, name: str, space: int) -> tuple[list[bytes], list[Entry], int]:
-        """Take approximately `space` bytes of a map's entries; return keys, entries and their size.
+    def _take(self, name: str, space: int) -> tuple[EntryColumns, int]:
+        """Take approximately `space` bytes of a map's entries; return them and their size.
 
         The entries are read in bulk and measured afterwards, because that is several times faster.
         """
         entries = self._replica.entries(name)
         count = max(1, space // self._entry_bytes)
         while True:
-            keys = present = self._keys[name][self._at : self._at + count]
-            try:
-                found = list(map(entries.__getitem__, present))
-            except KeyError:
-                present = [key for key in keys if key in entries]
-                found = list(map(entries.__getitem__, present))
-            size = OVERHEAD_BYTES * len(found) + sum(map(len, present))
-            size += sum(map(len, filter(None, [entry.value for entry in found])))
+            keys = self._keys[name][self._at : self._at + count]
+            columns = columns_of(entries, keys)
+            present, values = columns[:2]
+            size = OVERHEAD_BYTES * len(present) + total_size(present) + total_size(values)
             if size <= 2 * space or len(present) <= 1:
                 break
             count = (len(keys) + 1) // 2
         self._at += len(keys)
-        if found:
-            self._entry_bytes = size // len(found)
-        return present, found, size
+        if present:
+            self._entry_bytes = size // len(present)
+        return columns, size
+
+
+@twin
+def columns_of(entries: dict[bytes, Entry], keys: Sequence[bytes], /) -> EntryColumns:
+    """Return the columns of those of `keys` that are in `entries`."""
+    try:
+        found = list(map(entries.__getitem__, keys))
+    except KeyError:
+        keys = [key for key in keys if key in entries]
+        found = list(map(entries.__getitem__, keys))
+    return (
+        list(keys),
+        [entry.value for entry in found],
+        [entry.hlc for entry in found],
+        [entry.origin for entry in found],
+        [entry.expires_at for entry in found],
+    )

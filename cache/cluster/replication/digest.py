@@ -18,7 +18,7 @@ Source: Carter and Wegman, Universal Classes of Hash Functions, 1979.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Sequence
 from functools import lru_cache
 from itertools import repeat
 from operator import mul
@@ -26,8 +26,9 @@ from typing import Final, Literal
 
 from xxhash import xxh3_64_intdigest
 
-from cache.cluster.partitions.table import map_seed
+from cache.cluster.partitions.table import KeyHasher, map_seed
 from cache.cluster.replication.entries import Entry
+from cache.native.choice import twin
 
 BUCKET_COUNT: Final = 64
 
@@ -52,19 +53,6 @@ def entry_digest(map_name: str, key: bytes, hlc: int, origin: int) -> int:
     return xxh3_64_intdigest(key, _seed_of(map_name)) * (1 + hlc + origin * _ORIGIN_FACTOR)
 
 
-def _key_hashes(map_name: str, keys: Iterable[bytes]) -> Iterator[int]:
-    """Return the hash of each key, without a Python call for each."""
-    return map(xxh3_64_intdigest, keys, repeat(map_seed(map_name)))
-
-
-def _entry_digests(
-    hashes: Iterable[int], hlcs: Iterable[int], origins: Iterable[int]
-) -> Iterator[int]:
-    """Return `entry_digest` of each entry from its key hash, without a Python call for each."""
-    versions = zip(hlcs, origins, strict=True)
-    return map(mul, hashes, [1 + hlc + origin * _ORIGIN_FACTOR for hlc, origin in versions])
-
-
 class Digest:
     """Digest of one partition."""
 
@@ -87,11 +75,19 @@ class Digest:
         step = new.hlc - old.hlc + (new.origin - old.origin) * _ORIGIN_FACTOR
         self._sum += xxh3_64_intdigest(key, _seed_of(map_name)) * step
 
-    def add(
-        self, map_name: str, keys: Iterable[bytes], hlcs: Iterable[int], origins: Iterable[int]
-    ) -> None:
+    def add(self, map_name: str, keys: Sequence[bytes], entries: Sequence[Entry]) -> None:
         """Add many entries of one map. Faster than calling `count` for each."""
-        self._sum += sum(_entry_digests(_key_hashes(map_name, keys), hlcs, origins))
+        self._sum += sum_of_digests(keys, entries, _seed_of(map_name), xxh3_64_intdigest)
+
+
+@twin
+def sum_of_digests(
+    keys: Sequence[bytes], entries: Sequence[Entry], seed: int, hasher: KeyHasher, /
+) -> int:
+    """Return the digest of entries of the map with this `seed`."""
+    versions = [1 + entry.hlc + entry.origin * _ORIGIN_FACTOR for entry in entries]
+    total: int = sum(map(mul, map(hasher, keys, repeat(seed)), versions))
+    return total % PRIME
 
 
 def add_to_buckets(
@@ -102,8 +98,7 @@ def add_to_buckets(
     origins: Iterable[int],
 ) -> None:
     """Add entries of one map to the digests of their buckets."""
-    hashes = list(_key_hashes(map_name, keys))
-    digests = _entry_digests(hashes, hlcs, origins)
-    for hashed, digest in zip(hashes, digests, strict=True):
-        buckets[hashed >> _BUCKET_SHIFT] += digest
+    hashes = map(xxh3_64_intdigest, keys, repeat(_seed_of(map_name)))
+    for hashed, hlc, origin in zip(hashes, hlcs, origins, strict=True):
+        buckets[hashed >> _BUCKET_SHIFT] += hashed * (1 + hlc + origin * _ORIGIN_FACTOR)
     buckets[:] = [total % PRIME for total in buckets]

@@ -66,7 +66,7 @@ Listener = Callable[[str, bytes, Entry | None, Entry | None, int], None]
 
 ENTRY_BYTES: Final = 240
 """Memory of an entry besides key and value: struct, timestamp, object headers and dictionary slot.
-Measured by `benchmarks/bench_memory.py`.
+Measured by `benchmarks/bench_memory.py` in pure Python. Compiled members count the same, to evict alike.
 """
 
 shared_origin: Final[Callable[[int], int]] = lru_cache(maxsize=1024)(int)
@@ -175,11 +175,13 @@ def for_each(column: Sequence[T], count: int) -> Sequence[T]:
     return [column[0]] * count if len(column) == 1 else column
 
 
+@twin
 def entries_of(
     values: Sequence[bytes | None],
     hlcs: Sequence[int],
     origins: Sequence[int],
     ttls: Sequence[float],
+    /,
     *,
     now: float,
     tombstone_lifetime: float,
@@ -193,3 +195,29 @@ def entries_of(
         entry_of(value, hlc, origin, ttl, now=now, tombstone_lifetime=tombstone_lifetime)
         for value, hlc, origin, ttl in zip(values, hlcs, origins, ttls, strict=True)
     ]
+
+
+@twin
+def store_new(
+    held: dict[bytes, Entry], keys: Sequence[bytes], entries: Sequence[Entry], /
+) -> list[int]:
+    """Store each entry whose key is not in `held` by its turn; return the indexes of the others."""
+    fresh = dict(zip(keys, entries, strict=True))
+    if len(fresh) == len(keys) and held.keys().isdisjoint(fresh.keys()):
+        held.update(fresh)
+        return []
+    skipped = []
+    for place, key in enumerate(keys):
+        if key in held:
+            skipped.append(place)
+        else:
+            held[key] = entries[place]
+    return skipped
+
+
+@twin
+def summary_of(entries: Sequence[Entry], /) -> tuple[int, int, list[int]]:
+    """Return the number of tombstones, the bytes of the values, and the indexes of entries that expire."""
+    values, never = [entry.value for entry in entries], math.inf
+    expiring = [place for place, entry in enumerate(entries) if entry.expires_at < never]
+    return values.count(None), sum(map(len, filter(None, values))), expiring

@@ -7,7 +7,7 @@ tombstone of the *same* version, so that an outdated replica cannot bring it bac
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Iterable, Mapping, Sequence, Sized
+from collections.abc import Callable, Collection, Iterable, Sequence, Sized
 from collections.abc import Set as AbstractSet
 from itertools import islice
 from operator import itemgetter
@@ -26,6 +26,8 @@ from cache.cluster.replication.entries import (
     Listener,
     View,
     ViewT,
+    store_new,
+    summary_of,
     to_record,
     weight,
 )
@@ -34,7 +36,8 @@ from cache.cluster.replication.messages import EntryRecord, KeyVersion
 from cache.cluster.replication.operations import Operations, Unsorted
 from cache.cluster.replication.recent import RecentReads
 from cache.cluster.replication.usage import Usage
-from cache.codec import has_tag
+from cache.codec import has_tag, total_size
+from cache.native.choice import twin
 
 STALE_FACTOR: Final = 3
 STALE_MIN: Final = 64
@@ -46,6 +49,8 @@ WATERMARKS_MAX: Final = 256
 
 NEAR_SHARE: Final = 0.125
 """Fraction of `max_idle` for which a near cache may serve an entry without contacting its owner."""
+
+ABSENT: Final = Entry(None, 0, 0, -math.inf)
 
 
 class PartitionReplica:
@@ -229,31 +234,26 @@ class PartitionReplica:
         held = self._maps.get(map_name)
         if held is None:
             held = self._open(map_name)
-        fresh = dict(zip(keys, entries, strict=True))
-        is_watched = (
-            self.listener is not None or map_name in self._views or map_name in self.bookkeeping
-        )
-        if is_watched or len(fresh) < len(keys):
+        if self.listener is not None or map_name in self._views or map_name in self.bookkeeping:
             pairs = list(zip(keys, entries, strict=True))
         else:
-            is_new = held.keys().isdisjoint(fresh)
-            pairs = [] if is_new else [(k, fresh.pop(k)) for k in keys if k in held]
-            self._add(map_name, fresh)
+            skipped = dict.fromkeys(store_new(held, keys, entries))
+            pairs = [(keys[place], entries[place]) for place in skipped]
+            if skipped:
+                keys = [key for place, key in enumerate(keys) if place not in skipped]
+                entries = [entry for place, entry in enumerate(entries) if place not in skipped]
+            self._count_new(map_name, keys, entries)
         return [pair for pair in pairs if not self.apply(map_name, *pair)]
 
-    def _add(self, map_name: str, fresh: dict[bytes, Entry]) -> None:
-        """Store entries of new keys in a map without bookkeeping, views or a listener."""
-        held, entries = self._maps[map_name], fresh.values()
-        held.update(fresh)
-        self.entry_count += len(fresh)
-        values = [entry.value for entry in entries]
-        self._tombstones[map_name] += values.count(None)
-        size = sum(map(len, fresh)) + sum(map(len, filter(None, values)))
-        self._count(size, ENTRY_BYTES * len(fresh))
-        self._digest.add(map_name, fresh, [e.hlc for e in entries], [e.origin for e in entries])
-        for key, entry in fresh.items():
-            if entry.expires_at < NO_END:
-                self._remember_expiry(map_name, key, entry.expires_at)
+    def _count_new(self, map_name: str, keys: Sequence[bytes], entries: Sequence[Entry]) -> None:
+        """Account for entries that `store_new` stored in a map without bookkeeping, views or a listener."""
+        tombstones, size, expiring = summary_of(entries)
+        self.entry_count += len(keys)
+        self._tombstones[map_name] += tombstones
+        self._count(total_size(keys) + size, ENTRY_BYTES * len(keys))
+        self._digest.add(map_name, keys, entries)
+        for place in expiring:
+            self._remember_expiry(map_name, keys[place], entries[place].expires_at)
 
     def _open(self, map_name: str) -> dict[bytes, Entry]:
         entries = self._maps[map_name] = {}
@@ -473,7 +473,7 @@ class PartitionReplica:
             return []
         return sorted(k for k, e in entries.items() if e.value is not None and now < e.expires_at)
 
-    def entries(self, map_name: str) -> Mapping[bytes, Entry]:
+    def entries(self, map_name: str) -> dict[bytes, Entry]:
         """Return all entries of a map, tombstones and expired ones included. Do not modify them."""
         return self._maps.get(map_name, {})
 
@@ -650,3 +650,29 @@ class PartitionReplica:
         self._count(-len(key) - len(entry.value or b""), -ENTRY_BYTES)
         if self._views:
             self._show(map_name, key, entry, None)
+
+
+@twin
+def read_values(
+    serving: list[PartitionReplica | None],
+    map_name: str,
+    partitions: Sequence[int],
+    keys: Sequence[bytes],
+    now: float,
+    read: Callable[[int, bytes], bytes | None],
+    /,
+) -> list[bytes | None]:
+    """Return the live value of each key, or None.
+
+    `serving` holds the replica of each partition. If a key's partition has none there, or the map is not
+    `readable` in it, `read(partition, key)` gives the value.
+    """
+    count = len(serving)
+    return [
+        (entry.value if now < (entry := entries.get(key, ABSENT)).expires_at else None)
+        if 0 <= partition < count
+        and (replica := serving[partition]) is not None
+        and (entries := replica.readable.get(map_name)) is not None
+        else read(partition, key)
+        for partition, key in zip(partitions, keys, strict=True)
+    ]

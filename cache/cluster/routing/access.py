@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from copy import copy
 from typing import Any, Protocol
 
@@ -25,6 +25,7 @@ from cache.codec import (
     decode_items,
     decode_value,
     encode_key,
+    largest_size,
     naming_key,
     with_tags,
 )
@@ -140,15 +141,15 @@ class MapAccess:
         """
         columns = Columns.of(keys, self._seed, self.partition_count, self._hasher)
         limit = self._key_limit
-        if columns.encoded and max(map(len, columns.encoded)) > limit:
+        if largest_size(columns.encoded) > limit:
             for encoded in columns.encoded:
                 check_key(encoded, limit)
         return columns
 
-    def decode_items(self, encoded: Mapping[K, bytes | None]) -> dict[K, object]:
+    def decode_items(self, encoded: dict[K, bytes | None]) -> dict[K, object]:
         """Decode the values of many keys, leaving out absent keys."""
         if self.decode is decode_value:
-            return decode_items(encoded.items())
+            return decode_items(encoded, decode_value)
         return {key: self.decode(raw) for key, raw in encoded.items() if raw is not None}
 
     def partition_of(self, encoded: bytes) -> int:

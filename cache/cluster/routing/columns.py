@@ -10,6 +10,7 @@ from cache.cluster.ids import MemberId
 from cache.cluster.partitions.table import KeyHasher, partitions_of
 from cache.codec import encode_keys
 from cache.keys import K
+from cache.native.choice import twin
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,15 +39,11 @@ class Columns(Generic[K]):
         self, owners: Sequence[MemberId | None], limit: int
     ) -> list[tuple[MemberId | None, Columns[K]]]:
         """Split the columns by owner, into batches of at most `limit` keys."""
-        places: dict[MemberId | None, list[int]] = {}
-        members = dict.fromkeys(map(owners.__getitem__, self.partitions))
-        if len(members) > 1:
-            places = {member: [] for member in members}
-            for place, partition in enumerate(self.partitions):
-                places[owners[partition]].append(place)
         batches: list[tuple[MemberId | None, Columns[K]]] = []
-        for member in members:
-            part = self.at(places[member]) if places else self
+        for member, lists in split_by_owner(
+            owners, self.keys, self.encoded, self.partitions
+        ).items():
+            part = Columns(*lists)
             for start in range(0, len(part.keys), limit):
                 batches.append((member, part.between(start, start + limit)))  # noqa: PERF401  nested
         return batches
@@ -68,3 +65,21 @@ class Columns(Generic[K]):
     def places(self) -> dict[K, tuple[bytes, int]]:
         """Return the bytes and the partition of each key."""
         return dict(zip(self.keys, zip(self.encoded, self.partitions, strict=True), strict=True))
+
+
+@twin
+def split_by_owner(
+    owners: Sequence[MemberId | None], keys: list[K], encoded: list[bytes], partitions: list[int], /
+) -> dict[MemberId | None, tuple[list[K], list[bytes], list[int]]]:
+    """Return the three columns of each owner. Owners and keys keep the order in which they first occur."""
+    members = dict.fromkeys(map(owners.__getitem__, partitions))
+    if len(members) == 1:
+        return dict.fromkeys(members, (keys, encoded, partitions))
+    groups: dict[MemberId | None, tuple[list[K], list[bytes], list[int]]]
+    groups = {member: ([], [], []) for member in members}
+    for key, raw, partition in zip(keys, encoded, partitions, strict=True):
+        its_keys, its_encoded, its_partitions = groups[owners[partition]]
+        its_keys.append(key)
+        its_encoded.append(raw)
+        its_partitions.append(partition)
+    return groups

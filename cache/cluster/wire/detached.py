@@ -36,6 +36,7 @@ from cache.cluster.replication.messages import (
     ReplicateEach,
 )
 from cache.cluster.wire.frames import HEADER_BYTES
+from cache.codec import largest_size
 from cache.errors import RemoteProtocolError
 
 DETACHED_BYTES: Final = 64 * 1024
@@ -82,7 +83,7 @@ def detach(message: M) -> tuple[M, Detached]:
     held = getattr(message, field)
     column: list[Any] = held if type(held) is list else [held]  # Any: bytes, None or records
     values = [one.value for one in column] if _is_records(column) else column
-    if max(map(len, filter(None, values)), default=0) < DETACHED_BYTES:
+    if largest_size(values) < DETACHED_BYTES:
         return message, ()
     rest, detached = list(column), []
     for index, value in enumerate(values):

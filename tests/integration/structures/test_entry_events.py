@@ -7,12 +7,12 @@ import math
 from functools import partial
 from typing import Any
 
-import msgspec
 import pytest
 
 from cache.cluster import EntryEvent, EventsMissed, Node
 from cache.cluster.entry_events.log import COUNT_MAX
 from cache.cluster.entry_events.owner import BETWEEN_POLLS, IDLE_SECONDS, MAPS_MAX, SWEEP_INTERVAL
+from cache.cluster.replication.entries import Entry
 from cache.errors import CacheError, ClosedError, ConfigError
 from cache.testing import TestCluster, cluster_test
 from tests.integration.inside import node_of, run_on
@@ -221,7 +221,9 @@ async def test_what_a_stalled_owner_hears_of_others_is_a_gap(cluster: TestCluste
         held = replica.entry("users", encoded)
         assert held is not None
         node._services.replication.validity.until = -math.inf
-        return replica.apply("users", encoded, msgspec.structs.replace(held, hlc=held.hlc + 1))
+        return replica.apply(
+            "users", encoded, Entry(held.value, held.hlc + 1, held.origin, held.expires_at)
+        )
 
     assert await run_on(cluster, 0, hear_of_another_write)
 

@@ -10,7 +10,6 @@ from unittest import mock
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from msgspec.structs import replace
 
 from cache.cluster.queries import index, postings
 from cache.cluster.queries.conditions import (
@@ -177,7 +176,7 @@ def test_expired_and_forgotten_entries_leave() -> None:
 
     held = partition.replica.entry("m", KEYS[0])
     assert held is not None
-    partition.replica.apply("m", KEYS[0], replace(held, expires_at=5.0))
+    partition.replica.apply("m", KEYS[0], Entry(held.value, *held.version, 5.0))
     partition.replica.sweep(7.0, 10)
     partition.replica.restore("m", KEYS[1], None)
     partition.delete(KEYS[2])

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from xxhash import xxh3_64_intdigest
 
-from cache.cluster.partitions.table import map_seed, partitions_of
+from cache.cluster.partitions.table import key_hasher, map_seed, partitions_of
 from cache.cluster.replication.digest import (
     BUCKET_COUNT,
     PRIME,
@@ -147,7 +147,7 @@ def test_keys_spread_over_all_buckets() -> None:
 def test_keys_of_one_partition_spread_over_all_buckets(partition_count: int) -> None:
     """Partitions are cut by the same hash of a key: by its remainder, buckets by its top."""
     keys = [b"%d" % number for number in range(1000 * partition_count)]
-    partitions = partitions_of(keys, map_seed("m"), partition_count)
+    partitions = partitions_of(keys, map_seed("m"), partition_count, key_hasher("m"))
     used = {
         bucket_of("m", key)
         for key, partition in zip(keys, partitions, strict=True)
@@ -167,7 +167,7 @@ def test_adding_many_is_adding_each(items: list[Item]) -> None:
         batch = [(key, hlc, origin) for item, key, hlc, origin in items if item == name]
         keys = [key for key, _, _ in batch]
         hlcs, origins = [hlc for _, hlc, _ in batch], [origin for _, _, origin in batch]
-        digest.add(name, keys, hlcs, origins)
+        digest.add(name, keys, [Entry(b"", hlc, origin, 0.0) for _, hlc, origin in batch])
         add_to_buckets(buckets, name, keys, hlcs, origins)
 
     assert (digest_of(items), buckets_of(items)) == (digest.total, buckets)

@@ -42,8 +42,9 @@ class Scene:
         """Results of the underlying reads: an entry, bytes, None, an awaitable or an exception."""
         self.journal: list[tuple[object, ...]] = []
         self.counts = Counts()
-        self.reads: OwnedReads[object] = OwnedReads(
-            self, self.counts, lambda error: self.journal.append(error.args)
+        source: Any = self  # Any: the tests also pass keys of wrong types.
+        self.reads: Any = OwnedReads(
+            source, self.counts, lambda error: self.journal.append(error.args)
         )
 
     def now(self) -> float:

@@ -7,7 +7,6 @@ import math
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from msgspec.structs import replace
 
 from cache.cluster.replication.entries import Entry
 from cache.cluster.replication.messages import KeyVersion
@@ -75,7 +74,7 @@ class Twin:
             case "older":
                 self.replica.apply(MAP, encoded, Entry(encode_value(0), number, 0, math.inf))
             case "shorter" if held is not None and held.value is not None:
-                self.replica.apply(MAP, encoded, replace(held, expires_at=self.now))
+                self.replica.apply(MAP, encoded, Entry(held.value, *held.version, self.now))
             case "restore":
                 self.replica.restore(MAP, encoded, entry if number % 2 else None)
             case "drop" if held is not None:
