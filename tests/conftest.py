@@ -23,8 +23,9 @@ OTHERS = Path(__file__).parent / "others"
 
 # No deadline: machines that share their cores with others would fail at random. In CI the examples
 # are the same each time; a failing one prints the decorator that replays it.
-settings.register_profile("default", deadline=None, print_blob=True)
-settings.register_profile("ci", deadline=None, print_blob=True, derandomize=True)
+EXAMPLES = int(os.environ.get("HYPOTHESIS_EXAMPLES", "100"))
+settings.register_profile("default", deadline=None, print_blob=True, max_examples=EXAMPLES)
+settings.register_profile("ci", settings.get_profile("default"), derandomize=True)
 settings.load_profile("ci" if os.environ.get("CI") else "default")
 
 # A shell ignores SIGINT in its background jobs, but some tests interrupt themselves or their children.

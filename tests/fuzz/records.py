@@ -10,9 +10,10 @@ import msgspec
 
 from cache.cluster.partitions.messages import PushTable, TableChanges, TableRecord
 from cache.cluster.partitions.table import EPOCH_MAX, VERSION_MAX, Table
-from cache.cluster.replication.entries import entry_of, to_record
-from cache.cluster.replication.messages import EntryRecord
-from cache.cluster.replication.replica import PartitionReplica
+from cache.cluster.replication.chunks import Cutter
+from cache.cluster.replication.entries import entries_of, entry_of, for_each, to_record
+from cache.cluster.replication.messages import CopyEntries, EntryRecord
+from cache.cluster.replication.replica import PartitionReplica, read_values
 from cache.cluster.wire.encoding import encode_message
 from cache.errors import RemoteProtocolError
 from tests.fuzz import seeds
@@ -23,6 +24,7 @@ PARTITIONS: Final = 8
 LIFETIME: Final = 600.0
 TABLES: Final = msgspec.msgpack.Decoder(TableRecord)
 CHANGES: Final = msgspec.msgpack.Decoder(TableChanges)
+CHUNKS: Final = msgspec.msgpack.Decoder(CopyEntries)
 ENTRIES: Final = msgspec.msgpack.Decoder(EntryRecord)
 
 R = TypeVar("R")
@@ -137,6 +139,46 @@ class ReplicaTarget(Target):
         replica.versions(range(64))
         expect(replica.size_bytes >= 0 <= replica.entry_count, "a negative size")
         return f"{stored} {held.value is None} {held.expires_at == math.inf}"
+
+
+class ChunkTarget(Target):
+    """Checks that storing, reading and cutting whole columns equals doing it entry by entry.
+
+    With the compiled core, this compares C with Python.
+    """
+
+    name = "chunks"
+    mutation = staticmethod(mutate_body)
+
+    def __init__(self) -> None:
+        self._bulk, self._single = (PartitionReplica(tombstone_lifetime=LIFETIME) for _ in range(2))
+
+    def seeds(self, rng: Random) -> list[bytes]:
+        return [encode_message(seeds.copy_entries(rng)) for _ in range(40)]
+
+    async def reset(self) -> None:
+        self.__init__()  # type: ignore[misc]  # replicas are cheap to recreate
+
+    def feed(self, data: bytes) -> str:
+        chunk = _decoded(CHUNKS, data)
+        if chunk is None:
+            return "not a chunk"
+        bulk, single, name, keys = self._bulk, self._single, chunk.maps[0], chunk.keys
+        columns = (chunk.values, chunk.hlcs, chunk.origins, chunk.ttls)
+        skipped = bulk.fill(name, keys, entries_of(*columns, now=5.0, tombstone_lifetime=LIFETIME))
+        origins, ttls = for_each(chunk.origins, len(keys)), for_each(chunk.ttls, len(keys))
+        for key, *row in zip(keys, chunk.values, chunk.hlcs, origins, ttls, strict=True):
+            single.apply(name, key, entry_of(*row, now=5.0, tombstone_lifetime=LIFETIME))  # type: ignore[arg-type]  # one row
+        expect(bulk.entries(name) == single.entries(name), "other entries")
+        sums = [(r.digest(), r.entry_count, r.value_count, r.size_bytes) for r in (bulk, single)]
+        expect(sums[0] == sums[1], "another digest or size")
+        values = read_values([bulk], name, [0] * len(keys), keys, 6.0, lambda *_: b"not readable")
+        if name in bulk.readable:
+            expect(values == [single.get(name, key, 6.0) for key in keys], "other values")
+        cut = Cutter(bulk, {name: keys}, 2**30).cut(1, 2, 6.0)
+        hlcs = [single.version(name, key)[0] for key in keys]
+        expect(cut is not None and (cut.keys, cut.hlcs) == (keys, hlcs), "other columns")
+        return f"{len(keys)} {len(skipped)} {values.count(None)}"
 
 
 def _decoded(decoder: msgspec.msgpack.Decoder[R], data: bytes) -> R | None:

@@ -74,7 +74,7 @@ def example(kind: Any, rng: Random) -> Any:  # Any: a type expression, and a val
 def _example_of(kind: type[msgspec.Struct], rng: Random) -> msgspec.Struct:
     """Return an example that the type's own checks accept (columns of one length)."""
     if kind is CopyEntries:
-        return _copy_entries(rng)
+        return copy_entries(rng)
     while True:
         try:
             return kind(*(example(field.type, rng) for field in msgspec.structs.fields(kind)))
@@ -82,7 +82,7 @@ def _example_of(kind: type[msgspec.Struct], rng: Random) -> msgspec.Struct:
             continue
 
 
-def _copy_entries(rng: Random) -> CopyEntries:
+def copy_entries(rng: Random) -> CopyEntries:
     """Build a valid `CopyEntries`, whose columns depend on each other too much to match by chance."""
     counts = [rng.randrange(1, 4) for _ in range(rng.randrange(1, 3))]
     count = sum(counts)
