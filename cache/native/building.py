@@ -1,6 +1,7 @@
 """Compiles the core for the running Python: `python -m cache.native.building`, or `./task compile`.
 
-It needs a C compiler and Python's headers, and reads `CC` and `CFLAGS`. Windows is not supported.
+It needs a C compiler and Python's headers, and reads `CC` and `CFLAGS`. The compiler must be GCC or Clang,
+for a 64-bit Unix.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from pathlib import Path
 from typing import Final
 
 from cache.errors import ConfigError
-from cache.native.choice import FOLDER, sources_digest
+from cache.native.sources import FOLDER, sources_digest
 
 FILE_NAME: Final = f"_core{sysconfig.get_config_var('EXT_SUFFIX')}"
 
@@ -28,8 +29,11 @@ def build(folder: Path = FOLDER, flags: Sequence[str] = ()) -> Path:
     """Compile the core into `folder` and return its file, which is replaced atomically.
 
     Raises:
-        ConfigError: the compiler or Python's headers are missing, or the compiler reported an error.
+        ConfigError: the compiler or Python's headers are missing, the compiler reported an error, or this
+            Python is free-threaded.
     """
+    if sysconfig.get_config_var("Py_GIL_DISABLED"):
+        raise ConfigError("cannot compile the core for a free-threaded Python; it needs the GIL")
     compiler = os.environ.get("CC") or "cc"
     is_apple = sys.platform == "darwin"
     with tempfile.TemporaryDirectory(dir=folder, suffix=".tmp") as scratch:
@@ -39,6 +43,7 @@ def build(folder: Path = FOLDER, flags: Sequence[str] = ()) -> Path:
             *FLAGS,
             *(["-bundle", "-undefined", "dynamic_lookup"] if is_apple else ["-shared"]),
             *shlex.split(os.environ.get("CFLAGS", "")),
+            *shlex.split(os.environ.get("ARCHFLAGS", "")),  # cibuildwheel sets it on macOS.
             *flags,
             f"-I{sysconfig.get_path('include')}",
             f'-DSOURCES_DIGEST="{sources_digest()}"',
@@ -62,12 +67,11 @@ def is_current() -> bool:
 def main() -> None:
     """Run the command line."""
     parser = argparse.ArgumentParser(prog="python -m cache.native.building")
-    parser.add_argument("--remove", action="store_true", help="go back to pure Python")
-    parser.add_argument("--strict", action="store_true", help="treat warnings as errors")
+    parser.add_argument(
+        "--strict", action="store_true", help="always compile, and fail on a warning"
+    )
     arguments = parser.parse_args()
-    if arguments.remove:
-        (FOLDER / FILE_NAME).unlink(missing_ok=True)
-    elif not is_current():
+    if arguments.strict or not is_current():
         try:
             build(flags=["-Werror"] if arguments.strict else [])
         except ConfigError as error:

@@ -7,27 +7,19 @@ these sources, unless `CACHEGRID_PURE=1` is set. See docs/internals/decisions/00
 
 from __future__ import annotations
 
-import hashlib
 import importlib
 import os
 import warnings
 from collections.abc import Callable
-from pathlib import Path
 from types import ModuleType
 from typing import Final, TypeVar
+
+from cache.native.sources import sources_digest
 
 T = TypeVar("T", bound=Callable[..., object])
 
 PURE_VARIABLE: Final = "CACHEGRID_PURE"
 """Environment variable that disables the compiled core. The choice precedes any configuration."""
-
-FOLDER: Final = Path(__file__).parent
-
-
-def sources_digest() -> str | None:
-    """Return the digest of the C sources, or None if an installer left them out."""
-    sources = [path.read_bytes() for path in sorted(FOLDER.glob("*.[ch]"))]
-    return hashlib.sha256(b"\0".join(sources)).hexdigest() if sources else None
 
 
 def load() -> ModuleType | None:
