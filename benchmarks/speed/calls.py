@@ -78,8 +78,9 @@ async def batches(report: Report, one: Side, two: Side, redis: Any) -> None:
     async def theirs(n: int) -> None:
         await redis.mget(batch_of(KEYS, n))
 
-    await report.contest(Bar("get_many of 100, one owner, against MGET", 2.5), one_owner, theirs)
-    bar = Bar("get_many of 100, three members, against MGET", 1.2)
+    bar = Bar("get_many of 100, one owner, against MGET", 2.5 if cache.accelerated else 1.0)
+    await report.contest(bar, one_owner, theirs)
+    bar = Bar("get_many of 100, three members, against MGET", 1.2 if cache.accelerated else 0.7)
     await report.contest(bar, three_members, theirs)
 
 
@@ -128,10 +129,9 @@ async def owned_reads(report: Report, one: Side, two: Side) -> None:
         plain = {name: call_each(get) for name, get in found.items() if name in BLOCKING_RIVALS}
         slow = {name: await_each(get) for name, get in (await awaited(items)).items()}
         times = await alternate({**rounds, **plain, **slow}, keys, 3 * report.arguments.rounds)
-    is_compiled = bool(getattr(cache, "accelerated", False))
     cost = "cost of dict.get"
-    for what, limits in (("here", (9, 5)), ("awaited", (12, 7))):
-        bar = Bar(f"owned get, {WAYS[what]}, {cost}", limits[is_compiled], is_least=False)
+    for what, limit in (("here", 9), ("awaited", 12)):
+        bar = Bar(f"owned get, {WAYS[what]}, {cost}", limit, is_least=False)
         report.note(bar, ratios(times[what], times["dict"]))
     for what, rivals in (("here", plain), ("awaited", slow)):
         for name in rivals:

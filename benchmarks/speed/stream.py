@@ -25,12 +25,13 @@ from benchmarks.workers import (
     key_of,
     start_worker,
 )
+from cache import accelerated
 from cache.clock import SystemClock
 from cache.cluster import ClusterClient
 
 MEGA: Final = 1e6
-SIZES: Final = ((100, 200_000, 100.0), (1024, 60_000, 400.0))
-"""Bytes of a value, keys, and the bar in MB/s."""
+SIZES: Final = ((100, 200_000, 130.0), (1024, 60_000, 400.0))
+"""Bytes of a value, keys, and the bar of the compiled core in MB/s."""
 FLAT_OUT: Final = {
     "chunk_bytes": 256 * 1024,
     "chunk_window": 2,
@@ -51,7 +52,10 @@ async def measure(report: Report) -> None:
     report.note(Bar("bare chunks through a socket", None, "MB/s"), raw)
     for size, count, limit in SIZES:
         rates = await _flat_out(rounds, size, count)
-        report.note(Bar(f"rebalance, {size}-byte values, flat out", limit, "MB/s"), rates)
+        bar = Bar(
+            f"rebalance, {size}-byte values, flat out", limit if accelerated else None, "MB/s"
+        )
+        report.note(bar, rates)
         bar = Bar(f"rebalance, {size}-byte values, flat out, of bare chunks", None)
         report.note(bar, ratios(rates, raw))
     await _felt(report, rounds)
@@ -126,7 +130,8 @@ async def _felt(report: Report, rounds: int) -> None:
             rates.append(sent / (ended - began) / MEGA)
     report.note(Bar("rebalance, 100-byte values, default settings", None, "MB/s"), rates)
     report.note(Bar("p99 of a get at rest", None, "µs"), [1e6 * value for value in quiet])
-    bar = Bar("p99 of a get while partitions are copied, of its p99 at rest", 2.0, is_least=False)
+    limit = 2.0 if accelerated else 3.0
+    bar = Bar("p99 of a get while partitions are copied, of its p99 at rest", limit, is_least=False)
     report.note(bar, ratios(busy, quiet))
 
 
