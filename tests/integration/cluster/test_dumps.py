@@ -1694,6 +1694,21 @@ async def test_a_dumped_value_that_fits_no_frame_is_discarded(
         assert "dumps.too_large" in caplog.text
 
 
+async def test_a_dumped_write_that_fits_no_frame_still_reaches_its_store(folder: Path) -> None:
+    """The write was acknowledged, and only the queue has it."""
+    rows, items = Rows(), {"large": b"x" * 400_000}
+    stores = {"shop": StoreConfig(store=rows, read=False, write="behind", delay=0.01)}
+    async with worker(folder, partition_count=1, stores=stores, leave_timeout=0.1) as first:
+        await first.map("shop").set_many(items)
+    rows.is_down = False
+    limits = LimitsConfig(value_bytes_max=65_536, frame_bytes_max=262_144)
+
+    async with worker(folder, partition_count=1, stores=stores, limits=limits):
+        pass  # A leaving member flushes its queues.
+
+    assert items == rows.rows
+
+
 async def test_a_replica_returns_an_entry_whose_results_exceed_a_frame(folder: Path) -> None:
     """The reply names every operation, so that none takes effect again."""
     settings = {"partition_count": 1, "limits": SMALL_FRAMES}
