@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 import threading
 from collections.abc import Callable
 from concurrent.futures import Executor, Future
@@ -51,6 +52,7 @@ class Threads:
                 # These would end the awaiting coroutine or its event loop, instead of failing the run.
                 raise RuntimeError(f"the task raised {type(error).__name__}") from error
             finally:
+                _close_connections()
                 with suppress(RuntimeError):  # The loop is closed.
                     loop.call_soon_threadsafe(self._room.release)
 
@@ -64,6 +66,16 @@ class Threads:
         except TimeoutError:
             pass
         raise timeouts.pop()
+
+
+def _close_connections() -> None:
+    """Close Django's database connections of this thread, as the end of a request does.
+
+    The end of a thread leaves them open until a garbage collection, and never returns them to a pool.
+    """
+    if (database := sys.modules.get("django.db")) is not None:
+        with suppress(Exception):  # The task has had its effects, so its outcome must stand.
+            database.connections.close_all()
 
 
 class _OwnThread(Executor):

@@ -754,6 +754,27 @@ def test_a_call_that_is_no_step_does_not_get_the_id_of_its_caller(caller: str) -
     assert [True, True, "bill_async"] == seen
 
 
+@pytest.mark.parametrize("close_error", [None, OSError("connection reset")])
+def test_each_attempt_of_a_blocking_task_closes_the_connections_of_django(
+    monkeypatch: pytest.MonkeyPatch, close_error: Exception | None
+) -> None:
+    """Otherwise they exhaust Django's pool or the database. A failed close must not repeat the task."""
+    app, database = App("local://"), mock.Mock()
+    database.query.side_effect = [OSError("deadlock"), 7]
+    database.connections.close_all.side_effect = close_error
+    monkeypatch.setitem(sys.modules, "django.db", database)
+
+    @app.task
+    def count() -> int:
+        return int(database.query())
+
+    async def scenario() -> int:
+        return await (await count.submit()).result()
+
+    assert 7 == simulate(app, scenario)
+    assert [mock.call.query(), mock.call.connections.close_all()] * 2 == database.mock_calls
+
+
 def test_the_wait_for_a_thread_does_not_count_toward_the_timeout() -> None:
     app = App("local://", AppConfig(threads_max=1))
 
