@@ -163,6 +163,9 @@ class SimLoop(asyncio.AbstractEventLoop):
         """Return False: debug mode would read the real clock."""
         return False
 
+    def get_task_factory(self) -> None:
+        """Return None, because this loop has no factory. The task groups of anyio ask for it."""
+
     def is_running(self) -> bool:
         """Return whether the process lives."""
         return not self.lane.dead

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
+import anyio
 import pytest
 
 from cache.durable import App, Entity, SyncApp, Tick, call_id, sleep
@@ -114,3 +115,22 @@ def test_a_running_app_is_refused_and_goes_on() -> None:
             WorkSimulator().run(app, lambda: asyncio.sleep(0))
 
         assert 1 == run.result()
+
+
+def test_a_task_can_use_a_task_group_of_anyio() -> None:
+    app, done = App("local://"), list[int]()
+
+    async def finish(number: int) -> None:
+        done.append(number)
+
+    @app.task(retries=0)
+    async def fan_out() -> None:
+        async with anyio.create_task_group() as group:
+            group.start_soon(finish, 1)
+
+    async def scenario() -> None:
+        await (await fan_out.submit()).result()
+
+    WorkSimulator().run(app, scenario)
+
+    assert [1] == done
