@@ -148,6 +148,8 @@ class Connection(asyncio.Protocol):
         self._high_water = high_water
         self._parser = frames.FrameParser(frames.GREETING_BYTES_MAX)
         self._is_established = False
+        self._may_defer = False
+        """Whether received bytes pass `defer` first."""
         self._in_place: InPlace | None = None
         self._is_private = False
         """Whether third parties cannot write to the stream: TLS, or a Unix socket within one user."""
@@ -182,6 +184,10 @@ class Connection(asyncio.Protocol):
     def on_end(self, ending: Ending) -> None:
         """Called once, when the connection has ended for whatever reason."""
 
+    def defer(self, data: bytes) -> bool:
+        """Return whether this end has taken received bytes, to handle them later or in slices."""
+        return False
+
     # -- asyncio.Protocol --------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -212,7 +218,7 @@ class Connection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         """Handle every complete frame, then write all replies at once."""
-        if self.ended:
+        if self.ended or (self._may_defer and self.defer(data)):
             return
         self.heard = True
         # Marked as due, so that `send` does not schedule what happens at the end of this method.

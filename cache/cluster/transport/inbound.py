@@ -111,6 +111,7 @@ class InboundConnection(Connection):
         self._reply_bytes_max = context.limits.send_buffer_bytes_max
         super().__init__(context, handshake, high_water=self._reply_bytes_max)
         self._body_bytes_max = context.limits.frame_bytes_max - frames.ENVELOPE_BYTES
+        self._may_defer = True
         self._handlers = handlers
         self._notice_handlers = notice_handlers
         self._on_ended = on_ended
@@ -151,6 +152,7 @@ class InboundConnection(Connection):
         self._stop_timer()
         self.series, self._is_unused = peer.series, bool(peer.series)
         self._peer = Peer(MemberId(peer.member) or None, Address(peer.address) or None, peer.nonce)
+        self._may_defer = not peer.member
         if not peer.member and self.stream is not None:
             self._is_client = True
             self._reply_bytes_max = min(self._reply_bytes_max, CLIENT_HIGH_WATER)
@@ -193,7 +195,7 @@ class InboundConnection(Connection):
             self._reply(request_id, result, may_wait=True)
             return
         self._waiting_count += 1
-        if asyncio.isfuture(result):
+        if isinstance(result, asyncio.Future):
             result.add_done_callback(partial(self._future_done, request_id, request))
         else:
             self._spawn(request_id, request, result)
@@ -272,19 +274,20 @@ class InboundConnection(Connection):
 
     # -- back-pressure -----------------------------------------------------------------------------
 
-    def data_received(self, data: bytes) -> None:
-        """Handle received bytes. Only a member may have many of them parsed at once."""
-        if (len(data) > SLICE_BYTES or self._unparsed) and not self._peer.member and not self.ended:
-            if self._handshake.state is not HandshakeState.DONE:
-                for at in range(0, len(data), SLICE_BYTES):  # The first bad frame ends the stream.
-                    super().data_received(data[at : at + SLICE_BYTES])
-                return
-            if self._unparsed or not self._turns.admit(self):
-                self._unparsed += data
-                self._regulate()
-                return
-            self._turns.charge(self, len(data) // STEP_BYTES)
-        super().data_received(data)
+    def defer(self, data: bytes) -> bool:
+        """Take a large read, because only a member may have many bytes parsed at once."""
+        if len(data) <= SLICE_BYTES and not self._unparsed:
+            return False
+        if self._handshake.state is not HandshakeState.DONE:
+            for at in range(0, len(data), SLICE_BYTES):  # The first bad frame ends the stream.
+                self.data_received(data[at : at + SLICE_BYTES])
+            return True
+        if self._unparsed or not self._turns.admit(self):
+            self._unparsed += data
+            self._regulate()
+            return True
+        self._turns.charge(self, len(data) // STEP_BYTES)
+        return False
 
     def take_turn(self) -> None:
         """Continue to parse and handle a client's requests."""
