@@ -13,6 +13,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Protocol
 
+from cache.native.choice import twin
+
 
 class Clock(Protocol):
     """A source of monotonic and wall time, in seconds."""
@@ -26,7 +28,8 @@ class Clock(Protocol):
         ...
 
 
-def _instants() -> Callable[[], float]:
+@twin
+def instants() -> Callable[[], float]:
     """Return the monotonic clock that also counts suspended time; on Windows Python's own does."""
     name = {"linux": "CLOCK_BOOTTIME", "darwin": "CLOCK_MONOTONIC"}.get(sys.platform)
     return time.monotonic if name is None else partial(time.clock_gettime, getattr(time, name))
@@ -35,7 +38,7 @@ def _instants() -> Callable[[], float]:
 class SystemClock:
     """The clock of the machine this process runs on."""
 
-    monotonic = staticmethod(_instants())
+    monotonic = staticmethod(instants())
     wall = staticmethod(time.time)
 
 

@@ -41,6 +41,7 @@ static PyModuleDef_Slot core_slots[] = {
     {Py_mod_exec, batches_exec},
     {Py_mod_exec, copying_exec},
     {Py_mod_exec, entry_exec},
+    {Py_mod_exec, clock_exec},
     {0, NULL},
 };
 

@@ -100,6 +100,7 @@ as_entry(CoreState *state, PyObject *object)
 
 /* Each source adds its types and functions to the module with one function, which _core.c lists. */
 int batches_exec(PyObject *module);
+int clock_exec(PyObject *module);
 int copying_exec(PyObject *module);
 int entry_exec(PyObject *module);
 
