@@ -42,6 +42,7 @@ static PyModuleDef_Slot core_slots[] = {
     {Py_mod_exec, copying_exec},
     {Py_mod_exec, entry_exec},
     {Py_mod_exec, clock_exec},
+    {Py_mod_exec, stream_exec},
     {0, NULL},
 };
 

@@ -103,5 +103,6 @@ int batches_exec(PyObject *module);
 int clock_exec(PyObject *module);
 int copying_exec(PyObject *module);
 int entry_exec(PyObject *module);
+int stream_exec(PyObject *module);
 
 #endif

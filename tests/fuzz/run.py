@@ -30,7 +30,7 @@ from tests.fuzz.base import Target
 from tests.fuzz.mutate import Mutation
 from tests.fuzz.packets import ExchangeTarget, PacketTarget
 from tests.fuzz.records import ChangesTarget, ChunkTarget, ReplicaTarget, TableTarget
-from tests.fuzz.streams import FrameTarget, InboundTarget, LinkTarget
+from tests.fuzz.streams import FrameTarget, InboundTarget, LinkTarget, SealTarget
 
 CORPUS: Final = Path(__file__).with_name("corpus")
 LIBRARY: Final = str(Path(__file__).parents[2] / "cache")
@@ -48,6 +48,7 @@ GROWTH_MIB_MAX: Final = 64.0
 def all_targets() -> list[Target]:
     """Return a target for each component that receives untrusted bytes."""
     targets: list[Target] = [PacketTarget(None), PacketTarget(seeds.SECRET), FrameTarget()]
+    targets.append(SealTarget())
     for kind in (InboundTarget, LinkTarget):
         for secret in (None, seeds.SECRET):
             targets += [kind(secret=secret, established=flag) for flag in (False, True)]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from itertools import accumulate
 from random import Random
 
 from cache.cluster.config import KIB, LimitsConfig
@@ -16,7 +17,7 @@ from cache.cluster.transport.connection import Connection, ConnectionContext
 from cache.cluster.transport.handshake import Handshake, HandshakeState, Side, derive_key
 from cache.cluster.transport.inbound import InboundConnection, Peer
 from cache.cluster.transport.link import Link
-from cache.cluster.transport.seals import Sealer
+from cache.cluster.transport.seals import Opener, Sealer
 from cache.cluster.wire import frames
 from cache.cluster.wire.encoding import (
     decode_greeting,
@@ -31,7 +32,7 @@ from cache.errors import CacheError, RemoteProtocolError, UnavailableError
 from cache.metrics import Metrics
 from tests.fuzz import seeds
 from tests.fuzz.base import PushedClock, Stream, Target, cuts, expect
-from tests.fuzz.mutate import mutate_frames
+from tests.fuzz.mutate import mutate_bytes, mutate_frames
 
 IN_FLIGHT_MAX = 16
 LIMITS = LimitsConfig(
@@ -89,6 +90,29 @@ class FrameTarget(Target):
                 # The text must be encodable, because it goes into a log and a `Failure`.
                 str(error).encode()
         return f"bad {kind}"
+
+
+class SealTarget(Target):
+    """The records of an authenticated stream: any cut opens only bytes that were sealed, in order."""
+
+    name = "seals"
+    mutation = staticmethod(mutate_bytes)
+    KEY = b"k" * 32
+    PAYLOADS = tuple(bytes([size % 256]) * size for size in (1, 127, 128, 129, 300))
+
+    def seeds(self, rng: Random) -> list[bytes]:
+        sealer = Sealer(self.KEY)
+        return list(accumulate(sealer.seal(payload) + payload for payload in self.PAYLOADS))
+
+    def feed(self, data: bytes) -> str:
+        opener, opened, outcome = Opener(self.KEY), b"", "opened"
+        try:
+            for piece in cuts(data):
+                opened += opener.open(piece)
+        except RemoteProtocolError as error:
+            outcome = str(error)[:11]
+        expect(opened in accumulate(self.PAYLOADS, initial=b""), "opened what was not sealed")
+        return f"{outcome} {len(opened)}"
 
 
 class StreamTarget(Target):

@@ -21,7 +21,7 @@ from cache.cluster.scope import Scope
 from cache.cluster.transport.handshake import Handshake, HandshakeState, quote
 from cache.cluster.transport.in_place import InPlace
 from cache.cluster.transport.messages import Hello
-from cache.cluster.transport.seals import Opener, Sealer, is_of_same_user
+from cache.cluster.transport.seals import Opener, Sealer, is_of_same_user, seal_large
 from cache.cluster.wire import frames
 from cache.cluster.wire.detached import DETACHED_BYTES_MIN, Detached, M, attach
 from cache.cluster.wire.encoding import encode_apart
@@ -357,7 +357,7 @@ class Connection(asyncio.Protocol):
             return
         sealer = self._sealer
         if not joined and not self._was_alone:
-            write_apart(self.stream, batch if sealer is None else [*sealer.seal_large(batch)])
+            write_apart(self.stream, batch if sealer is None else [*seal_large(sealer, batch)])
             return
         whole = b"".join(batch)  # A single piece is not copied.
         self.stream.write(whole if sealer is None else sealer.seal(whole) + whole)

@@ -22,6 +22,7 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from cache.errors import RemoteProtocolError
+from cache.native.choice import twin
 
 LENGTH_BYTES: Final = 4
 TAG_BYTES: Final = 16
@@ -48,6 +49,7 @@ def is_of_same_user(stream: socket.socket) -> bool:
     return bool(user == os.geteuid())
 
 
+@twin
 class Sealer:
     """Creates the records of one direction of a stream.
 
@@ -62,7 +64,7 @@ class Sealer:
         self._outer = outer
         self._hash = hashlib.blake2b(key=key, digest_size=TAG_BYTES)
 
-    def seal(self, payload: bytes | memoryview) -> bytes:
+    def seal(self, payload: bytes | memoryview, /) -> bytes:
         """Return the record header to send before `payload`."""
         self._hash.update(payload)
         header = len(payload).to_bytes(LENGTH_BYTES, "big") + self._hash.digest()
@@ -70,16 +72,18 @@ class Sealer:
             return header
         return self._outer.seal(header) + header + self._outer.seal(payload)
 
-    def seal_large(self, pieces: Iterable[bytes]) -> Iterator[bytes | memoryview]:
-        """Yield the records of pieces of any size. Large payloads are yielded as views, not copied."""
-        for piece in pieces:
-            view = memoryview(piece)
-            for start in range(0, len(piece), PAYLOAD_BYTES_MAX):
-                payload = view[start : start + PAYLOAD_BYTES_MAX]
-                yield self.seal(payload)
-                yield payload
+
+def seal_large(sealer: Sealer, pieces: Iterable[bytes]) -> Iterator[bytes | memoryview]:
+    """Yield the records of pieces of any size. Large payloads are yielded as views, not copied."""
+    for piece in pieces:
+        view = memoryview(piece)
+        for start in range(0, len(piece), PAYLOAD_BYTES_MAX):
+            payload = view[start : start + PAYLOAD_BYTES_MAX]
+            yield sealer.seal(payload)
+            yield payload
 
 
+@twin
 class Opener:
     """Verifies the records of one direction of a stream. Buffers at most one incomplete record.
 
@@ -94,7 +98,7 @@ class Opener:
         self._partial = bytearray()
         self._needed = 0
 
-    def open(self, data: bytes) -> bytes:
+    def open(self, data: bytes, /) -> bytes:
         """Consume the next bytes of the stream and return the newly verified payloads, joined.
 
         Raises:

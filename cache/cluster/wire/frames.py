@@ -16,6 +16,7 @@ from io import BytesIO
 from typing import Final
 
 from cache.errors import RemoteProtocolError
+from cache.native.choice import twin
 
 GREETING: Final = 1
 REQUEST: Final = 2
@@ -58,6 +59,23 @@ def encode_header(kind: int, request_id: int, body_bytes: int) -> bytes:
 def encode_frame(kind: int, request_id: int, body: bytes) -> bytes:
     """Return a whole frame."""
     return HEADER.pack(ENVELOPE_BYTES + len(body), kind, request_id) + body
+
+
+@twin
+def cut_frames(data: bytes, limit: int, frames: list[Frame], /) -> int:
+    """Append the whole frames at the start of `data` to `frames`; return how many bytes are left.
+
+    It stops at a frame whose length is not from `ENVELOPE_BYTES` to `limit`.
+    """
+    offset, size = 0, len(data)
+    while size - offset >= HEADER_BYTES:
+        length, kind, request_id = HEADER.unpack_from(data, offset)
+        end = offset + LENGTH_BYTES + length
+        if end > size or not ENVELOPE_BYTES <= length <= limit:
+            break
+        frames.append((kind, request_id, data[offset + HEADER_BYTES : end]))
+        offset = end
+    return size - offset
 
 
 class Body:
@@ -158,38 +176,26 @@ class FrameParser:
             if len(self._partial) < self._needed:
                 return frames
             data = self._finish_partial(frames)
-        offset = 0
-        size = len(data)
-        needed = HEADER_BYTES
-        while size - offset >= HEADER_BYTES:
-            length, kind, request_id = HEADER.unpack_from(data, offset)
-            if not ENVELOPE_BYTES <= length <= self.limit:
-                raise self._bad_length(length)
-            end = offset + LENGTH_BYTES + length
-            if end > size:
-                if length >= LARGE_BYTES:
-                    self.body = Body(kind, request_id, length - ENVELOPE_BYTES)
-                    self.body.fill(memoryview(data)[offset + HEADER_BYTES :])
-                    return frames
-                needed = end - offset
-                break
-            frames.append((kind, request_id, data[offset + HEADER_BYTES : end]))
-            if end == size:
-                return frames
-            offset = end
-        if offset < size:
-            self._hold(data[offset:], needed)
+        if left := cut_frames(data, self.limit, frames):
+            self._hold(memoryview(data)[-left:])
         return frames
 
-    def _hold(self, rest: bytes, needed: int) -> None:
-        if LENGTH_BYTES <= len(rest) < HEADER_BYTES:
+    def _hold(self, rest: memoryview) -> None:
+        """Keep the beginning of a frame."""
+        self._needed = LENGTH_BYTES
+        if len(rest) >= LENGTH_BYTES:
             length = int.from_bytes(rest[:LENGTH_BYTES], "big")
             if not ENVELOPE_BYTES <= length <= self.limit:
-                raise self._bad_length(length)
-        elif len(rest) < LENGTH_BYTES:
-            needed = LENGTH_BYTES
+                raise RemoteProtocolError(
+                    f"frame length {length} is outside {ENVELOPE_BYTES}..{self.limit}"
+                )
+            self._needed = HEADER_BYTES if len(rest) < HEADER_BYTES else LENGTH_BYTES + length
+            if len(rest) >= HEADER_BYTES and length >= LARGE_BYTES:
+                _, kind, request_id = HEADER.unpack_from(rest)
+                self.body = Body(kind, request_id, length - ENVELOPE_BYTES)
+                self.body.fill(rest[HEADER_BYTES:])
+                return
         self._partial += rest
-        self._needed = needed
 
     def _finish_partial(self, frames: list[Frame]) -> bytes:
         """Take a held frame's body straight from the buffer; return the bytes still to be cut."""
@@ -201,8 +207,3 @@ class FrameParser:
         view = memoryview(partial)
         frames.append((kind, request_id, bytes(view[HEADER_BYTES:needed])))
         return bytes(view[needed:])
-
-    def _bad_length(self, length: int) -> RemoteProtocolError:
-        return RemoteProtocolError(
-            f"frame length {length} is outside {ENVELOPE_BYTES}..{self.limit}"
-        )

@@ -22,6 +22,7 @@ from cache.cluster.transport.seals import (
     Opener,
     Sealer,
     is_of_same_user,
+    seal_large,
 )
 from cache.cluster.transport.turns import ROUND_STEPS, SLICE_BYTES
 from cache.cluster.wire import frames
@@ -59,7 +60,7 @@ def test_what_is_sealed_opens_however_it_is_cut(payloads: list[bytes], cuts: lis
 def test_large_pieces_become_many_records() -> None:
     """The receiver never holds more than one that is incomplete."""
     pieces = [b"small", bytes(3 * PAYLOAD_BYTES_MAX + 5)]
-    written = [bytes(one) for one in Sealer(KEY).seal_large(pieces)]
+    written = [bytes(one) for one in seal_large(Sealer(KEY), pieces)]
 
     assert max(map(len, written)) == PAYLOAD_BYTES_MAX
     assert b"".join(pieces) == Opener(KEY).open(b"".join(written))
