@@ -3,10 +3,8 @@
 
 #include <math.h>
 
-/* The constants of the same names in wire/messages.py and replication/digest.py. */
+/* The constant of the same name in wire/messages.py. */
 #define NEVER (-1.0)
-#define PRIME (UINT64_MAX - 58)
-#define ORIGIN_FACTOR UINT64_C(0x9E3779B97F4A7C15)
 
 #define BLOCK 64
 
@@ -221,9 +219,7 @@ sum_of_digests(PyObject *module, PyObject *const *args, Py_ssize_t nargs)
         Entry *entry = as_entry(core_state(module), PyTuple_GET_ITEM(columns[1], i));
         ok = entry != NULL && hash_key(args[3], PyTuple_GET_ITEM(columns[0], i), args[2], &hash);
         if (ok) {
-            /* Neither line overflows, because (2^64 - 1)^2 + 2^64 < 2^128. */
-            __uint128_t version = ((__uint128_t)entry->origin * ORIGIN_FACTOR + entry->hlc + 1) % PRIME;
-            sum = (version * hash + sum) % PRIME;
+            sum = ((__uint128_t)digest_factor(entry) * hash + sum) % PRIME;
         }
     }
     drop_columns(columns, 2);

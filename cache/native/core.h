@@ -20,6 +20,7 @@
 typedef struct {
     PyTypeObject *entry_type;
     PyObject *readable_name;
+    PyObject *write_names; /* a tuple, see writes.c */
 } CoreState;
 
 static inline CoreState *
@@ -98,11 +99,23 @@ as_entry(CoreState *state, PyObject *object)
     return (Entry *)object;
 }
 
+/* The constants of the same names in replication/digest.py. */
+#define PRIME (UINT64_MAX - 58)
+#define ORIGIN_FACTOR UINT64_C(0x9E3779B97F4A7C15)
+
+/* Returns the factor of a key's hash in the digest. A product of two words plus a word fits into 128 bits. */
+static inline uint64_t
+digest_factor(const Entry *entry)
+{
+    return ((__uint128_t)entry->origin * ORIGIN_FACTOR + entry->hlc + 1) % PRIME;
+}
+
 /* Each source adds its types and functions to the module with one function, which _core.c lists. */
 int batches_exec(PyObject *module);
 int clock_exec(PyObject *module);
 int copying_exec(PyObject *module);
 int entry_exec(PyObject *module);
 int stream_exec(PyObject *module);
+int writes_exec(PyObject *module);
 
 #endif

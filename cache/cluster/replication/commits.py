@@ -10,8 +10,11 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Sequence
 from typing import Final
 
+from xxhash import xxh3_64_intdigest
+
 from cache.cluster.ids import MemberId
 from cache.cluster.replication.budget import Placed
+from cache.cluster.replication.digest import seed_of
 from cache.cluster.replication.entries import Entry
 from cache.cluster.replication.messages import KeyVersion, OperationRecord
 from cache.cluster.replication.ownership import (
@@ -22,6 +25,7 @@ from cache.cluster.replication.ownership import (
     PendingWrite,
     Unconfirmed,
 )
+from cache.cluster.replication.replica import apply_plain
 from cache.cluster.replication.sending import Sender
 from cache.cluster.replication.service import ReplicationService
 from cache.errors import (
@@ -194,7 +198,7 @@ class Commits:
         wall, deadline = self._clock.wall(), self._clock.monotonic() + self._timeout
         stamps = replication.hlc.stamps(wall, len(keys))
         origin, serving, owned = replication.origin, replication.serving, replication.owned
-        written, count = Written(len(keys)), len(serving)
+        written, count, seed = Written(len(keys)), len(serving), seed_of(map_name)
         batches: dict[tuple[MemberId, ...], PendingBatch] = {}
         replication.callers.advance(finished_below)
         common = (expires_at, deadline, self._confirmed, self._split, first)
@@ -221,14 +225,14 @@ class Commits:
                     write = (ownership, map_name, key, entry, first + place)
                     written.alone[place] = self._try_put(*write)
                     continue
-                before = replica.entry(map_name, key)
-                replica.apply(map_name, key, entry)
-                held_by = ownership.held_by
-                if not held_by:
+                before = apply_plain(replica, map_name, key, entry, seed, xxh3_64_intdigest)
+                if before is False:
+                    before = replica.entry(map_name, key)
+                    replica.apply(map_name, key, entry)
+                if not (held_by := ownership.held_by):
                     done.recent[first + place] = key
                     continue
-                batch = batches.get(held_by)
-                if batch is None or batch.is_full:
+                if (batch := batches.get(held_by)) is None or batch.is_full:
                     if batch is not None:
                         self._send_batches(batches)
                     batch = batches[held_by] = PendingBatch(map_name, held_by, *common)

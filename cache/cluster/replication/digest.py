@@ -40,17 +40,18 @@ PRIME: Final = 2**64 - 59
 _ORIGIN_FACTOR: Final = 0x9E3779B97F4A7C15
 """2^64 divided by the golden ratio. It keeps the versions of different origins far apart."""
 
-_seed_of: Final = lru_cache(maxsize=256)(map_seed)
+seed_of: Final = lru_cache(maxsize=256)(map_seed)
+"""Returns the seed with which a map's keys are hashed."""
 
 
 def bucket_of(map_name: str, key: bytes) -> int:
     """Return the bucket of a key."""
-    return xxh3_64_intdigest(key, _seed_of(map_name)) >> _BUCKET_SHIFT
+    return xxh3_64_intdigest(key, seed_of(map_name)) >> _BUCKET_SHIFT
 
 
 def entry_digest(map_name: str, key: bytes, hlc: int, origin: int) -> int:
     """Return the term of one entry in the sum, which does not depend on its value or expiry."""
-    return xxh3_64_intdigest(key, _seed_of(map_name)) * (1 + hlc + origin * _ORIGIN_FACTOR)
+    return xxh3_64_intdigest(key, seed_of(map_name)) * (1 + hlc + origin * _ORIGIN_FACTOR)
 
 
 class Digest:
@@ -70,14 +71,16 @@ class Digest:
         """Add an entry to the digest, or remove it if `sign` is -1."""
         self._sum += sign * entry_digest(map_name, key, hlc, origin)
 
-    def replace(self, map_name: str, key: bytes, old: Entry, new: Entry) -> None:
-        """Replace one version of an entry with another. Faster than calling `count` twice."""
-        step = new.hlc - old.hlc + (new.origin - old.origin) * _ORIGIN_FACTOR
-        self._sum += xxh3_64_intdigest(key, _seed_of(map_name)) * step
+    def replace(self, key_hash: int, old: Entry | None, new: Entry) -> None:
+        """Replace one version of an entry, or None, with another. Faster than calling `count` twice."""
+        if old is None:
+            self._sum += key_hash * (1 + new.hlc + new.origin * _ORIGIN_FACTOR)
+        else:
+            self._sum += key_hash * (new.hlc - old.hlc + (new.origin - old.origin) * _ORIGIN_FACTOR)
 
     def add(self, map_name: str, keys: Sequence[bytes], entries: Sequence[Entry]) -> None:
         """Add many entries of one map. Faster than calling `count` for each."""
-        self._sum += sum_of_digests(keys, entries, _seed_of(map_name), xxh3_64_intdigest)
+        self._sum += sum_of_digests(keys, entries, seed_of(map_name), xxh3_64_intdigest)
 
 
 @twin
@@ -98,7 +101,7 @@ def add_to_buckets(
     origins: Iterable[int],
 ) -> None:
     """Add entries of one map to the digests of their buckets."""
-    hashes = map(xxh3_64_intdigest, keys, repeat(_seed_of(map_name)))
+    hashes = map(xxh3_64_intdigest, keys, repeat(seed_of(map_name)))
     for hashed, hlc, origin in zip(hashes, hlcs, origins, strict=True):
         buckets[hashed >> _BUCKET_SHIFT] += hashed * (1 + hlc + origin * _ORIGIN_FACTOR)
     buckets[:] = [total % PRIME for total in buckets]

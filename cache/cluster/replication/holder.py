@@ -14,7 +14,10 @@ import math
 from collections.abc import Mapping
 from typing import Final
 
+from xxhash import xxh3_64_intdigest
+
 from cache.cluster.replication.chunks import chunks
+from cache.cluster.replication.digest import seed_of
 from cache.cluster.replication.entries import entries_of, for_each
 from cache.cluster.replication.handover import Handover
 from cache.cluster.replication.messages import (
@@ -36,7 +39,7 @@ from cache.cluster.replication.messages import (
     Versions,
 )
 from cache.cluster.replication.operations import Numbers, fitted
-from cache.cluster.replication.replica import PartitionReplica
+from cache.cluster.replication.replica import PartitionReplica, apply_plain
 from cache.cluster.replication.sending import CONFIRM_TIMEOUT, FRAME_RESERVE_BYTES
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.replication.transit import expiring_keys, is_expiring
@@ -109,7 +112,7 @@ class Holder:
         return Replicated(newer, self._operations(replica, newer)) if newer else STORED
 
     def _on_replicate_each(self, message: ReplicateEach, peer: Peer) -> Reply:
-        replication, name = self._replication, message.map
+        replication, name, seed = self._replication, message.map, seed_of(message.map)
         now, wall = replication.clock.monotonic(), replication.clock.wall()
         refused: dict[int, Failure] = {}
         newer: list[tuple[int, Replicated]] = []
@@ -148,6 +151,8 @@ class Holder:
             replica = copies.get(partition)
             if replica is None:
                 replica = replication.copy_of(partition)
+            if apply_plain(replica, name, key, entry, seed, xxh3_64_intdigest) is not False:
+                continue
             if not replica.apply(name, key, entry) and replica.is_later(name, key, entry):
                 held = replica.records_for([(name, key)], now)
                 newer.append((place, Replicated(held, self._operations(replica, held))))

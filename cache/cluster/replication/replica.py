@@ -13,10 +13,19 @@ from itertools import islice
 from operator import itemgetter
 from typing import Final, Literal
 
+from xxhash import xxh3_64_intdigest
+
 from cache.cluster.config.maps import HIDDEN, LOCKS
 from cache.cluster.hlc import made_stamp
+from cache.cluster.partitions.table import KeyHasher
 from cache.cluster.replication.bookkeeping import MapBookkeeping
-from cache.cluster.replication.digest import BUCKET_COUNT, Digest, add_to_buckets, bucket_of
+from cache.cluster.replication.digest import (
+    BUCKET_COUNT,
+    Digest,
+    add_to_buckets,
+    bucket_of,
+    seed_of,
+)
 from cache.cluster.replication.entries import (
     CHANGED,
     ENTRY_BYTES,
@@ -198,7 +207,7 @@ class PartitionReplica:
                 self._sign(map_name, key, held, -1)
                 self._sign(map_name, key, entry, 1)
             else:
-                self._digest.replace(map_name, key, held, entry)
+                self._digest.replace(xxh3_64_intdigest(key, seed_of(map_name)), held, entry)
             if value is None or held.value is None:
                 self._tombstones[map_name] += (value is None) - (held.value is None)
                 self._count(len(value or b"") - len(held.value or b""))
@@ -650,6 +659,46 @@ class PartitionReplica:
         self._count(-len(key) - len(entry.value or b""), -ENTRY_BYTES)
         if self._views:
             self._show(map_name, key, entry, None)
+
+
+@twin
+def apply_plain(
+    replica: PartitionReplica,
+    map_name: str,
+    key: bytes,
+    entry: Entry,
+    seed: int,
+    hasher: KeyHasher,
+    /,
+) -> Entry | Literal[False] | None:
+    """Do what `replica.apply` does, if a value is new or replaces one with an earlier timestamp.
+
+    `hasher(key, seed)` is the key's hash in the digest.
+
+    Returns:
+        The replaced entry, or None for a new key. False means that nothing has changed, and the caller has to
+        call `apply`. That includes all writes to a replica with a listener, a view, bookkeeping or a limit.
+    """
+    entries, value = replica.readable.get(map_name), entry.value
+    if entries is None or value is None or replica.bookkeeping or replica._views:
+        return False
+    if replica.listener is not None or replica._usage.limit is not None:
+        return False
+    if (held := entries.get(key)) is None:
+        replica.entry_count += 1
+        replica._count(len(key) + len(value), ENTRY_BYTES)
+    elif held.value is None or held.hlc >= entry.hlc:
+        return False
+    else:
+        if replica.recent is not None:
+            replica.recent.forget(map_name, key, held)
+        if growth := len(value) - len(held.value):
+            replica._count(growth)
+    replica._digest.replace(hasher(key, seed), held, entry)
+    entries[key] = entry
+    if entry.expires_at < NO_END:
+        replica._remember_expiry(map_name, key, entry.expires_at)
+    return held
 
 
 @twin

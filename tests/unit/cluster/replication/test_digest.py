@@ -65,7 +65,8 @@ def test_replacing_is_taking_out_and_adding(items: list[Item], hlc: int, origin:
     for name, key, old_hlc, old_origin in items:
         one.count(name, key, old_hlc, old_origin, -1)
         one.count(name, key, hlc, origin, 1)
-        two.replace(name, key, Entry(b"", old_hlc, old_origin, 0.0), Entry(None, hlc, origin, 1.0))
+        key_hash = xxh3_64_intdigest(key, map_seed(name))
+        two.replace(key_hash, Entry(b"", old_hlc, old_origin, 0.0), Entry(None, hlc, origin, 1.0))
 
     assert one.total == two.total
 
