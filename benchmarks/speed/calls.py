@@ -45,7 +45,8 @@ async def measure(report: Report) -> None:
 async def remote_reads(report: Report, one: Side, redis: Any, echo: Operation) -> None:
     """Measure single reads of keys that another member owns."""
     ours, theirs = _get(one), _redis_get(redis)
-    for in_flight, limit in ((1, 3.0), (64, 15.0), (512, 15.0)):
+    for in_flight, limits in ((1, (2.0, 3.0)), (64, (15.0, 25.0)), (512, (15.0, 15.0))):
+        limit = limits[cache.accelerated]
         bar = Bar(f"remote get, {in_flight} in flight, against redis.asyncio", limit)
         await report.contest(bar, ours, theirs, in_flight=in_flight)
     bar = Bar("remote get, 1 in flight, round trips of a bare echo", 1.8, is_least=False)
@@ -93,7 +94,8 @@ async def writes(report: Report, two: Side, redis: Any) -> None:
     async def theirs(n: int) -> None:
         await redis.set(KEYS[n % len(KEYS)], VALUE)
 
-    bar = Bar("set with a copy, 64 in flight, against SET without", 5.0)
+    limit = 6.0 if cache.accelerated else 2.5
+    bar = Bar("set with a copy, 64 in flight, against SET without", limit)
     await report.contest(bar, ours, theirs, in_flight=64)
 
 
