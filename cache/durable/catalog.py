@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import inspect
 import sys
+from bisect import bisect_right
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -36,7 +37,9 @@ class Tick:
     at: datetime
     """The scheduled time, in the schedule's time zone."""
     missed: int = 0
-    """Number of earlier ticks that this one replaces, because no worker ran or the task was still busy."""
+    """Number of earlier ticks that this one replaces, because no worker ran or the task was still busy.
+    The count stops at 100,000.
+    """
 
 
 def backoff(first: float, failures: int, rng: Random) -> float:
@@ -101,6 +104,12 @@ class Schedule:
         for minute in CronSim(" ".join(self.when.split()[-5:]), start):
             ticks = (minute.replace(second=second) for second in seconds)
             yield from (tick for tick in ticks if tick.timestamp() > instant)
+
+    def latest(self, tick: datetime, instant: float) -> datetime:
+        """Return the last tick up to a wall time, in logarithmic time. `tick` is any tick up to that time."""
+        starts = range(int(tick.timestamp()) - 1, int(instant))
+        count = bisect_right(starts, instant, key=lambda one: next(self.after(one)).timestamp())
+        return next(self.after(starts[count - 1]))
 
 
 class EntitySpec:

@@ -35,6 +35,9 @@ CLOCK_INTERVAL: Final = 60.0
 TICKS_PER_TURN: Final = 200
 """Missed ticks that are counted in one turn of the event loop."""
 
+MISSED_MAX: Final = 100_000
+"""Missed ticks at which the count stops. After a clock was decades behind, it could take hours."""
+
 
 class Schedules:
     """Submits the ticks of schedules, and keeps singletons running."""
@@ -94,6 +97,9 @@ class Schedules:
             missed, now = 0, clock.wall()
             while (later := next(ticks, None)) is not None and later.timestamp() <= now:
                 due, missed = later, missed + 1
+                if missed == MISSED_MAX:
+                    due = schedule.latest(due, now)
+                    break
                 if missed % TICKS_PER_TURN == 0:
                     await asyncio.sleep(0)
             if self._shard.is_lost:

@@ -63,6 +63,30 @@ def test_ticks_that_no_worker_saw_become_one() -> None:
     assert [(2, 3), (3, 0)] == ticks
 
 
+@pytest.mark.parametrize(
+    ("when", "at"), [("0 */5 * * * *", "11-14 23:10:00"), ("30 2 * 1-10 *", "10-31 02:30:00")]
+)
+def test_a_leap_of_the_clock_leads_to_the_latest_tick_without_counting_all_others(
+    when: str, at: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A host without a hardware clock boots in 1970 (APScheduler #35)."""
+    monkeypatch.setattr("cache.durable.owner.schedules.MISSED_MAX", 5)
+    app, ticks = App("local://"), list[tuple[str, int]]()
+
+    @app.cron(when, tz="Europe/Berlin")
+    async def report(tick: Tick) -> None:
+        ticks.append((f"{tick.at:%Y-%m-%d %T}", tick.missed))
+
+    async def scenario() -> None:
+        clock: Any = app._caller.running().clock
+        clock.skew = 48 * 365.25 * 24 * HOUR
+        await wait(65)
+
+    simulate(app, scenario)
+
+    assert [(f"2071-{at}", 5)] == ticks
+
+
 def test_one_tick_runs_at_a_time() -> None:
     app, ticks = hourly(2.5 * HOUR)
 
