@@ -47,8 +47,6 @@ def call_before_pools_stop(finish: Callable[[], None]) -> None:
     `atexit` is too late for the application's code, because Python has stopped `concurrent.futures` by then,
     and with it `asyncio.to_thread` and the resolution of host names. Python has no public hook for this.
     """
-    # The hooks run in reverse order, and these two modules register theirs at import.
-    from concurrent.futures import process, thread  # noqa: PLC0415  # They are slow to import.
 
     def finish_if_last() -> None:
         ending = {threading.current_thread(), *thread._threads_queues, *process._threads_wakeups}
@@ -56,6 +54,9 @@ def call_before_pools_stop(finish: Callable[[], None]) -> None:
             finish()
 
     with suppress(RuntimeError):  # The main thread has ended already.
+        # The hooks run in reverse order, and these two modules register theirs at import.
+        from concurrent.futures import process, thread  # noqa: PLC0415  # They are slow to import.
+
         threading._register_atexit(finish_if_last)  # type: ignore[attr-defined]  # It is private.
 
 

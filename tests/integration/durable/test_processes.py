@@ -663,3 +663,26 @@ async def test_commands_ask_for_approval_once_and_say_so() -> None:
         assert (0, True) == (first.returncode, "`cache approve visitor " in first.stderr)
         second = await asyncio.to_thread(call)
         assert (0, "") == (second.returncode, second.stderr)
+
+
+def test_a_thread_can_start_the_app_after_the_main_thread_has_ended() -> None:
+    """A server may run in a thread of its own (APScheduler #632)."""
+    program = """
+import threading
+from cache.durable import App, SyncApp
+
+app = App("local://")
+double = app.task(lambda number: 2 * number, name="double")
+
+def serve():
+    threading.main_thread().join()
+    print(SyncApp(app).submit(double, 4).result())
+
+threading.Thread(target=serve).start()
+"""
+
+    done = subprocess.run(
+        [sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=True
+    )
+
+    assert "8\n" == done.stdout, done.stderr
