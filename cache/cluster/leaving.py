@@ -113,6 +113,8 @@ class Leaving:
             )
         voting = len(self._consensus.voting(with_state=True))
         await self._consensus.close_sessions(FAREWELL_TIMEOUT)
+        # Successors now accept writes without notifying this member, whose table stays as it is.
+        self._replication.retire()
         await self._finder.withdraw()
         await self._membership.leave()
         return DrainReceipt(

@@ -184,7 +184,7 @@ class MapOwner:
         return replica.get(map_name, key, self._clock.monotonic())
 
     def _complete(self, partition: int) -> bool:
-        if self._replication.awaits_dumps:
+        if self._replication.awaits_dumps or self._replication.has_retired:
             return False
         rows = self._replication.partitions.table.rows
         return 0 <= partition < len(rows) and self._replication.member in rows[partition].replicas

@@ -94,7 +94,7 @@ class ReplicationService:
         """The instant until which this member may trust its table. `Upkeep` extends it."""
         self.recent = RecentReads(config.limits.recent_bytes_max, self._guard.is_here)
         """Decoded values of recently read keys in the served partitions."""
-        self._has_quorum, self._has_retired, self.awaits_dumps = True, False, False
+        self._has_quorum, self.has_retired, self.awaits_dumps = True, False, False
         self.awaits_approval = False
         """Whether the quorum is missing because a cluster has not admitted this member."""
         self.has_lower_quorum = False
@@ -172,8 +172,8 @@ class ReplicationService:
             self._refresh_all()
 
     def retire(self) -> None:
-        """Stop serving permanently, so that the replicas do not change while they are dumped."""
-        self._has_retired = True
+        """Stop serving permanently, also as a backup, because the replicas are dumped or abandoned."""
+        self.has_retired = True
         self._refresh_all()
 
     def _refresh_all(self) -> None:
@@ -187,9 +187,9 @@ class ReplicationService:
         """
         self._guard.check()
         if not self._has_quorum:
-            if self.awaits_approval and not self._has_retired:
+            if self.awaits_approval and not self.has_retired:
                 raise NoQuorumError(f"{self.member} waits for approval to join (`cache approve`)")
-            if self._has_retired or self.config.member_quorum == 1:
+            if self.has_retired or self.config.member_quorum == 1:
                 raise NotOwnerError(f"{self.member} has left the cluster")
             raise NoQuorumError(
                 f"fewer live members in view than member_quorum={self.config.member_quorum}"
@@ -228,7 +228,7 @@ class ReplicationService:
         is_early = (
             reading and ownership is not None and ownership.settling and not self.has_lower_quorum
         )
-        if ownership is None or not (ownership.serving or is_early) or self._has_retired:
+        if ownership is None or not (ownership.serving or is_early) or self.has_retired:
             raise NotOwnerError(f"partition {partition} is not served by {self.member}")
         if self.awaits_dumps and not merging:
             raise NotOwnerError(
@@ -377,7 +377,7 @@ class ReplicationService:
         """Recompute `serving` for one partition."""
         ownership = self.owned.get(partition)
         serves = ownership is not None and ownership.serving and self._has_quorum
-        serves = serves and not self._has_retired and not self.awaits_dumps
+        serves = serves and not self.has_retired and not self.awaits_dumps
         before, now = self.serving[partition], ownership.replica if ownership and serves else None
         if before is not None and before is not now and before.recent is not None:
             before.recent.stop_serving()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock, patch
@@ -557,3 +558,50 @@ def test_dumps_are_loaded_again_if_a_starting_member_dies_with_their_entries(
         await cluster.sleep(3.0)  # The loaded dumps are removed.
 
     run_cluster(scenario, size=0, partition_count=8, replica_count=1, member_quorum=member_quorum)
+
+
+def test_members_that_have_dumped_serve_no_reads_from_their_backups(tmp_path: Path) -> None:
+    """The next run loads the dumps and accepts writes while the last members are still closing."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await cluster.member(0).map("m").set("k", 96)
+        old = [node_of(cluster, index) for index in (0, 1)]
+        maps = [node.map("m") for node in old]
+        for node in old:  # A sibling waits here for the lock, which its successor has taken.
+            patch.object(node._finder, "withdraw", partial(asyncio.sleep, 2.0)).start()
+
+        async with asyncio.TaskGroup() as group:
+            for index in (0, 1):
+                group.create_task(cluster.remove_member(index))
+            await cluster.sleep(0.5)
+            successor = await cluster.add_member(peers=())
+            assert 97 == await successor.map("m").incr("k")
+
+            reads = [run_on(cluster, index, partial(maps[index].get, "k")) for index in (0, 1)]
+            outcomes = await asyncio.gather(*reads, return_exceptions=True)
+
+        assert [] == [one for one in outcomes if not isinstance(one, CacheError)]
+
+    run_cluster(scenario, size=2, partition_count=4, host="h", dump_dir=str(tmp_path))
+
+
+def test_an_owner_without_a_dump_stops_serving_before_it_leaves() -> None:
+    """Its backup takes over at the first leave message, and the owner gets no further table."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await cluster.member(0).map("m").set("k", 96)
+        owner = await cluster.owner_of(node_of(cluster, 0).map("m").partition_of("k"))
+        backup, leaving = 1 - owner, node_of(cluster, owner).map("m")
+        await run_on(
+            cluster, backup, node_of(cluster, backup)._services.membership.announce_leaving
+        )
+        await cluster.sleep(0.5)
+
+        async with asyncio.TaskGroup() as group:
+            closing = group.create_task(cluster.remove_member(owner))
+            await cluster.sleep(0.01)
+            assert 97 == await cluster.member(backup).map("m").incr("k")
+
+            assert (False, None) == (closing.done(), leaving.read_here("k", None))
+
+    run_cluster(scenario, size=2, partition_count=4)
