@@ -230,7 +230,7 @@ def _build_upper_layers(
     clock, metrics, scope = context.environment.clock, context.metrics, context.scope
     replication, commits, handover, upkeep, repair = replicating
     agreed = replace(context.environment, clock=replication.clock)
-    map_owner = _build_map_owner(context, replication, commits, upkeep)
+    map_owner = _build_map_owner(context, membership, replicating)
     dumps = _dumps(context, membership, replication, repair)
     leaving = Leaving(membership, replication, repair, context.finder, map_owner, consensus, dumps)
     memory, rng = context.environment.shared_memory, context.environment.seed("inboxes")
@@ -286,8 +286,9 @@ def _router(
 
 
 def _build_map_owner(
-    context: NodeContext, replication: ReplicationService, commits: Commits, upkeep: Upkeep
+    context: NodeContext, membership: MembershipService, replicating: _Replicating
 ) -> MapOwner:
+    replication, commits, _, upkeep, _ = replicating
     metrics, rng = context.metrics, context.environment.seed("journal")
     loads = LoadService(replication, commits, metrics)
     upkeep.on_sweep(loads.sweep)
@@ -299,7 +300,7 @@ def _build_map_owner(
     behind = WriteBehind(replication, commits, stores, rng, metrics)
     removals = Removals(replication, commits, stores, loads.leases, events, through)
     memory, salts = context.environment.shared_memory, context.environment.seed("cells")
-    shared = SharedOwner(replication, memory, salts, metrics)
+    shared = SharedOwner(replication, membership, memory, salts, metrics)
     upkeep.on_valid = shared.extend
     return MapOwner(
         replication=replication,

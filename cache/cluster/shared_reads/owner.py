@@ -13,8 +13,8 @@ from functools import partial
 from random import Random
 from typing import Final
 
-from cache.cluster.ids import MemberId
 from cache.cluster.maps.messages import Get, GetEntry, GetMany
+from cache.cluster.membership.service import MembershipService
 from cache.cluster.owner.answers import Answer, Handler
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.shared_reads.base import Segment, SharedMemory
@@ -37,18 +37,19 @@ class SharedOwner:
     def __init__(
         self,
         replication: ReplicationService,
+        membership: MembershipService,
         system: SharedMemory | None,
         rng: Random,
         metrics: Metrics,
     ) -> None:
         self._replication = replication
+        self._membership = membership
         config = replication.config
         self._size_bytes = min(SIZE_MAX, config.limits.shared_bytes_max // SIZE_MIN * SIZE_MIN)
         self._system = system if self._size_bytes and config.read_quorum == 1 else None
         self._rng = rng
         self._segment: Segment | None = None
         self._cells: CellWriter | None = None
-        self._readers: dict[MemberId | None, None] = {}
         self._published = metrics.counter("shared.published")
         self._overflows = metrics.counter("shared.overflows")
         metrics.gauge("shared.bytes", lambda: self._cells.used_bytes if self._cells else 0)
@@ -64,7 +65,10 @@ class SharedOwner:
         self, handler: Handler, message: Get | GetEntry | GetMany, peer: Peer | None
     ) -> Answer:
         answer = handler(message, peer)
-        if peer is not None and peer.member in self._readers:
+        if peer is None or not peer.member or self._cells is None:
+            return answer
+        caller = self._membership.member(peer.member)
+        if caller is not None and caller.host == self._replication.config.host:
             if isinstance(message, GetMany):
                 self._publish(message.map, zip(message.partitions, message.keys, strict=True))
             else:
@@ -97,8 +101,6 @@ class SharedOwner:
             (self._segment or self._open(self._system)).send(message.token)
         except OSError as error:
             raise UnavailableError(f"{replication.member} cannot share memory: {error}") from error
-        self._readers = {one: None for one in self._readers if one and replication.is_alive(one)}
-        self._readers[peer.member] = None
         return Done()
 
     def _open(self, system: SharedMemory) -> Segment:
