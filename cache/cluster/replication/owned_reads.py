@@ -95,6 +95,8 @@ class OwnedReads(Generic[V]):
         of the near cache, and 0 always reads from the owner. It also keeps backups from responding in place
         of an unresponsive owner.
         """
+        if max_staleness is not None and not max_staleness >= 0:  # type: ignore[operator]
+            raise ValueError(f"max_staleness={max_staleness!r}: must be 0 seconds or more")
         if type(key) is str and (value := self._recent.get(key)) is not None:
             now = self._now()
             if now <= self._validity.until:

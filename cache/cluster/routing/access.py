@@ -316,8 +316,6 @@ class MapAccess:
     ) -> bytes | None:
         if self.is_loaded and (raw := self._read_loaded(encoded, partition)) is not None:
             return raw
-        if max_staleness is not None and not max_staleness >= 0:
-            raise ValueError(f"max_staleness={max_staleness!r}: must be 0 seconds or more")
         if self.near is not None and self._serving[partition] is None:
             copy = self.near.get(encoded, self.now(), max_staleness)
             return copy if copy is not None else await self.near.fetch(partition, encoded, deadline)
