@@ -4,22 +4,26 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from functools import wraps
+from functools import partial, wraps
 from typing import Any, Final
 
 import pytest
 
 from cache import cached
-from cache.cluster import LimitsConfig, MapPolicy
+from cache.cluster import LimitsConfig, MapPolicy, NearCache, StoreConfig
+from cache.cluster.ids import MemberId
 from cache.cluster.maps.map import DistributedMap
 from cache.cluster.membership.members import MemberState
 from cache.cluster.monitoring.meter import SAMPLE_EVERY
-from cache.cluster.shared_reads.cells import name_prefix
+from cache.cluster.shared_reads.cells import LEASE, TERM_BITS, name_prefix
+from cache.cluster.shared_reads.messages import TOKEN_BYTES, ShareMemory
 from cache.cluster.shared_reads.owner import PUBLISHED_MAX
-from cache.errors import ClosedError, NoQuorumError
+from cache.cluster.transport.rpc import Peer
+from cache.errors import ClosedError, NoQuorumError, UnavailableError
 from cache.testing import TestCluster
 from cache.testing.running import run_cluster
 from cache.testing.sim.memory import SimMemory
+from cache.testing.store import RecordingStore
 from tests.integration.inside import forbid_tunnels, node_of, run_on
 
 KEY: Final = "ada"
@@ -407,3 +411,73 @@ def test_reads_use_messages_while_the_system_has_no_memory(monkeypatch: pytest.M
 
     monkeypatch.setattr(SimMemory, "create", refuse)
     among_siblings()(scenario)()
+
+
+@among_siblings(stores={"users": StoreConfig(store=RecordingStore(), read=False)})
+async def test_an_owner_publishes_no_entry_of_a_map_with_a_store(team: Siblings) -> None:
+    """The owner checks this itself, because a reader may lack the store's settings."""
+    await team.do(lambda: team.node.map("plain").get_many(range(20)))  # It requests the memory.
+    await team.share()
+
+    owner = node_of(team.cluster, team.owner)
+    assert (2, 0) == (team.reading("shared.owners"), owner.stats().readings["shared.published"])
+
+
+@among_siblings()
+async def test_an_owner_shares_no_memory_with_a_caller_outside_its_table(team: Siblings) -> None:
+    shared = node_of(team.cluster, team.owner)._services.map_owner.shared
+    request, stranger = ShareMemory(bytes(TOKEN_BYTES)), Peer(MemberId("stranger"), None)
+
+    with pytest.raises(UnavailableError, match="shares no memory"):
+        await run_on(team.cluster, team.owner, lambda: shared._on_share(request, stranger))
+
+
+@among_siblings()
+async def test_a_handle_with_a_near_cache_reads_no_shared_memory(team: Siblings) -> None:
+    await team.share()
+    near = await team.do(lambda: team.node.map("users", near_cache=NearCache()))
+
+    assert (1, 0) == (await team.do(lambda: near.get(KEY)), team.reading("shared.hits"))
+
+
+@among_siblings()
+async def test_a_stopping_owner_ends_its_lease_first(team: Siblings) -> None:
+    """The later steps of a stop may wait, so the memory does not depend on them."""
+    await team.share()
+    owner, cells = node_of(team.cluster, team.owner), team.node._services.shared_reader.cells
+    reader = cells[team.partition]
+    assert reader is not None
+
+    await run_on(team.cluster, team.owner, owner._stop_services)
+
+    assert 0 == reader._words[LEASE] >> TERM_BITS
+
+
+@among_siblings()
+async def test_an_owner_publishes_for_a_reader_that_was_out_of_its_table(team: Siblings) -> None:
+    """The reader keeps the memory meanwhile, so it does not request it again."""
+    await team.share()
+    cluster, owner = team.cluster, node_of(team.cluster, team.owner)
+    await cluster.pause(team.reader)
+    while team.node.id in owner.partition_table().addresses:
+        await cluster.sleep(0.1)
+    await team.writer.get_many(range(20))  # The backup requests the memory, too.
+    await cluster.sleep(0.2)
+    await cluster.resume(team.reader)
+    await cluster.wait_for_convergence()
+
+    key = next(key for key in range(99) if team.users.owner_of(key) == owner.id)
+    await team.writer.set(key, 1)
+    await team.do(lambda: team.users.get(key))
+
+    assert 1 == team.users.read_here(key, None)
+
+
+@among_siblings()
+async def test_a_negative_max_staleness_raises_wherever_the_key_is(team: Siblings) -> None:
+    await team.share()
+
+    for index in (team.reader, team.owner, team.backup):
+        read = partial(node_of(team.cluster, index).map("users").get, KEY, max_staleness=-1)
+        with pytest.raises(ValueError, match="max_staleness"):
+            await run_on(team.cluster, index, read)
