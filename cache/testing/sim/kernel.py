@@ -89,8 +89,10 @@ class Kernel:
         self._timers: list[tuple[float, int, Lane, Runnable]] = []
         self._sequence = 0
         self._entered: Lane | None = None
-        self._order = self.random("schedule")
+        self._random_bits = self.random("schedule").getrandbits
         self._trace = xxh3_64()
+        self.is_traced = True
+        """Whether steps enter the trace hash. Without that, the hash covers only the instants."""
 
     def random(self, name: str) -> Random:
         """Return an independent random generator for `name`, derived from the seed."""
@@ -99,7 +101,8 @@ class Kernel:
     def at(self, when: float, lane: Lane, work: Runnable) -> None:
         """Run `work` on `lane` at an instant of virtual time."""
         self._sequence += 1
-        heapq.heappush(self._timers, (max(when, self.now), self._sequence, lane, work))
+        when = when if when > self.now else self.now
+        heapq.heappush(self._timers, (when, self._sequence, lane, work))
 
     def run(self, finished: Callable[[], bool], *, limit: float) -> None:
         """Run until `finished`.
@@ -130,7 +133,10 @@ class Kernel:
 
     def _step(self) -> None:
         lanes = self.lanes
-        index = self._order.randrange(len(lanes)) if len(lanes) > 1 else 0
+        index, count = 0, len(lanes)
+        if count > 1:  # These are the draws of `randrange(count)`, without its two Python calls.
+            while (index := self._random_bits(count.bit_length())) >= count:
+                pass
         lane = lanes[index]
         if lane.paused or lane.dead or not lane.ready:
             self._withdraw(index)
@@ -141,7 +147,8 @@ class Kernel:
         if work.cancelled():
             lane.offer()
             return
-        self._trace.update(f"{lane.name} {_label(work)}".encode())
+        if self.is_traced:
+            self._trace.update(f"{lane.name} {_label(work)}".encode())
         if lane is not self._entered:
             self._entered = lane
             lane.on_enter()

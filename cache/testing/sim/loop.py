@@ -22,6 +22,8 @@ T = TypeVar("T")
 class SimTask(asyncio.Task[T]):
     """A task that hashes to its creation number, so that sets of tasks iterate deterministically."""
 
+    __slots__ = ("_number",)
+
     def __init__(
         self,
         coro: Generator[Any, None, T] | Coroutine[Any, Any, T],  # Any: as asyncio has it
@@ -42,7 +44,7 @@ class SimLoop(asyncio.AbstractEventLoop):
     """The event loop of one simulated process. Methods not listed here raise `NotImplementedError`."""
 
     def __init__(self, kernel: Kernel, name: str) -> None:
-        self._kernel = kernel
+        self.kernel = kernel
         self.lane = Lane(kernel, name, partial(events._set_running_loop, self))
         self.name = name
         self.drift = 0.0
@@ -50,6 +52,10 @@ class SimLoop(asyncio.AbstractEventLoop):
         self.errors: list[dict[str, Any]] = []  # Any: asyncio's exception context
         self.tasks: dict[SimTask[Any], None] = {}  # Any: results are not used here
         self._task_count = 0
+        self._context = contextvars.Context()  # It saves each task a copy of the current one.
+        # Every future calls these two, so they are built-in callables, which need no Python frame.
+        self.create_future = partial(asyncio.Future, loop=self)  # type: ignore[method-assign]
+        self.get_debug = bool  # type: ignore[method-assign]  # False: debug mode reads the real clock.
         self._origin = 1000.0 + kernel.random(f"origin/{name}").uniform(0, 1000)
         self._anchor = (kernel.now, self._origin)
 
@@ -58,7 +64,7 @@ class SimLoop(asyncio.AbstractEventLoop):
     def time(self) -> float:
         """Return this process's monotonic clock, seconds; the origin differs for each process."""
         since, reading = self._anchor
-        return reading + (self._kernel.now - since) * (1 + self.drift)
+        return reading + (self.kernel.now - since) * (1 + self.drift)
 
     def elapsed(self) -> float:
         """Return the seconds since this process started, by its own clock."""
@@ -66,7 +72,7 @@ class SimLoop(asyncio.AbstractEventLoop):
 
     def set_drift(self, drift: float) -> None:
         """Let the clocks run fast or slow from now on."""
-        self._anchor = (self._kernel.now, self.time())
+        self._anchor = (self.kernel.now, self.time())
         self.drift = drift
 
     # -- callbacks ---------------------------------------------------------------------------
@@ -111,20 +117,16 @@ class SimLoop(asyncio.AbstractEventLoop):
         """Run a callback at an instant of this process's clock."""
         handle = asyncio.TimerHandle(when, callback, args, self, context)
         delay = (when - self.time()) / (1 + self.drift)
-        now = self._kernel.now
+        now = self.kernel.now
         # A tiny delay must not round to zero, or code that waits again for the remainder would stop the time.
-        earliest = math.nextafter(now, math.inf) if delay > 0 else now
-        self._kernel.at(max(now + delay, earliest), self.lane, handle)
+        due_at = math.nextafter(now, math.inf) if delay > 0 and now + delay == now else now + delay
+        self.kernel.at(due_at, self.lane, handle)
         return handle
 
     def _timer_handle_cancelled(self, handle: asyncio.TimerHandle) -> None:
         """Cancelled timers are skipped when they are due."""
 
     # -- futures and tasks -------------------------------------------------------------------
-
-    def create_future(self) -> asyncio.Future[Any]:
-        """Return a future of this loop."""
-        return asyncio.Future(loop=self)
 
     def create_task(
         self,
@@ -139,12 +141,8 @@ class SimLoop(asyncio.AbstractEventLoop):
         number = self._task_count
         task: SimTask[T] = SimTask(coro, number=number, loop=self, name=text, context=context)
         self.tasks[task] = None
-        task.add_done_callback(self._task_done)
+        task.add_done_callback(self.tasks.pop, context=self._context)
         return task
-
-    def _task_done(self, task: asyncio.Task[Any]) -> None:
-        assert isinstance(task, SimTask), "only this loop's tasks have this callback"
-        self.tasks.pop(task, None)
 
     def run_in_executor(  # type: ignore[override]  # the arguments are untyped
         self, executor: object, func: Callable[..., T], *args: Any
@@ -158,10 +156,6 @@ class SimLoop(asyncio.AbstractEventLoop):
         return future
 
     # -- other methods that asyncio calls ----------------------------------------------------
-
-    def get_debug(self) -> bool:
-        """Return False: debug mode would read the real clock."""
-        return False
 
     def get_task_factory(self) -> None:
         """Return None, because this loop has no factory. The task groups of anyio ask for it."""

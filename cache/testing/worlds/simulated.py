@@ -197,7 +197,7 @@ class SimulatedWorld:
 
     def now(self) -> float:
         """Return the virtual time in seconds."""
-        return self.world.now
+        return self.world.kernel.now
 
     async def sleep(self, seconds: float) -> None:
         """Let virtual time pass."""
