@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 import pytest
 
+from cache.cluster.loads.caller import LOAD_PATIENCE
 from cache.testing.history import Operation, Outcome
-from tests.simulations.small_worlds.operations import is_explained
+from tests.simulations.small_worlds.operations import is_explained, shape_of
 from tests.simulations.small_worlds.schedules import SETTINGS, every, parse, spread
 
 
@@ -41,6 +43,30 @@ def test_a_repeated_load_may_return_what_was_written_since() -> None:
 
 def test_a_store_that_lacks_the_last_write_is_not_explained() -> None:
     assert not is_explained(history(("set", 5, True), ("stored", None, None)))
+
+
+def test_a_shape_ignores_the_instants_and_keeps_their_order() -> None:
+    write, read = history(("set", 5, True), ("get", None, None))
+
+    assert shape_of([write, read]) == shape_of([write, replace(read, started_at=1.2, client=7)])
+    assert shape_of([write, read]) != shape_of([write, replace(read, started_at=write.ended_at)])
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"name": "add"},
+        {"argument": 6},
+        {"result": 6},
+        {"outcome": Outcome.UNKNOWN},
+        {"ended_at": LOAD_PATIENCE},
+    ],
+)
+def test_a_shape_has_all_that_decides_a_verdict(change: dict[str, Any]) -> None:
+    """Histories of one shape share one search."""
+    load = Operation("load", "", 5, 0.0, LOAD_PATIENCE / 2, Outcome.OK, 5)
+
+    assert shape_of([load]) != shape_of([replace(load, **change)])
 
 
 def test_a_schedule_is_read_as_it_is_written() -> None:

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import itertools
+import marshal
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final, NamedTuple
+
+from xxhash import xxh3_128_digest
 
 from cache.cluster import Node
 from cache.cluster.loads.caller import LOAD_PATIENCE
@@ -174,8 +177,7 @@ def is_explained(history: Sequence[Operation]) -> bool:
     value without storing it.
     """
     for one in history:
-        is_own = one.name == "load" and one.result == one.argument
-        if is_own and one.ended_at - one.started_at >= LOAD_PATIENCE:
+        if _may_be_unstored(one):
             if is_explained([other for other in history if other is not one]):
                 return True
     loads = [operation for operation in history if operation.name == "load"]
@@ -186,6 +188,24 @@ def is_explained(history: Sequence[Operation]) -> bool:
         for count in range(len(loads) + 1)
         for tries in itertools.combinations(first_tries, count)
     )
+
+
+def shape_of(history: Sequence[Operation]) -> bytes:
+    """Return a digest of all that `is_explained` reads: calls, results and the order of their instants."""
+    instants = sorted({at for o in history for at in (o.started_at, o.ended_at)})
+    rank = {at: place for place, at in enumerate(instants)}
+    calls = [
+        (o.name, o.argument, o.result, o.outcome._value_, rank[o.started_at], rank[o.ended_at])
+        for o in history
+    ]
+    unstored = [_may_be_unstored(o) for o in history if o.name == "load"]
+    # Version 2 writes no references, so its bytes do not depend on the identity of objects.
+    return xxh3_128_digest(marshal.dumps((calls, unstored), 2))
+
+
+def _may_be_unstored(call: Operation) -> bool:
+    is_own = call.name == "load" and call.result == call.argument
+    return is_own and call.ended_at - call.started_at >= LOAD_PATIENCE
 
 
 def described(history: Sequence[Operation]) -> str:

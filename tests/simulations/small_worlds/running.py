@@ -7,14 +7,16 @@ import gc
 import os
 import pickle
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Container, Sequence
+from functools import partial
 from typing import BinaryIO, Final, NamedTuple, NoReturn
 
 from cache import forks
 from cache.cluster import StoreConfig
 from cache.testing import TestCluster, run_cluster
+from cache.testing.sim.loop import SimLoop
 from tests.simulations.small_worlds.operations import register
-from tests.simulations.small_worlds.scene import Calls, Scene, Verdict
+from tests.simulations.small_worlds.scene import Scene, Verdict
 from tests.simulations.small_worlds.schedules import FAULT_AT_MS, SETTINGS, Schedule
 from tests.simulations.small_worlds.stage import set_up
 from tests.simulations.small_worlds.store import STORE_TIMEOUT
@@ -24,23 +26,35 @@ PARTITIONS: Final = 16
 STORE_DELAY: Final = 0.05
 """Seconds for which write-behind maps gather writes."""
 
+Finish = Callable[[], Awaitable[Verdict]]
+
 
 def explore(schedules: Sequence[Schedule], tell: Callable[[Verdict], None], *, jobs: int) -> None:
     """Run schedules, `jobs` at once, and report their verdicts."""
     by_prefix: dict[tuple[str, bool, float], list[Schedule]] = {}
     for one in schedules:
         by_prefix.setdefault((one.setting, one.is_present, one.second_at_ms), []).append(one)
+    explained: set[bytes] = set()
+
+    def learn(verdict: Verdict) -> None:
+        explained.update(verdict.shapes)
+        tell(verdict)
+
     for group in by_prefix.values():
-        _explore_faults(group, tell, jobs=jobs)
+        _explore_faults(group, learn, explained, jobs=jobs)
         gc.unfreeze()  # Otherwise every later fork would inherit the garbage of this cluster.
 
 
 def _explore_faults(
-    schedules: Sequence[Schedule], tell: Callable[[Verdict], None], *, jobs: int
+    schedules: Sequence[Schedule],
+    tell: Callable[[Verdict], None],
+    explained: Container[bytes],
+    *,
+    jobs: int,
 ) -> None:
     """Run the calls once without a fault, and fork this process at the instant of each schedule's fault.
 
-    The schedules differ only in their fault and its instant.
+    The schedules differ only in their fault and its instant. Each fork inherits the shapes in `explained`.
     """
     common = schedules[0]
     setting = SETTINGS[common.setting]
@@ -48,6 +62,9 @@ def _explore_faults(
     delay = STORE_DELAY if setting.write == "behind" else 1.0  # Other queues stay empty.
 
     async def scenario(cluster: TestCluster) -> None:
+        loop = asyncio.get_running_loop()
+        assert isinstance(loop, SimLoop), "small worlds are simulated"
+        loop.kernel.is_traced = False  # Nobody reads the hash.
         stage = await set_up(cluster, callers=setting.callers, is_group=setting.is_consistent)
         scene = Scene(setting, stage, stores)
         starts_at = cluster.now() + 1.0
@@ -68,7 +85,8 @@ def _explore_faults(
             for schedule in (one for one in schedules if one.fault_at_ms == instant):
                 if len(under_way) == jobs:
                     tell(_verdict(under_way.popleft()))
-                under_way.append(await _fork(scene, schedule, calls))
+                finish = partial(scene.finish, schedule, calls, explained)
+                under_way.append(await _fork(schedule, finish))
         for child in under_way:
             tell(_verdict(child))
         calls.cancel()
@@ -94,22 +112,22 @@ class _Child(NamedTuple):
     answer: BinaryIO
 
 
-async def _fork(scene: Scene, schedule: Schedule, calls: Calls) -> _Child:
+async def _fork(schedule: Schedule, finish: Finish) -> _Child:
     """Start a child that finishes the schedule. The parent's simulated time does not advance."""
     loop = asyncio.get_running_loop()
     reader, writer = os.pipe()
     process = os.fork()
     if process == 0:
         asyncio._set_running_loop(loop)  # asyncio resets the running loop in a child.
-        await _be_a_child(scene, schedule, calls, os.fdopen(writer, "wb"))
+        await _be_a_child(schedule, finish, os.fdopen(writer, "wb"))
     os.close(writer)
     return _Child(schedule, process, os.fdopen(reader, "rb"))
 
 
-async def _be_a_child(scene: Scene, schedule: Schedule, calls: Calls, answer: BinaryIO) -> NoReturn:
+async def _be_a_child(schedule: Schedule, finish: Finish, answer: BinaryIO) -> NoReturn:
     gc.disable()
     try:
-        verdict = await scene.finish(schedule, calls)
+        verdict = await finish()
     except BaseException as error:  # noqa: BLE001  (the parent reports any error)
         verdict = Verdict(schedule, error=f"{type(error).__name__}: {error}")
     with answer:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Container, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Final
@@ -21,6 +21,7 @@ from tests.simulations.small_worlds.operations import (
     Pair,
     described,
     is_explained,
+    shape_of,
 )
 from tests.simulations.small_worlds.schedules import Schedule, Setting, map_of
 from tests.simulations.small_worlds.stage import Caller, Stage
@@ -57,6 +58,8 @@ class Verdict:
     """Timelines of the histories in which a call failed although other members could have served it."""
     slowest: tuple[float, str] = (0.0, "")
     """Seconds and name of the longest call."""
+    shapes: set[bytes] = field(default_factory=set)
+    """Shapes of the histories that an order explains, unless they were known before."""
     error: str = ""
     """The error that aborted the schedule, or empty."""
 
@@ -71,6 +74,9 @@ class Scene:
         self._cluster = stage.cluster
         self._keys = {pair: stage.key_in_partition(map_of(pair)) for pair in setting.pairs}
         self._map = functools.cache(self._open_map)
+        for member in self._cluster.members:  # Otherwise every fork would open these handles.
+            for pair in setting.pairs:
+                self._map(member.node, pair)
 
     async def fill(self, starts_at: float) -> None:
         """Give every key its first value, for calls that begin at `starts_at`."""
@@ -93,8 +99,13 @@ class Scene:
         start = START if schedule.is_present else None
         return asyncio.ensure_future(self._call_both(start, schedule.second_at_ms / 1000))
 
-    async def finish(self, schedule: Schedule, calls: Calls) -> Verdict:
-        """Inject the fault now, wait until the cluster is whole, and judge each history."""
+    async def finish(
+        self, schedule: Schedule, calls: Calls, explained: Container[bytes]
+    ) -> Verdict:
+        """Inject the fault now, wait until the cluster is whole, and judge each history.
+
+        A history whose shape is in `explained` needs no search.
+        """
         start, troubles = START if schedule.is_present else None, self._setting.troubles
         await self._stage.play(schedule.fault)
         histories = await calls
@@ -109,9 +120,13 @@ class Scene:
             verdict.slowest = max(verdict.slowest, longest)
             begin = Operation("begin", "", start, -2, -1, Outcome.OK, client="test")
             history = [begin, *called, *reads]
-            if not is_explained([o for o in history if not (troubles and _is_about_memory(o))]):
-                verdict.wrong[pair] = described(history)
-            elif not may_fail and any(o.outcome is not Outcome.OK for o in called):
+            judged = [o for o in history if not _is_about_memory(o)] if troubles else history
+            if (shape := shape_of(judged)) not in explained:
+                if not is_explained(judged):
+                    verdict.wrong[pair] = described(history)
+                    continue
+                verdict.shapes.add(shape)
+            if not may_fail and any(o.outcome is not Outcome.OK for o in called):
                 verdict.failed[pair] = described(history)
         return verdict
 
