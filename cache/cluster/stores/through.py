@@ -68,9 +68,9 @@ class WriteThrough:
         self._now = replication.clock.monotonic
 
     def start(self) -> None:
-        """Start the tasks that finish interrupted writes, in case their callers do not retry."""
-        for map_name in self._stores.through:
-            self._replication.scope.spawn(self._run(map_name), name=f"through.{map_name}")
+        """Start the task that finds interrupted writes, in case their callers do not retry."""
+        if self._stores.through:
+            self._replication.scope.spawn(self._watch(), name="through")
 
     async def write(
         self,
@@ -323,12 +323,20 @@ class WriteThrough:
                 begun.append(Decided(ownership, key, entry, Done(), operations))
         return begun
 
-    async def _run(self, map_name: str) -> None:
-        """Finish abandoned writes, each in its own call, so that a rejected row blocks no other."""
+    async def _watch(self) -> None:
+        """Start a task for each map that has intents, so that all idle maps share one timer."""
+        tasks: dict[str, asyncio.Task[None]] = {}
         while True:
             await asyncio.sleep(CHECK_INTERVAL)
-            if not (places := self._with_intents(map_name)):
-                continue
+            tasks = {name: task for name, task in tasks.items() if not task.done()}
+            for name in self._stores.through:
+                if name not in tasks and self._with_intents(name):
+                    run = self._run(name)
+                    tasks[name] = self._replication.scope.spawn(run, name=f"through.{name}")
+
+    async def _run(self, map_name: str) -> None:
+        """Finish abandoned writes, each in its own call, so that a rejected row blocks no other."""
+        while places := self._with_intents(map_name):
             places = [one for one in places if not self._stores.is_locked(map_name, one[1])]
             # An intent may expire before its turn comes, and the old value must not outlive it.
             with suppress(CacheError):  # `turn` reports a damaged intent.
@@ -340,3 +348,4 @@ class WriteThrough:
                 except CacheError as error:
                     logger.warning("store.unfinished map=%s error=%s", map_name, error)
                     await asyncio.sleep(CHECK_INTERVAL)
+            await asyncio.sleep(CHECK_INTERVAL)

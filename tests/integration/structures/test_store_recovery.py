@@ -1,4 +1,4 @@
-"""Write-behind recovers from outages and from calls that hang."""
+"""Maps with a store recover from outages and from calls that hang, and rest when they are idle."""
 
 from __future__ import annotations
 
@@ -220,3 +220,19 @@ def test_a_write_through_owner_stores_an_inherited_queue(is_flushing: bool) -> N
     table = SlowTable()
     stores = {"users": StoreConfig(store=table, read=False, write="behind")}
     run_cluster(scenario, size=1, seed=1, partition_count=2, stores=stores)
+
+
+@pytest.mark.parametrize("write", ["through", "behind"])
+def test_idle_maps_with_a_store_share_their_tasks(write: str) -> None:
+    """A task for each map would wake an idle member hundreds of times a second."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await cluster.sleep(1)
+
+        assert await cluster.member(0).run(count_tasks) < len(stores)
+
+    async def count_tasks(_: object) -> int:
+        return len(asyncio.all_tasks())
+
+    stores = {f"map{n}": StoreConfig(store=Table(None), read=False, write=write) for n in range(50)}
+    run_cluster(scenario, size=1, partition_count=2, stores=stores)
