@@ -39,6 +39,7 @@ core_free(void *module)
 static PyModuleDef_Slot core_slots[] = {
     {Py_mod_exec, core_exec},
     {Py_mod_exec, batches_exec},
+    {Py_mod_exec, cells_exec},
     {Py_mod_exec, copying_exec},
     {Py_mod_exec, entry_exec},
     {Py_mod_exec, clock_exec},

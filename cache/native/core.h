@@ -18,6 +18,7 @@
 /* The objects that the module keeps. Every field is a strong reference, or NULL: _core.c visits and clears
  * them as an array. */
 typedef struct {
+    PyObject *cell_hasher;
     PyTypeObject *entry_type;
     PyObject *readable_name;
     PyObject *write_names; /* a tuple, see writes.c */
@@ -112,6 +113,7 @@ digest_factor(const Entry *entry)
 
 /* Each source adds its types and functions to the module with one function, which _core.c lists. */
 int batches_exec(PyObject *module);
+int cells_exec(PyObject *module);
 int clock_exec(PyObject *module);
 int copying_exec(PyObject *module);
 int entry_exec(PyObject *module);

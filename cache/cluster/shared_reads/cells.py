@@ -27,6 +27,7 @@ from typing import Final
 from xxhash import xxh3_64_intdigest
 
 from cache.cluster.replication.entries import Entry
+from cache.native.choice import twin
 
 Memory = mmap | bytearray
 
@@ -70,6 +71,7 @@ def name_prefix(map_name: str) -> bytes:
     return map_name.encode() + b"\xff"  # UTF-8 never contains this byte.
 
 
+@twin
 class CellReader:
     """Reads the cells of one owner. Thread-safe.
 
@@ -86,7 +88,7 @@ class CellReader:
         self._held, self._salt, self._slot_count = words[HELD], words[SALT], words[SLOT_COUNT]
         self.now = now
 
-    def read(self, name: bytes) -> tuple[bytes, int, int, float] | None:
+    def read(self, name: bytes, /) -> tuple[bytes, int, int, float] | None:
         """Return the fields of the `Entry` of a name, or None if only the owner can tell."""
         words, now = self._words, self.now()
         lease = words[LEASE]
@@ -110,7 +112,7 @@ class CellReader:
             return None
         return bytes(body[end:]), hlc, origin, expires_at
 
-    def read_all(self, names: Iterable[bytes]) -> list[bytes] | None:
+    def read_all(self, names: Iterable[bytes], /) -> list[bytes] | None:
         """Return the values that the names had at one instant, or None if only the owner can tell.
 
         If no cell was published meanwhile, each cell that was read was valid when the call began.
