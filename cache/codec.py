@@ -105,12 +105,12 @@ def largest_size(values: Sequence[bytes | None], /) -> int:
 
 @twin
 def decode_items(
-    encoded: dict[K, bytes | None], decode: Callable[[bytes], object], /
+    keys: Sequence[K], encoded: Sequence[bytes | None], decode: Callable[[bytes], object], /
 ) -> dict[K, object]:
     """Decode the values of many keys, omitting keys without a value. Raw bytes bypass `decode`."""
     return {
         key: one[1:] if one and one[0] == RAW_TAG else decode(one)
-        for key, one in encoded.items()
+        for key, one in zip(keys, encoded, strict=True)
         if one is not None
     }
 

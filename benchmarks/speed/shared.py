@@ -7,6 +7,7 @@ import tempfile
 from contextlib import AsyncExitStack
 from typing import Final
 
+import cache
 from benchmarks.bars import Bar, ratios
 from benchmarks.bench_local import Round, alternate, await_each
 from benchmarks.bench_map import BATCH, KEYS, VALUE, settled
@@ -16,6 +17,7 @@ from benchmarks.support import Operation, pin
 from benchmarks.workers import MAP, start_worker
 from cache.cluster import Node, Siblings, siblings_config
 from cache.cluster.maps.map import DistributedMap
+from cache.cluster.shared_reads.cells import BATCH_KEYS_MAX
 
 ATTACH_SECONDS: Final = 0.5
 """Time for the first read to make this member map its sibling's memory."""
@@ -43,7 +45,7 @@ async def measure(report: Report) -> None:
         }
         times = await alternate(rounds, scattered(remote), 3 * report.arguments.rounds)
         for way, taken in times.items():
-            limit = 5.0 if way == "awaited" else None
+            limit = (3.0 if cache.accelerated else 5.0) if way == "awaited" else None
             bar = Bar(f"read of a sibling's key, {way}", limit, "µs", is_least=False)
             report.note(bar, ratios(taken, [1000.0] * len(taken)))
         await _against_messages(report, users, node.map(MAP), remote)
@@ -62,7 +64,8 @@ async def _against_messages(
 
     await report.contest(Bar("read of a sibling's key, against a message", None), ours, theirs)
     for count in (10, 30, BATCH):
-        bar = Bar(f"get_many of {count} of a sibling's keys, against a message", None)
+        limit = 1.0 if count <= BATCH_KEYS_MAX else None  # Otherwise both sides send a message.
+        bar = Bar(f"get_many of {count} of a sibling's keys, against a message", limit)
         await report.contest(bar, _batch(users, remote, count), _batch(plain, remote, count))
 
 

@@ -1,6 +1,8 @@
 /* Twins of the functions that get_many runs for each key. The other batch operations share some. */
 #include "core.h"
 
+#define BLOCK 32 /* keys that read_values looks up together */
+
 /* Returns "s" and the UTF-8 of a text. PyUnicode_AsUTF8 would leave a copy in a text that is not ASCII. */
 static PyObject *
 encode_text(PyObject *text)
@@ -77,35 +79,31 @@ largest_size(PyObject *Py_UNUSED(module), PyObject *values)
     return measure(values, false);
 }
 
-/* cache.codec.decode_items(encoded, decode) */
+/* cache.codec.decode_items(keys, encoded, decode) */
 static PyObject *
 decode_items(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t nargs)
 {
-    if (!has_arguments("decode_items", nargs, 2) || !is_dict(args[0])) {
+    PyObject *columns[2];
+    if (!has_arguments("decode_items", nargs, 3)) {
         return NULL;
     }
-    /* A copy needs no resizing. Only we hold it, and replacing its values keeps an iteration valid. */
-    PyObject *result = PyDict_Copy(args[0]), *absent = PyList_New(0), *key, *raw;
-    bool ok = result != NULL && absent != NULL;
-    for (Py_ssize_t at = 0; ok && PyDict_Next(result, &at, &key, &raw);) {
+    Py_ssize_t length = take_columns(args, columns, 2);
+    PyObject *result = length < 0 ? NULL : PyDict_New();
+    for (Py_ssize_t i = 0; result != NULL && i < length; i++) {
+        PyObject *raw = PyTuple_GET_ITEM(columns[1], i);
         if (raw == Py_None) {
-            ok = PyList_Append(absent, key) == 0;
             continue;
         }
         Py_ssize_t size = PyBytes_Check(raw) ? PyBytes_GET_SIZE(raw) : 0;
         bool is_raw = size > 0 && PyBytes_AS_STRING(raw)[0] == 0;
         PyObject *value = is_raw ? PyBytes_FromStringAndSize(PyBytes_AS_STRING(raw) + 1, size - 1)
-                                 : PyObject_CallOneArg(args[1], raw);
-        ok = value != NULL && PyDict_SetItem(result, key, value) == 0;
+                                 : PyObject_CallOneArg(args[2], raw);
+        if (value == NULL || PyDict_SetItem(result, PyTuple_GET_ITEM(columns[0], i), value) < 0) {
+            Py_CLEAR(result);
+        }
         Py_XDECREF(value);
     }
-    for (Py_ssize_t i = 0; ok && i < PyList_GET_SIZE(absent); i++) {
-        ok = PyDict_DelItem(result, PyList_GET_ITEM(absent, i)) == 0;
-    }
-    Py_XDECREF(absent);
-    if (!ok) {
-        Py_CLEAR(result);
-    }
+    drop_columns(columns, 2);
     return result;
 }
 
@@ -144,6 +142,30 @@ group_of(PyObject *groups, PyObject *owner)
     return failed ? NULL : group;
 }
 
+/* Returns the owner of a partition. */
+static PyObject *
+owner_at(PyObject *owners, PyObject *partition)
+{
+    Py_ssize_t index = PyLong_AsSsize_t(partition);
+    return index == -1 && PyErr_Occurred() ? NULL : PySequence_GetItem(owners, index);
+}
+
+/* Returns the owner of all partitions in a tuple. Returns NULL, without an exception, unless there is one. */
+static PyObject *
+sole_owner(PyObject *owners, PyObject *partitions)
+{
+    Py_ssize_t length = PyTuple_GET_SIZE(partitions);
+    PyObject *first = length == 0 ? NULL : owner_at(owners, PyTuple_GET_ITEM(partitions, 0));
+    for (Py_ssize_t i = 1; first != NULL && i < length; i++) {
+        PyObject *owner = owner_at(owners, PyTuple_GET_ITEM(partitions, i));
+        if (owner == NULL || PyObject_RichCompareBool(owner, first, Py_EQ) != 1) {
+            Py_CLEAR(first);
+        }
+        Py_XDECREF(owner);
+    }
+    return first;
+}
+
 /* cache.cluster.routing.columns.split_by_owner(owners, keys, encoded, partitions) */
 static PyObject *
 split_by_owner(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t nargs)
@@ -153,11 +175,15 @@ split_by_owner(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t na
         return NULL;
     }
     Py_ssize_t length = take_columns(args + 1, columns, 3);
-    PyObject *groups = length < 0 ? NULL : PyDict_New();
+    PyObject *sole = length < 0 ? NULL : sole_owner(args[0], columns[2]);
+    if (sole != NULL || PyErr_Occurred()) {
+        drop_columns(columns, 3);
+        return sole == NULL ? NULL : Py_BuildValue("{N(OOO)}", sole, args[1], args[2], args[3]);
+    }
+    PyObject *groups = PyDict_New();
     PyObject *before = NULL, *group = NULL;
     for (Py_ssize_t i = 0; groups != NULL && i < length; i++) {
-        Py_ssize_t partition = PyLong_AsSsize_t(PyTuple_GET_ITEM(columns[2], i));
-        PyObject *owner = partition == -1 && PyErr_Occurred() ? NULL : PySequence_GetItem(args[0], partition);
+        PyObject *owner = owner_at(args[0], PyTuple_GET_ITEM(columns[2], i));
         if (owner == NULL || owner != before) {
             group = owner == NULL ? NULL : group_of(groups, owner);
         }
@@ -176,35 +202,68 @@ split_by_owner(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t na
     return groups;
 }
 
-/* Returns serving[partition].readable[map_name], or NULL if any of them is missing or raises. */
+/* Returns serving[partition] as a borrowed reference, or NULL if there is none or `partition` is no int. */
 static PyObject *
-readable_entries(CoreState *state, PyObject *serving, PyObject *partition, PyObject *map_name)
+replica_at(PyObject *serving, PyObject *partition)
 {
     int overflow;
-    long index = PyLong_AsLongAndOverflow(partition, &overflow);
+    long index = PyLong_Check(partition) ? PyLong_AsLongAndOverflow(partition, &overflow) : -1;
     if (index < 0 || index >= PyList_GET_SIZE(serving) || PyList_GET_ITEM(serving, index) == Py_None) {
         return NULL;
     }
-    PyObject *replica = Py_NewRef(PyList_GET_ITEM(serving, index));
-    PyObject *maps = PyObject_GetAttr(replica, state->readable_name), *entries = NULL;
-    if (maps != NULL && is_dict(maps)) {
-        entries = Py_XNewRef(PyDict_GetItemWithError(maps, map_name));
-    }
-    Py_XDECREF(maps);
-    Py_DECREF(replica);
-    return entries;
+    return PyList_GET_ITEM(serving, index);
 }
 
-/* Returns the value of `key` in a dict of entries, or None unless it lives at `now`. */
-static PyObject *
-live_value(CoreState *state, PyObject *entries, PyObject *key, double now)
+/* Sets found[i] to serving[partitions[i]].readable[map_name], until one is missing. Returns their number. */
+static int
+find_maps(CoreState *state, PyObject *serving, PyObject *map_name, PyObject *const *partitions, int count,
+          PyObject **found)
 {
-    PyObject *found = is_dict(entries) ? PyDict_GetItemWithError(entries, key) : NULL;
-    if (found == NULL) {
-        return PyErr_Occurred() ? NULL : Py_NewRef(Py_None);
+    for (int i = 0; i < count; i++) {
+        PyObject *replica = Py_XNewRef(replica_at(serving, partitions[i]));
+        PyObject *maps = replica == NULL ? NULL : PyObject_GetAttr(replica, state->readable_name);
+        found[i] = maps != NULL && is_dict(maps) ? Py_XNewRef(PyDict_GetItemWithError(maps, map_name)) : NULL;
+        Py_XDECREF(maps);
+        Py_XDECREF(replica);
+        if (found[i] == NULL) {
+            return i;
+        }
     }
-    Entry *entry = as_entry(state, found);
-    return entry == NULL ? NULL : Py_NewRef(now < entry->expires_at ? entry->value : Py_None);
+    return count;
+}
+
+/* Sets values[i] to the live value of keys[i] in maps[i], or to None. Returns false with an exception.
+ *
+ * Each loop prefetches for the next one; see append_rows in copying.c. */
+static bool
+find_values(CoreState *state, PyObject *const *maps, PyObject *const *keys, int count, double now,
+            PyObject **values)
+{
+    PyObject *found[BLOCK];
+    for (int i = 0; i < count; i++) {
+        if (!PyBytes_CheckExact(keys[i])) {
+            PyErr_SetString(PyExc_TypeError, "keys must be bytes");
+            return false;
+        }
+        found[i] = is_dict(maps[i]) ? PyDict_GetItemWithError(maps[i], keys[i]) : NULL;
+        if (found[i] == NULL && PyErr_Occurred()) {
+            return false;
+        }
+        __builtin_prefetch(found[i]);
+    }
+    for (int i = 0; i < count; i++) {
+        Entry *entry = found[i] == NULL ? NULL : as_entry(state, found[i]);
+        if (found[i] != NULL && entry == NULL) {
+            return false;
+        }
+        found[i] = entry != NULL && now < entry->expires_at ? entry->value : Py_None;
+        __builtin_prefetch(found[i]);
+        __builtin_prefetch((char *)found[i] + 64);
+    }
+    for (int i = 0; i < count; i++) {
+        values[i] = Py_NewRef(found[i]);
+    }
+    return true;
 }
 
 /* cache.cluster.replication.replica.read_values(serving, map_name, partitions, keys, now, read) */
@@ -222,17 +281,26 @@ read_values(PyObject *module, PyObject *const *args, Py_ssize_t nargs)
     }
     Py_ssize_t length = take_columns(args + 2, columns, 2);
     PyObject *values = length < 0 ? NULL : PyList_New(length);
+    /* The replicas are cold, and the place of `readable` in them is unknown here. */
     for (Py_ssize_t i = 0; values != NULL && i < length; i++) {
-        PyObject *place[] = {PyTuple_GET_ITEM(columns[0], i), PyTuple_GET_ITEM(columns[1], i)};
-        PyObject *entries = readable_entries(state, args[0], place[0], args[1]), *value = NULL;
-        if (entries != NULL) {
-            value = live_value(state, entries, place[1], now);
-            Py_DECREF(entries);
+        char *replica = (char *)replica_at(args[0], PyTuple_GET_ITEM(columns[0], i));
+        for (int line = 0; replica != NULL && line < 4; line++) {
+            __builtin_prefetch(replica + 64 * line);
         }
-        else if (!PyErr_Occurred()) {
-            value = PyObject_Vectorcall(args[5], place, 2, NULL);
+    }
+    for (Py_ssize_t i = 0; values != NULL && i < length;) {
+        PyObject **partitions = PySequence_Fast_ITEMS(columns[0]) + i, *maps[BLOCK];
+        PyObject **keys = PySequence_Fast_ITEMS(columns[1]) + i;
+        PyObject **results = PySequence_Fast_ITEMS(values) + i;
+        int count = find_maps(state, args[0], args[1], partitions, (int)Py_MIN(BLOCK, length - i), maps);
+        if (PyErr_Occurred() || !find_values(state, maps, keys, count, now, results)) {
+            Py_CLEAR(values);
         }
-        fill_list(&values, i, value);
+        else if (count == 0) {
+            fill_list(&values, i, PyObject_CallFunctionObjArgs(args[5], partitions[0], keys[0], NULL));
+        }
+        drop_columns(maps, count);
+        i += Py_MAX(count, 1);
     }
     drop_columns(columns, 2);
     return values;

@@ -19,7 +19,7 @@ from cache.cluster.maps.pipeline import Pipeline
 from cache.cluster.near.settings import MapStats
 from cache.cluster.routing.access import MapAccess
 from cache.cluster.routing.batches import Batches
-from cache.cluster.routing.columns import Columns
+from cache.cluster.routing.columns import Columns, Fetched
 from cache.cluster.routing.fan_out import FanOut
 from cache.cluster.routing.outcomes import ALONE_MAX, BATCH_SHARE
 from cache.cluster.routing.router import READ_PATIENCE
@@ -70,7 +70,8 @@ class DistributedMap(KeyOperations[V], AllKeysOperations[V], Cache[V]):
         KeyOperations.__init__(self, access, state)
         AllKeysOperations.__init__(self, access, state)
         self._state = state
-        self._batches = Batches(access.name, access.router)
+        shared = None if access.shared is None else access.shared_values
+        self._batches = Batches(access.name, access.router, shared)
 
     @property
     def name(self) -> str:
@@ -111,20 +112,16 @@ class DistributedMap(KeyOperations[V], AllKeysOperations[V], Cache[V]):
 
     async def get_many(self, keys: Iterable[K]) -> dict[K, V]:
         """Return the values of those `keys` that are present: one request per member, in parallel."""
-        columns = self._access.columns(check_keys(keys))
-        if not (found := self._access.shared_values(columns)):
-            found = await self._read_many(columns)
-        elif left := [place for place, key in enumerate(columns.keys) if key not in found]:
-            found |= await self._read_many(columns.at(left))
+        read, encoded = await self._read_many(self._access.columns(check_keys(keys)))
         try:
-            values = self._access.decode_items(found)
+            values = self._access.decode_items(read, encoded)
         except CodecError:
-            values = self._unusable.read_items(self._access.decode, found.items())
+            values = self._unusable.read_items(self._access.decode, zip(read, encoded, strict=True))
         self._counts.hits += len(values)
-        self._counts.misses += len(found) - len(values)
+        self._counts.misses += len(read) - len(values)
         return cast("dict[K, V]", values)
 
-    async def _read_many(self, columns: Columns[K]) -> dict[K, bytes | None]:
+    async def _read_many(self, columns: Columns[K]) -> Fetched[K]:
         """Read the keys in batches. After a failure, single reads and batches alternate.
 
         The router retries the single reads, also on backups. They take a fraction of the keys, so that
@@ -133,10 +130,13 @@ class DistributedMap(KeyOperations[V], AllKeysOperations[V], Cache[V]):
         router = self._access.router
         deadline, now = router.deadline(), router.clock.monotonic
         if router.config.read_quorum > 1:  # A batch reads only the owner.
-            return await self._access.read_each(columns.keys, deadline)
+            found = await self._access.read_each(columns.keys, deadline)
+            return list(found), list(found.values())
         read = self._batches.get if self._access.near is None else self._access.near.get_many
-        found = await read(columns, BATCH_SHARE)
-        left = columns
+        keys, values = await read(columns, BATCH_SHARE)
+        if len(keys) == len(columns.keys):
+            return keys, values
+        found, left = dict(zip(keys, values, strict=True)), columns
         while len(found) < len(columns.keys):
             left = left.at([place for place, key in enumerate(left.keys) if key not in found])
             count = max(ALONE_MAX, len(left.keys) // ALONE_MAX)
@@ -146,8 +146,8 @@ class DistributedMap(KeyOperations[V], AllKeysOperations[V], Cache[V]):
             is_owner_silent = now() - began_at >= READ_PATIENCE and owners == router.owners
             share = BATCH_SHARE * (deadline - now()) / router.config.operation_timeout
             if share > 0 and not is_owner_silent:
-                found |= await read(left, share)
-        return found
+                found.update(zip(*await read(left, share), strict=True))
+        return list(found), list(found.values())
 
     async def set_many(
         self, items: Mapping[K, V], *, ttl: Ttl = DEFAULT, tags: Iterable[str] = ()

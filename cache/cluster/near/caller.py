@@ -16,7 +16,7 @@ from cache.cluster.near.settings import NearCache
 from cache.cluster.partitions.table import Table
 from cache.cluster.routing.access import NearReads
 from cache.cluster.routing.batches import Batches
-from cache.cluster.routing.columns import Columns
+from cache.cluster.routing.columns import Columns, Fetched
 from cache.cluster.routing.router import Router
 from cache.cluster.scope import Scope
 from cache.errors import CacheError, ConfigError
@@ -146,7 +146,7 @@ class NearMap(NearReads):
         self.peek = self._copies.peek
         self.fetch = fetch
 
-    async def get_many(self, columns: Columns[K], share: float) -> dict[K, bytes | None]:
+    async def get_many(self, columns: Columns[K], share: float) -> Fetched[K]:
         """Return cached values that are fresh enough, and read the other keys from their owners.
 
         Fetched values are not cached. Their old entries are removed, so that no later read goes back in time.
@@ -157,10 +157,10 @@ class NearMap(NearReads):
             if serving[partition] is None and (copy := self._copies.get(encoded, now)) is not None:
                 found[key] = copy
         asked = columns.at([place for place, key in enumerate(columns.keys) if key not in found])
-        found.update(await self._batches.get(asked, share))
+        keys, values = await self._batches.get(asked, share)
         for encoded in asked.encoded:
             self._copies.drop(encoded)
-        return found
+        return [*found, *keys], [*found.values(), *values]
 
     def readings(self) -> dict[str, int]:
         """Return the near cache fields of `MapStats`."""

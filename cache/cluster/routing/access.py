@@ -13,10 +13,10 @@ from cache.cluster.partitions.table import key_hasher, map_seed, partition_of
 from cache.cluster.replication.entries import Entry, remaining
 from cache.cluster.replication.recent import OVERHEAD_BYTES, VALUE_BYTES_MAX
 from cache.cluster.replication.replica import PartitionReplica
-from cache.cluster.routing.columns import Columns
+from cache.cluster.routing.columns import Columns, Fetched
 from cache.cluster.routing.outcomes import each
 from cache.cluster.routing.router import Router
-from cache.cluster.shared_reads.cells import name_prefix
+from cache.cluster.shared_reads.cells import BATCH_KEYS_MAX, name_prefix
 from cache.cluster.wire.messages import NEVER
 from cache.cluster.wire.registry import Reply
 from cache.codec import (
@@ -46,7 +46,7 @@ class NearReads(Protocol):
     fetch: Callable[[int, bytes, float | None], Awaitable[bytes | None]]
     """Takes (partition, key, deadline), reads the key from its owner and caches the value."""
 
-    async def get_many(self, columns: Columns[K], share: float) -> dict[K, bytes | None]:
+    async def get_many(self, columns: Columns[K], share: float) -> Fetched[K]:
         """Return cached values that are fresh enough, and read the other keys from their owners."""
         ...
 
@@ -146,11 +146,12 @@ class MapAccess:
                 check_key(encoded, limit)
         return columns
 
-    def decode_items(self, encoded: dict[K, bytes | None]) -> dict[K, object]:
+    def decode_items(self, keys: list[K], encoded: list[bytes | None]) -> dict[K, object]:
         """Decode the values of many keys, leaving out absent keys."""
         if self.decode is decode_value:
-            return decode_items(encoded, decode_value)
-        return {key: self.decode(raw) for key, raw in encoded.items() if raw is not None}
+            return decode_items(keys, encoded, decode_value)
+        items = zip(keys, encoded, strict=True)
+        return {key: self.decode(raw) for key, raw in items if raw is not None}
 
     def partition_of(self, encoded: bytes) -> int:
         """Return the partition of an encoded key."""
@@ -266,28 +267,28 @@ class MapAccess:
         value, hlc, origin, expires_at = fields
         return Found(value, remaining(expires_at, cells.now()), hlc, origin)
 
-    def shared_values(self, columns: Columns[K]) -> dict[K, bytes | None]:
-        """Return the encoded values of each owner that has all of its keys in shared memory.
+    def shared_values(self, owner: MemberId | None, batch: Columns[K]) -> list[bytes] | None:
+        """Return the encoded values of one owner's keys if all are in shared memory, or else None.
 
         A request reads an owner's keys at one instant. Cells mixed with a later response could show half of
         a transaction.
         """
         shared, prefix = self.shared, self._prefix
-        found: dict[K, bytes | None] = {}
-        if shared is None or self.now() > self.validity.until:
-            return found
-        for owner, batch in columns.by_owner(self.router.owners, len(columns.keys)):
-            if (cells := shared.cells[batch.partitions[0]]) is None:
-                shared.is_wanted |= owner != self.site.member
-            elif (values := cells.read_all(map(prefix.__add__, batch.encoded))) is None:
-                shared.misses.value += len(batch.keys)
-            else:
-                shared.hits.value += len(values)
-                found.update(zip(batch.keys, values, strict=True))
-                if shared.on_hit is not None:
-                    for encoded in batch.encoded:
-                        shared.on_hit(self.name, encoded)
-        return found
+        if shared is None or len(batch.keys) > BATCH_KEYS_MAX:
+            return None
+        cells = shared.cells[batch.partitions[0]]
+        if cells is None or self.now() > self.validity.until:
+            shared.is_wanted |= owner != self.site.member
+            return None
+        values = cells.read_all([prefix + encoded for encoded in batch.encoded])
+        if values is None:
+            shared.misses.value += len(batch.keys)
+            return None
+        shared.hits.value += len(values)
+        if shared.on_hit is not None:
+            for encoded in batch.encoded:
+                shared.on_hit(self.name, encoded)
+        return values
 
     def fetch(
         self, place: tuple[int, bytes], max_staleness: float | None, deadline: float | None = None

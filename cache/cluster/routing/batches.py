@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from typing import Any
 
 from cache.cluster.ids import MemberId
 from cache.cluster.maps.messages import (
@@ -16,7 +17,7 @@ from cache.cluster.maps.messages import (
     SetMany,
     Value,
 )
-from cache.cluster.routing.columns import Columns
+from cache.cluster.routing.columns import Columns, Fetched
 from cache.cluster.routing.delivery import Delivery, KeyCall
 from cache.cluster.routing.outcomes import BATCH_SHARE, raise_failed
 from cache.cluster.routing.router import Router
@@ -24,33 +25,43 @@ from cache.cluster.wire.messages import CODE_INDETERMINATE, CODE_UNAVAILABLE, NE
 from cache.errors import CacheError, IndeterminateError, RemoteProtocolError
 from cache.keys import K
 
+SharedValues = Callable[
+    [MemberId | None, Columns[Any]], list[bytes] | None
+]  # Any: the type of the keys
+"""Reads the keys of one owner without a request; see `MapAccess.shared_values`."""
+
 
 class Batches:
     """Sends columns of keys of one map to their owners."""
 
-    def __init__(self, name: str, router: Router) -> None:
+    def __init__(self, name: str, router: Router, shared: SharedValues | None = None) -> None:
         self._name = name
         self._router = router
+        self._shared = shared
 
-    async def get(self, columns: Columns[K], share: float) -> dict[K, bytes | None]:
-        """Return the encoded values, None for absent keys. Keys without a response are left out.
+    async def get(self, columns: Columns[K], share: float) -> Fetched[K]:
+        """Read the keys. Keys without a response are left out.
 
         The owners get `share` of the operation timeout.
         """
-        batches = self._by_owner(columns)
-        replies = await self._router.to_members(
-            [
-                (member, GetMany(self._name, batch.partitions, batch.encoded, False))
-                for member, batch in batches
-            ],
-            share=share,
-        )
-        found: dict[K, bytes | None] = {}
-        for (_, batch), reply in zip(batches, replies, strict=True):
+        keys: list[K] = []
+        values: list[bytes | None] = []
+        asked, requests = [], []
+        for member, batch in self._by_owner(columns):
+            if self._shared is not None and (shared := self._shared(member, batch)) is not None:
+                keys += batch.keys
+                values += shared
+            else:
+                asked.append(batch.keys)
+                request = GetMany(self._name, batch.partitions, batch.encoded, False)
+                requests.append((member, request))
+        replies = await self._router.to_members(requests, share=share) if requests else ()
+        for its_keys, reply in zip(asked, replies, strict=True):
             if not isinstance(reply, CacheError):
                 assert isinstance(reply, Many)
-                found.update(zip(batch.keys, reply.values, strict=False))
-        return found
+                keys += its_keys[: len(reply.values)]
+                values += reply.values[: len(its_keys)]
+        return keys, values
 
     async def set(self, columns: Columns[K], encoded: Mapping[K, bytes], seconds: float) -> None:
         """Store the encoded values.

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
 from typing import Generic
+
+import msgspec
 
 from cache.cluster.ids import MemberId
 from cache.cluster.partitions.table import KeyHasher, partitions_of
@@ -12,9 +13,11 @@ from cache.codec import encode_keys
 from cache.keys import K
 from cache.native.choice import twin
 
+Fetched = tuple[list[K], list[bytes | None]]
+"""Keys and their encoded values, in the same order. The value of an absent key is None."""
 
-@dataclass(frozen=True, slots=True)
-class Columns(Generic[K]):
+
+class Columns(msgspec.Struct, Generic[K], frozen=True):
     """Distinct keys, with their encodings and partitions in the same order."""
 
     keys: list[K]
@@ -39,14 +42,15 @@ class Columns(Generic[K]):
         self, owners: Sequence[MemberId | None], limit: int
     ) -> list[tuple[MemberId | None, Columns[K]]]:
         """Split the columns by owner, into batches of at most `limit` keys."""
-        batches: list[tuple[MemberId | None, Columns[K]]] = []
-        for member, lists in split_by_owner(
-            owners, self.keys, self.encoded, self.partitions
-        ).items():
-            part = Columns(*lists)
-            for start in range(0, len(part.keys), limit):
-                batches.append((member, part.between(start, start + limit)))  # noqa: PERF401  nested
-        return batches
+        groups = split_by_owner(owners, self.keys, self.encoded, self.partitions)
+        parts = [(member, Columns(*lists)) for member, lists in groups.items()]
+        if len(self.keys) <= limit:
+            return parts
+        return [
+            (member, part.between(start, start + limit))
+            for member, part in parts
+            for start in range(0, len(part.keys), limit)
+        ]
 
     def at(self, places: Sequence[int]) -> Columns[K]:
         """Return the columns of the keys at the indexes `places`."""
@@ -72,13 +76,14 @@ def split_by_owner(
     owners: Sequence[MemberId | None], keys: list[K], encoded: list[bytes], partitions: list[int], /
 ) -> dict[MemberId | None, tuple[list[K], list[bytes], list[int]]]:
     """Return the three columns of each owner. Owners and keys keep the order in which they first occur."""
-    members = dict.fromkeys(map(owners.__getitem__, partitions))
+    of_keys = [owners[partition] for partition in partitions]
+    members = dict.fromkeys(of_keys)
     if len(members) == 1:
         return dict.fromkeys(members, (keys, encoded, partitions))
     groups: dict[MemberId | None, tuple[list[K], list[bytes], list[int]]]
     groups = {member: ([], [], []) for member in members}
-    for key, raw, partition in zip(keys, encoded, partitions, strict=True):
-        its_keys, its_encoded, its_partitions = groups[owners[partition]]
+    for owner, key, raw, partition in zip(of_keys, keys, encoded, partitions, strict=True):
+        its_keys, its_encoded, its_partitions = groups[owner]
         its_keys.append(key)
         its_encoded.append(raw)
         its_partitions.append(partition)

@@ -21,7 +21,7 @@ from cache.cluster.config.maps import Policies
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.maps.messages import Get, GetEntry, Set, TimeToLive, Value
 from cache.cluster.near.messages import GetNear
-from cache.cluster.owner.answers import Answer, confirmed, outcome
+from cache.cluster.owner.answers import Answer, confirmed
 from cache.cluster.partitions.table import Table
 from cache.cluster.replication.operations import LOWEST_INTERVAL, OperationIds
 from cache.cluster.routing.gather import Reads, Sets
@@ -406,16 +406,22 @@ class Router:
                 self.on_write(request)
         answers = [self._start(member, request, timeout) for member, request in requests]
         own = self.site.member
+        replies: list[Reply | CacheError] = []
         try:
-            return [
-                await outcome(answer, timeout if member == own else None)
-                for answer, (member, _) in zip(answers, requests, strict=True)
-            ]
+            for answer, (member, _) in zip(answers, requests, strict=True):
+                if isinstance(answer, (msgspec.Struct, CacheError)):
+                    replies.append(answer)
+                    continue
+                try:  # A request to another member has its own deadline.
+                    replies.append(await (confirmed(answer, timeout) if member == own else answer))
+                except CacheError as error:
+                    replies.append(error)
+            return replies
         finally:
             if self.on_write is not None:
                 for _, request in requests:
                     self.on_write(request)
-            for answer in answers:
+            for answer in answers[len(replies) :]:
                 if isinstance(answer, asyncio.Future):
                     if not answer.done():
                         answer.cancel()  # The caller was cancelled.

@@ -19,6 +19,7 @@ cell fails its checksum, and a renewed lease cannot revive a cell, because its w
 
 from __future__ import annotations
 
+import math
 import struct
 from collections.abc import Callable, Iterable
 from mmap import mmap
@@ -27,7 +28,7 @@ from typing import Final
 from xxhash import xxh3_64_intdigest
 
 from cache.cluster.replication.entries import Entry
-from cache.native.choice import twin
+from cache.native.choice import accelerated, twin
 
 Memory = mmap | bytearray
 
@@ -64,6 +65,9 @@ SIZE_MAX: Final = 1 << 30
 
 TURNS: Final = 8
 """While the read keys do not fit, one in this many reads is published; see `recent.TURNS`."""
+
+BATCH_KEYS_MAX: Final = math.inf if accelerated else 48
+"""Keys of one owner up to which a batch uses cells. In Python, a request for more is cheaper."""
 
 
 def name_prefix(map_name: str) -> bytes:

@@ -18,7 +18,7 @@ from cache.cluster.membership.service import MembershipService
 from cache.cluster.owner.answers import Answer, Handler
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.shared_reads.base import Segment, SharedMemory
-from cache.cluster.shared_reads.cells import SIZE_MAX, SIZE_MIN, CellWriter
+from cache.cluster.shared_reads.cells import BATCH_KEYS_MAX, SIZE_MAX, SIZE_MIN, CellWriter
 from cache.cluster.shared_reads.messages import ShareMemory
 from cache.cluster.transport.rpc import Peer
 from cache.cluster.wire.messages import Done
@@ -69,10 +69,10 @@ class SharedOwner:
             return answer
         caller = self._membership.member(peer.member)
         if caller is not None and caller.host == self._replication.config.host:
-            if isinstance(message, GetMany):
-                self._publish(message.map, zip(message.partitions, message.keys, strict=True))
-            else:
+            if not isinstance(message, GetMany):
                 self._publish(message.map, [(message.partition, message.key)])
+            elif len(message.keys) <= BATCH_KEYS_MAX:
+                self._publish(message.map, zip(message.partitions, message.keys, strict=True))
         return answer
 
     def _publish(self, map_name: str, places: Iterable[tuple[int, bytes]]) -> None:

@@ -57,9 +57,10 @@ class Siblings:
         """Return the value that any thread of the reader gets without a request."""
         return self.users.read_here(KEY, None)
 
-    def batch(self, *keys: str) -> dict[str, bytes | None]:
-        """Return the encoded values that `get_many` takes from shared memory."""
-        return self.users._access.shared_values(self.users._access.columns(keys))
+    def batch(self, key: str) -> list[bytes] | None:
+        """Return the encoded value that `get_many` takes from shared memory."""
+        access = self.users._access
+        return access.shared_values(access.owner_of(key), access.columns([key]))
 
     def reading(self, name: str) -> float:
         return self.node.stats().readings[name]
@@ -150,6 +151,24 @@ async def test_a_large_batch_is_published_in_steps(team: Siblings) -> None:
         hits.append(team.reading("shared.hits"))
 
     assert [0, 0, 2 * PUBLISHED_MAX] == hits
+
+
+@among_siblings()
+async def test_a_batch_that_is_cheaper_as_a_request_uses_no_cells(team: Siblings) -> None:
+    await team.share()
+    owner = team.users.owner_of(KEY)
+    keys = [key for key in range(400) if team.users.owner_of(key) == owner][:3]
+    await team.do(lambda: team.users.set_many(dict.fromkeys(keys, 0)))
+
+    hits = []
+    with pytest.MonkeyPatch.context() as patch:
+        for module in ("routing.access", "shared_reads.owner"):
+            patch.setattr(f"cache.cluster.{module}.BATCH_KEYS_MAX", 2)
+        for batch in (keys, keys[:2], keys[2:], keys, keys[:2]):
+            assert dict.fromkeys(batch, 0) == await team.do(partial(team.users.get_many, batch))
+            hits.append(team.reading("shared.hits"))
+
+    assert [0, 0, 0, 0, 2] == hits
 
 
 @among_siblings()
@@ -338,7 +357,7 @@ async def test_a_reader_that_blocks_its_loop_goes_back_to_requests(team: Sibling
     await team.cluster.pause(team.reader)
     await team.cluster.sleep(1.1)
 
-    assert (None, {}) == (team.shared(), team.batch(KEY))
+    assert (None, None) == (team.shared(), team.batch(KEY))
 
 
 @among_siblings()

@@ -93,19 +93,19 @@ def test_keys_go_to_the_same_owners(
 
 @given(st.dictionaries(st.text(max_size=2) | st.integers(), VALUES))
 def test_values_are_measured_and_decoded_alike(encoded: dict[object, bytes | None]) -> None:
-    before = dict(encoded)
+    keys, values = list(encoded), list(encoded.values())
 
-    assert_alike(lambda side: side.total_size(list(encoded.values())))
-    assert_alike(lambda side: side.largest_size(list(encoded.values())))
-    assert_alike(lambda side: side.decode_items(encoded, decode_value))
-    assert before == encoded
+    assert_alike(lambda side: side.total_size(values))
+    assert_alike(lambda side: side.largest_size(values))
+    assert_alike(lambda side: side.decode_items(keys, values, decode_value))
 
 
 @given(HELD, st.lists(st.tuples(st.integers(-2, 4) | STAMPS, KEYS)), DAMAGE)
 def test_the_same_request_reads_the_same_values(
     fields: dict[bytes, Any], places: list[tuple[int, bytes]], damage: list[tuple[int, int]]
 ) -> None:
-    places = [*places, *((2, key) for key in fields)]
+    """The repetitions span several of the blocks in which the C side works."""
+    places = [*places, *[(2, key) for key in fields] * 20, *places]
     sent = GetMany("m", [one for one, _ in places], [key for _, key in places], False)
     request = received(sent, damage)
 
@@ -166,7 +166,7 @@ def valid_calls(core: Side) -> dict[str, list[Any]]:
         "encode_texts": [["ab", "é"]],
         "total_size": [values],
         "largest_size": [values],
-        "decode_items": [dict(zip(keys, values, strict=True)), decode_value],
+        "decode_items": [keys, values, decode_value],
         "partitions_of": [keys, 2**60, 2**20, HASHER],
         "split_by_owner": [["ann", "bob"], keys, keys, [0, 0, 1]],
         "read_values": [serving, "m", [0, 1, 0], keys, 5.0, lambda *place: place],

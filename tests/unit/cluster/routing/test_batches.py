@@ -8,7 +8,7 @@ from typing import Any, cast
 
 import pytest
 
-from cache.cluster.maps.messages import Outcomes, Value
+from cache.cluster.maps.messages import Many, Outcomes, Value
 from cache.cluster.replication.operations import OperationIds
 from cache.cluster.routing.batches import Batches
 from cache.cluster.routing.columns import Columns
@@ -119,3 +119,12 @@ async def test_a_refusal_after_a_batch_that_may_have_been_applied_says_so(
     with pytest.raises(BatchError, match="not confirmed; then: too few") as caught:
         await batches(owner).set(COLUMNS, ENCODED, -1.0)
     assert all(type(e) is IndeterminateError for e in caught.value.failed.values())
+
+
+@pytest.mark.parametrize("count", [1, 2, 3])
+async def test_a_reply_of_any_length_pairs_each_key_with_its_own_value(count: int) -> None:
+    values: list[bytes | None] = [b"\x00a", None, b"\x00c"]
+
+    fetched = await batches(Owner(Many(values[:count]))).get(COLUMNS, 1.0)
+
+    assert (COLUMNS.keys[:count], values[: min(count, 2)]) == fetched
