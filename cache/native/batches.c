@@ -29,10 +29,10 @@ encode_texts(PyObject *Py_UNUSED(module), PyObject *given)
     if (keys == NULL) {
         return NULL;
     }
-    PyObject *result = PyList_New(PyTuple_GET_SIZE(keys));
+    PyObject *result = PyList_New(0);
     for (Py_ssize_t i = 0; result != NULL && i < PyTuple_GET_SIZE(keys); i++) {
         PyObject *key = PyTuple_GET_ITEM(keys, i);
-        fill_list(&result, i, PyUnicode_CheckExact(key) ? encode_text(key) : NULL);
+        fill_list(&result, PyUnicode_CheckExact(key) ? encode_text(key) : NULL);
     }
     Py_DECREF(keys);
     if (result == NULL && (!PyErr_Occurred() || PyErr_ExceptionMatches(PyExc_UnicodeEncodeError))) {
@@ -120,10 +120,10 @@ partitions_of(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t nar
         return PyErr_Format(PyExc_ZeroDivisionError, "there are no partitions");
     }
     Py_ssize_t length = take_columns(args, &keys, 1);
-    PyObject *result = length < 0 ? NULL : PyList_New(length);
+    PyObject *result = length < 0 ? NULL : PyList_New(0);
     for (Py_ssize_t i = 0; result != NULL && i < length; i++) {
         bool ok = hash_key(args[3], PyTuple_GET_ITEM(keys, i), args[1], &hash);
-        fill_list(&result, i, ok ? PyLong_FromUnsignedLongLong(hash % count) : NULL);
+        fill_list(&result, ok ? PyLong_FromUnsignedLongLong(hash % count) : NULL);
     }
     drop_columns(&keys, 1);
     return result;
@@ -232,12 +232,12 @@ find_maps(CoreState *state, PyObject *serving, PyObject *map_name, PyObject *con
     return count;
 }
 
-/* Sets values[i] to the live value of keys[i] in maps[i], or to None. Returns false with an exception.
+/* Appends the live value of each keys[i] in maps[i], or None. Returns false with an exception.
  *
  * Each loop prefetches for the next one; see append_rows in copying.c. */
 static bool
-find_values(CoreState *state, PyObject *const *maps, PyObject *const *keys, int count, double now,
-            PyObject **values)
+append_values(CoreState *state, PyObject *const *maps, PyObject *const *keys, int count, double now,
+              PyObject *values)
 {
     PyObject *found[BLOCK];
     for (int i = 0; i < count; i++) {
@@ -261,7 +261,9 @@ find_values(CoreState *state, PyObject *const *maps, PyObject *const *keys, int 
         __builtin_prefetch((char *)found[i] + 64);
     }
     for (int i = 0; i < count; i++) {
-        values[i] = Py_NewRef(found[i]);
+        if (PyList_Append(values, found[i]) < 0) {
+            return false;
+        }
     }
     return true;
 }
@@ -280,7 +282,7 @@ read_values(PyObject *module, PyObject *const *args, Py_ssize_t nargs)
         return PyErr_Format(PyExc_TypeError, "the replicas must be in a list");
     }
     Py_ssize_t length = take_columns(args + 2, columns, 2);
-    PyObject *values = length < 0 ? NULL : PyList_New(length);
+    PyObject *values = length < 0 ? NULL : PyList_New(0);
     /* The replicas are cold, and the place of `readable` in them is unknown here. */
     for (Py_ssize_t i = 0; values != NULL && i < length; i++) {
         char *replica = (char *)replica_at(args[0], PyTuple_GET_ITEM(columns[0], i));
@@ -291,13 +293,12 @@ read_values(PyObject *module, PyObject *const *args, Py_ssize_t nargs)
     for (Py_ssize_t i = 0; values != NULL && i < length;) {
         PyObject **partitions = PySequence_Fast_ITEMS(columns[0]) + i, *maps[BLOCK];
         PyObject **keys = PySequence_Fast_ITEMS(columns[1]) + i;
-        PyObject **results = PySequence_Fast_ITEMS(values) + i;
         int count = find_maps(state, args[0], args[1], partitions, (int)Py_MIN(BLOCK, length - i), maps);
-        if (PyErr_Occurred() || !find_values(state, maps, keys, count, now, results)) {
+        if (PyErr_Occurred() || !append_values(state, maps, keys, count, now, values)) {
             Py_CLEAR(values);
         }
         else if (count == 0) {
-            fill_list(&values, i, PyObject_CallFunctionObjArgs(args[5], partitions[0], keys[0], NULL));
+            fill_list(&values, PyObject_CallFunctionObjArgs(args[5], partitions[0], keys[0], NULL));
         }
         drop_columns(maps, count);
         i += Py_MAX(count, 1);

@@ -26,14 +26,12 @@ drop_columns(PyObject **tuples, int count)
 }
 
 void
-fill_list(PyObject **list, Py_ssize_t i, PyObject *item)
+fill_list(PyObject **list, PyObject *item)
 {
-    if (item == NULL) {
+    if (item == NULL || PyList_Append(*list, item) < 0) {
         Py_CLEAR(*list);
     }
-    else {
-        PyList_SET_ITEM(*list, i, item);
-    }
+    Py_XDECREF(item);
 }
 
 bool

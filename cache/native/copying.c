@@ -145,14 +145,14 @@ entries_of(PyObject *module, PyObject *positional, PyObject *keywords)
         length = PyErr_Occurred() ? -1 : length;
     }
     PyTypeObject *type = core_state(module)->entry_type;
-    PyObject *entries = length < 0 ? NULL : PyList_New(length);
+    PyObject *entries = length < 0 ? NULL : PyList_New(0);
     for (Py_ssize_t i = 0; entries != NULL && i < length; i++) {
         PyObject *value = PyTuple_GET_ITEM(columns[0], i);
         uint64_t hlc, origin;
         double ttl;
         bool ok = as_uint64(PyTuple_GET_ITEM(columns[1], i), &hlc)
                   && as_uint64(item_for(columns[2], i), &origin) && as_double(item_for(columns[3], i), &ttl);
-        fill_list(&entries, i, ok ? entry_of(type, value, hlc, origin, ttl, now, lifetime) : NULL);
+        fill_list(&entries, ok ? entry_of(type, value, hlc, origin, ttl, now, lifetime) : NULL);
     }
     drop_columns(columns, 4);
     return entries;

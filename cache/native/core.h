@@ -67,8 +67,9 @@ as_double(PyObject *number, double *result)
 Py_ssize_t take_columns(PyObject *const *given, PyObject **tuples, int count);
 void drop_columns(PyObject **tuples, int count);
 
-/* Moves `item` into slot `i` of a new list. If `item` is NULL, it discards the list and sets it to NULL. */
-void fill_list(PyObject **list, Py_ssize_t i, PyObject *item);
+/* Appends `item` and releases it. If `item` is NULL or memory runs out, it discards the list and sets it to
+ * NULL. Lists are not allocated in advance, because a callback could find their empty slots through `gc`. */
+void fill_list(PyObject **list, PyObject *item);
 
 /* Returns false, with a TypeError, unless `object` is exactly a dict. */
 bool is_dict(PyObject *object);

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import math
 from collections.abc import Callable
 from contextlib import suppress
@@ -244,3 +245,14 @@ def test_a_callback_may_empty_the_arguments() -> None:
         return key[100:]
 
     assert [b"0", b"1", b"2"] == compiled().read_values(serving, "m", partitions, keys, 0.0, read)
+
+
+def test_a_callback_finds_no_list_with_empty_slots() -> None:
+    """A memory profiler in another thread reads every list, and an empty slot crashes the process."""
+    marker = bytes(100)
+
+    def count_empty_slots(partition: int, key: bytes) -> object:
+        lists = [one for one in gc.get_referrers(marker) if type(one) is list]
+        return sum(len(one) - len(gc.get_referents(one)) for one in lists) if partition else marker
+
+    assert [marker, 0] == compiled().read_values([], "m", [0, 1], [b"", b""], 0, count_empty_slots)
