@@ -44,10 +44,11 @@ def build(folder: Path = FOLDER, flags: Sequence[str] = ()) -> Path:
             *(["-bundle", "-undefined", "dynamic_lookup"] if is_apple else ["-shared"]),
             *shlex.split(os.environ.get("CFLAGS", "")),
             *shlex.split(os.environ.get("ARCHFLAGS", "")),  # cibuildwheel sets it on macOS.
+            "-fno-fast-math",  # Times to live need infinity and NaN, whatever CFLAGS says.
             *flags,
             f"-I{sysconfig.get_path('include')}",
             f'-DSOURCES_DIGEST="{sources_digest()}"',
-            *map(str, sorted(FOLDER.glob("*.c"))),
+            *map(str, sorted(FOLDER.glob("[!.]*.c"))),
             f"-o{made}",
         ]
         try:
@@ -59,9 +60,10 @@ def build(folder: Path = FOLDER, flags: Sequence[str] = ()) -> Path:
 
 
 def is_current() -> bool:
-    """Return whether the core in this package was built from the present sources."""
-    built = FOLDER / FILE_NAME
-    return built.exists() and str(sources_digest()).encode() in built.read_bytes()
+    """Return whether the core in this package loads and was built from the present sources."""
+    check = "from cache.native.choice import load; raise SystemExit(not load())"
+    command = [sys.executable, "-c", check]  # A damaged core may crash the process that loads it.
+    return subprocess.run(command, capture_output=True, check=False).returncode == 0  # noqa: S603
 
 
 def main() -> None:
@@ -74,7 +76,7 @@ def main() -> None:
     if arguments.strict or not is_current():
         try:
             build(flags=["-Werror"] if arguments.strict else [])
-        except ConfigError as error:
+        except (ConfigError, OSError) as error:
             parser.exit(1, f"{error}\n")
 
 

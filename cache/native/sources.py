@@ -11,5 +11,5 @@ FOLDER: Final = Path(__file__).parent
 
 def sources_digest() -> str | None:
     """Return the digest of the C sources, or None if an installer left them out."""
-    sources = [path.read_bytes() for path in sorted(FOLDER.glob("*.[ch]"))]
+    sources = [path.read_bytes() for path in sorted(FOLDER.glob("[!.]*.[ch]"))]
     return hashlib.sha256(b"\0".join(sources)).hexdigest() if sources else None

@@ -85,6 +85,26 @@ def test_compiling_replaces_a_stale_core(project: Path) -> None:
     assert ("True", "") == choice_in(project)
 
 
+def test_compiling_replaces_a_core_that_does_not_load_whatever_the_flags(project: Path) -> None:
+    """The rules for times to live need infinity and NaN, which `-ffast-math` assumes away."""
+    (project / CORE).write_bytes(b"damaged" + (project / CORE).read_bytes())
+    with_nan = "entries_of([b''], [1], [1], [float('nan')], now=0, tombstone_lifetime=1)[0].value"
+
+    run(project, "-m", "cache.native.building", CFLAGS="-O0 -ffast-math")
+
+    assert (
+        "None\n"
+        == run(project, "-c", f"from cache.native._core import *; print({with_nan})").stdout
+    )
+
+
+def test_a_hidden_file_is_no_source(project: Path) -> None:
+    """Emacs locks a file with such a link."""
+    (project / "cache/native/.#stream.c").symlink_to("nowhere")
+
+    assert ("True", "") == choice_in(project)
+
+
 def build_wheels(project: Path, **variables: str) -> list[Path]:
     run(project, "-m", "hatchling", "build", "-t", "wheel", **variables)
     return list(project.glob("dist/*.whl"))
