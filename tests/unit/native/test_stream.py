@@ -104,6 +104,11 @@ def test_the_largest_record_opens_in_pieces(side: Side) -> None:
     assert [b"", b"", b"", payload, b"next"] == results
 
 
+@pytest.mark.parametrize(("limit", "left"), [(10, 0), (9, 14)])
+def test_a_frame_may_be_as_long_as_the_limit(side: Side, limit: int, left: int) -> None:
+    assert left == side.cut_frames(encode_frame(1, 2, b"x"), limit, [])
+
+
 @given(FRAMES, DAMAGE, st.integers(0, 30), st.sampled_from([0, 9, 20, 2**32 - 1]))
 def test_both_sides_cut_the_same_frames(
     frames: list[Frame], damage: list[tuple[int, int]], missing: int, limit: int
