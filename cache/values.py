@@ -42,7 +42,8 @@ class ValueCodec:
         ):
             return encode_value(value)
         try:
-            return SERIALIZED + self._serializer.encode(value, self._name)
+            # `+` would let the output choose the type of the result, as a NumPy array does.
+            return b"".join((SERIALIZED, self._serializer.encode(value, self._name)))
         except (CodecError, SignatureError):
             raise
         except Exception as error:

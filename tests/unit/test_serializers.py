@@ -101,3 +101,22 @@ def test_a_key_has_16_to_64_bytes(keys: Any) -> None:  # Any: wrong on purpose
 def test_no_key_shows_in_the_repr() -> None:
     """It may be logged."""
     assert "kkk" not in repr(CODEC)
+
+
+def test_the_output_of_a_serializer_becomes_bytes() -> None:
+    """The compiled core accepts only bytes, and a NumPy array adds itself to bytes as an array."""
+
+    class Output(bytes):
+        def __radd__(self, other: bytes) -> bytearray:  # type: ignore[misc]  # On purpose.
+            return bytearray(other)
+
+    class Odd:
+        def encode(self, value: object, context: str) -> bytes:
+            return Output(b"x")
+
+        def decode(self, data: bytes, context: str) -> object:
+            return data
+
+    codec = ValueCodec(Odd(), "places")
+
+    assert b"x" == codec.decode(codec.encode("any"))
