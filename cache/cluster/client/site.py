@@ -64,7 +64,7 @@ CONFIRM_TIMEOUT: Final = 0.5
 
 CONFIRMERS_MAX: Final = 3
 ASKED_MAX: Final = 16
-"""Maximum number of members to query concurrently."""
+"""Maximum number of members, and of seeds, to query concurrently."""
 
 SILENCE: Final = 5.0
 """Seconds for which an unresponsive member is tried last."""
@@ -141,7 +141,7 @@ class ClientSite:
         """
         deadline = self._clock.monotonic() + timeout
         while True:
-            seeds = (await self._finder.find())[:ASKED_MAX]
+            seeds = self._next_to_ask(await self._finder.find())
             views = await asyncio.gather(*(self._ask(seed, timeout=ASK_TIMEOUT) for seed in seeds))
             for view in views:
                 if isinstance(view, ClusterView) and view.table is not None:
@@ -211,7 +211,7 @@ class ClientSite:
         await asyncio.wait([refreshing])
 
     async def _refresh(self) -> None:
-        """Request the table from one member, and from the other known members if that does not help."""
+        """Request the table from one member, and from other members and seeds if that does not help."""
         mine = self.table
         known = self._known()
         tables: list[Table] = []
@@ -228,8 +228,11 @@ class ClientSite:
         async def ask_others(first: list[asyncio.Task[None]]) -> None:
             if first:
                 await asyncio.wait(first, timeout=HEDGE_DELAY)
-            rest = list(dict.fromkeys((*known[1:], *await self._finder.find())))[:ASKED_MAX]
-            asking.extend(group.create_task(ask(a), name="ask") for a in rest if a not in known[:1])
+            members = self._next_to_ask(known[1:])
+            asking.extend(group.create_task(ask(address), name="ask") for address in members)
+            # Seeds have their own limit, because every address in a large table may be dead.
+            seeds = [a for a in await self._finder.find() if a not in (*known[:1], *members)]
+            asking.extend(group.create_task(ask(a), name="ask") for a in self._next_to_ask(seeds))
 
         async with asyncio.TaskGroup() as group:
             asking.extend(group.create_task(ask(address), name="ask") for address in known[:1])
@@ -257,6 +260,10 @@ class ClientSite:
         addresses = sorted(dict.fromkeys(self.table.addresses.values()))
         self._rng.shuffle(addresses)
         return sorted(addresses, key=lambda address: self._silent_until.get(address, 0.0) > now)
+
+    def _next_to_ask(self, addresses: list[Address]) -> list[Address]:
+        """Return up to `ASKED_MAX` addresses. The latest to fail come last, so that each gets its turn."""
+        return sorted(addresses, key=lambda a: self._silent_until.get(a, 0.0))[:ASKED_MAX]
 
     async def _ask(
         self, address: Address, *, timeout: float, confirm: bool = False, hold: float = 0.0

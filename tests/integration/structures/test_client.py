@@ -4,12 +4,22 @@ from __future__ import annotations
 
 import asyncio
 from typing import Any
+from unittest.mock import AsyncMock, patch
 
 import msgspec
 import pytest
 
 import cache
-from cache.cluster import ClusterClient, ClusterConfig, LimitsConfig, NearCache, Node, StoreConfig
+from cache.cluster import (
+    ClusterClient,
+    ClusterConfig,
+    LimitsConfig,
+    NearCache,
+    Node,
+    PeersFunction,
+    StoreConfig,
+)
+from cache.cluster.client import site
 from cache.cluster.transport import rpc
 from cache.cluster.transport.handshake import new_hello
 from cache.cluster.transport.messages import Hello
@@ -112,9 +122,9 @@ async def test_a_client_asks_for_the_table_when_a_write_fails(cluster: TestClust
 
 @cluster_test("simulated", "sockets", size=1)
 async def test_one_live_seed_is_enough(cluster: TestCluster) -> None:
-    """Those that are dead, or do not exist, are passed over."""
-    alive = cluster.member(0).address
-    client = await cluster.client(seeds=["127.0.0.1:1", "127.0.0.1:2", alive])
+    """Dead seeds are skipped, even if there are more than a client queries at once."""
+    dead = [f"127.0.0.1:{port}" for port in range(1, site.ASKED_MAX + 1)]
+    client = await cluster.client(seeds=[*dead, cluster.member(0).address])
 
     await client.map("m").set("k", "v")
 
@@ -157,6 +167,20 @@ async def test_a_cluster_that_began_anew_is_followed(cluster: TestCluster) -> No
     assert await client.map("m").get("k") is None
     await client.map("m").set("k", "w")
     assert "w" == await cluster.member(0).map("m").get("k")
+
+
+@cluster_test("simulated", size=3, partition_count=8)
+async def test_a_client_finds_a_large_cluster_at_new_addresses(cluster: TestCluster) -> None:
+    """The old table and the discovery each have more dead addresses than a client queries at once."""
+    old = [member.address for member in cluster.members]
+    find = AsyncMock(return_value=old)
+    client = await cluster.client(seeds=[], discovery=PeersFunction(find))
+    with patch.object(site, "ASKED_MAX", 2):
+        for index in range(3):
+            await cluster.kill(index)
+        find.return_value = [*old, (await cluster.add_member()).address]
+
+        assert 1 == await client.map("m").incr("n")
 
 
 @cluster_test("simulated", "sockets", size=1, partition_count=8)
