@@ -239,13 +239,13 @@ def a_table() -> TableRecord:
         ancestors=[TableId(2, IDS[0]), TableId(1, IDS[1])],
         members=list(IDS),
         addresses=list(ADDRESSES),
-        rows=[RowRecord(5, [n % 4, (n + 1) % 4], [(n + 2) % 4], 0) for n in range(8)],
+        rows=[RowRecord(5, (n % 4, (n + 1) % 4), ((n + 2) % 4,), 0) for n in range(8)],
     )
 
 
 def tables(rng: Random) -> list[bytes]:
     """Return tables of eight partitions."""
-    empty = TableRecord(TableId(0, ""), [], [], [], [RowRecord(0, [], [], 0)] * 8)
+    empty = TableRecord(TableId(0, ""), [], [], [], [RowRecord(0, (), (), 0)] * 8)
     made = [a_table(), empty, *(example(TableRecord, rng) for _ in range(16))]
     return [msgspec.msgpack.encode(table) for table in made]
 
@@ -255,7 +255,7 @@ def table_changes(rng: Random) -> list[bytes]:
     base, made = a_table(), []
     for _ in range(16):
         places = sorted(rng.sample(range(8), rng.randrange(9)))
-        rows = [RowRecord(6, [n % 3, 3], [], rng.choice((0, 4))) for n in places]
+        rows = [RowRecord(6, (n % 3, 3), (), rng.choice((0, 4))) for n in places]
         table = msgspec.structs.replace(base, id=TableId(4, IDS[0]), rows=rows)
         made.append(TableChanges(base.id, places, table))
     return [msgspec.msgpack.encode(changes) for changes in made]

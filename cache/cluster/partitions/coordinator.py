@@ -196,6 +196,7 @@ class Coordinator:
         """
         self._forget_moving(live)
         rows = []
+        shared: dict[Row, Row] = {}  # Every later pass over the table then reads few objects.
         for partition, row in enumerate(self.table.rows):
             still = self._still.get(partition)
             if still is None or still[0] is not row or partition in self._reported:
@@ -205,6 +206,8 @@ class Coordinator:
                     after = row
                     if partition not in self._reported and not self._merged:
                         self._still[partition] = (row, releasing)
+                else:
+                    after = shared.setdefault(after, after)
             else:
                 after, releasing = still
             rows.append(after)
@@ -293,21 +296,27 @@ class Coordinator:
             return None
         ancestors = _newest_per_coordinator((previous.id, *self._merged, *previous.ancestors))
         self._merged.clear()
-        joining = [(p, member) for p, row in enumerate(rows) for member in row.joining]
-        self._joining_since = {
-            pair: self._joining_since.get(pair, version)
-            if pair[1] in previous.rows[pair[0]].joining
-            else version
-            for pair in joining
-        }
-        self._caught_up = {pair: None for pair in joining if pair in self._caught_up}
         self.table = Table(
             id=TableVersion(version, self._me),
             ancestors=ancestors[:ANCESTORS_MAX],
             rows=rows,
             addresses=addresses,
         )
+        self._note_joining(previous)
         return self.table
+
+    def _note_joining(self, previous: Table) -> None:
+        """Update the records of joining replicas for the table that has just replaced `previous`."""
+        since, table = self._joining_since, self.table
+        # The records are either empty, or complete for `previous`.
+        for partition in table.changed_since(previous) if since else range(len(table.rows)):
+            joining = table.rows[partition].joining
+            for member in previous.rows[partition].joining:
+                if member not in joining:
+                    since.pop((partition, member), None)
+            for member in joining:
+                since.setdefault((partition, member), table.id.version)
+        self._caught_up = {pair: None for pair in self._caught_up if pair in since}
 
 
 def elect(members: Sequence[Member]) -> Member | None:

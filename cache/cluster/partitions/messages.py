@@ -16,8 +16,8 @@ class RowRecord(WireMessage, frozen=True):
     """Holders of one partition, as indexes into `TableRecord.members`."""
 
     epoch: int
-    replicas: list[int]
-    joining: list[int]
+    replicas: tuple[int, ...]
+    joining: tuple[int, ...]
     lost: int
     """Version of the table in which the last complete replica was lost, or 0."""
 

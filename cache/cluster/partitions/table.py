@@ -9,8 +9,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import compress
+from operator import is_not
 from typing import Final
 
+import msgspec
 from xxhash import xxh3_64_intdigest, xxh32_intdigest
 
 from cache.cluster.ids import Address, MemberId, parse_address
@@ -43,9 +46,8 @@ class TableVersion:
         return f"{self.version}@{self.coordinator}"
 
 
-@dataclass(frozen=True, slots=True)
-class Row:
-    """The holders of one partition.
+class Row(msgspec.Struct, frozen=True, gc=False):
+    """The holders of one partition. Most rows of a table are equal, and a struct is fast to hash.
 
     `epoch` rises whenever the owner changes and is never used by two owners, see `epoch_of`.
     """
@@ -83,7 +85,8 @@ class Table:
     """The owner of each partition, precomputed because every operation looks it up."""
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "owners", tuple(row.owner for row in self.rows))
+        owners = [row.replicas[0] if row.replicas else None for row in self.rows]
+        object.__setattr__(self, "owners", tuple(owners))
 
     def descends_from(self, other: TableVersion) -> bool:
         """Return whether this table is `other` or was made with knowledge of it.
@@ -121,8 +124,8 @@ class Table:
 
         Consecutive tables share the objects of unchanged rows, so a fast identity check is enough.
         """
-        pairs = zip(other.rows, self.rows, strict=True)
-        return [partition for partition, (before, row) in enumerate(pairs) if before is not row]
+        assert len(other.rows) == len(self.rows), "a cluster has one partition count"
+        return list(compress(range(len(self.rows)), map(is_not, other.rows, self.rows)))
 
     def to_record(self) -> TableRecord:
         """Return the wire form, the same for equal tables."""
@@ -137,18 +140,22 @@ class Table:
         members = sorted(self.addresses)
         index = {member: position for position, member in enumerate(members)}
         rows = [self.rows[place] for place in places]
-        # Many rows have the same holders, so each distinct tuple is converted only once.
-        held = dict.fromkeys(holders for row in rows for holders in (row.replicas, row.joining))
-        listed = {holders: [index[member] for member in holders] for holders in held}
+        number = index.__getitem__
+        records = {
+            row: RowRecord(
+                row.epoch,
+                tuple(map(number, row.replicas)),
+                tuple(map(number, row.joining)),
+                row.lost,
+            )
+            for row in dict.fromkeys(rows)
+        }
         return TableRecord(
             id=_version_to_record(self.id),
             ancestors=[_version_to_record(ancestor) for ancestor in self.ancestors],
             members=[str(member) for member in members],
             addresses=[str(self.addresses[member]) for member in members],
-            rows=[
-                RowRecord(row.epoch, listed[row.replicas], listed[row.joining], row.lost)
-                for row in rows
-            ],
+            rows=list(map(records.__getitem__, rows)),
         )
 
     @staticmethod
@@ -269,15 +276,8 @@ def _version_from_record(record: TableId) -> TableVersion:
 
 def _rows_from_records(records: list[RowRecord], members: list[MemberId]) -> tuple[Row, ...]:
     """Decode rows, sharing equal ones, because tables arrive often while data moves."""
-    made: dict[tuple[int, int, tuple[int, ...], tuple[int, ...]], Row] = {}
-    rows = []
-    for record in records:
-        key = (record.epoch, record.lost, tuple(record.replicas), tuple(record.joining))
-        row = made.get(key)
-        if row is None:
-            row = made[key] = _row_from_record(record, members)
-        rows.append(row)
-    return tuple(rows)
+    made = {record: _row_from_record(record, members) for record in dict.fromkeys(records)}
+    return tuple(map(made.__getitem__, records))
 
 
 def _row_from_record(record: RowRecord, members: list[MemberId]) -> Row:

@@ -74,8 +74,9 @@ class MemoryBudget:
     def follow(self, old: Table, new: Table) -> None:
         """Recompute the share of a partition for a new table."""
         changed = new.changed_since(old)
-        self._held.update(holder for p in changed for holder in new.rows[p].holders)
-        self._held.subtract(holder for p in changed for holder in old.rows[p].holders)
+        for sign, table in ((1, new), (-1, old)):
+            for row, count in Counter([table.rows[p] for p in changed]).items():
+                self._held.update(dict.fromkeys(row.holders, sign * count))
         self._held = +self._held  # Removes members without replicas.
         self.expect(max(self._held.values(), default=1))
 

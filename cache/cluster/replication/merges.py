@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from operator import is_
 from typing import Final
 
 from cache.cluster.partitions.table import Table
@@ -87,5 +88,7 @@ class Merges:
 
 def _may_join_branches(old: Table, new: Table) -> bool:
     """Return whether every partition has a new epoch, as in a table that joins two branches."""
+    if any(map(is_, old.rows, new.rows)):
+        return False
     latest = max((row.epoch for row in old.rows), default=0)
     return old.id.version > 0 and all(row.epoch > latest for row in new.rows)

@@ -142,10 +142,11 @@ class Repair:
             if self.on_merged is not None:
                 self.on_merged(report)
         owned, me = self._replication.owned, self._replication.member
-        joining = dict.fromkeys(
-            holder for one in owned.values() if one.row.joining for holder in one.row.joining
+        rows = [row for row in dict.fromkeys(new.rows) if row.owner == me]
+        joining = dict.fromkeys(holder for row in rows for holder in row.joining)
+        promoted = any(
+            old.owners[p] not in (me, None) for p in new.changed_since(old) if p in owned
         )
-        promoted = any(old.owners[partition] not in (me, None) for partition in owned)
         for holder in joining:
             if holder not in self._bringing_up:
                 self._bringing_up[holder] = self._clock.monotonic()

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from cache.cluster.ids import Address, MemberId
-from cache.cluster.partitions.table import Table
+from cache.cluster.partitions.table import Row, Table
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -27,14 +27,13 @@ def routes_of(
     The route is None if the owner is this member, unknown or unreachable.
     """
     routes: dict[tuple[MemberId, ...], Route] = {}
-    of_partition: list[Route | None] = []
-    for row in table.rows:
+    of_row: dict[Row, Route | None] = dict.fromkeys(table.rows)
+    for row in of_row:
         address = None if row.owner is None or row.owner == me else address_of(row.owner)
         if address is None:
-            of_partition.append(None)
             continue
         holders = row.holders if row.joining else row.replicas
         if holders not in routes:
             routes[holders] = Route(address, holders)
-        of_partition.append(routes[holders])
-    return of_partition
+        of_row[row] = routes[holders]
+    return list(map(of_row.__getitem__, table.rows))

@@ -113,12 +113,12 @@ RECORD = TableRecord(
     ancestors=[],
     members=[A, B],
     addresses=["h:1", "h:2"],
-    rows=[RowRecord(epoch=1, replicas=[0], joining=[1], lost=0)],
+    rows=[RowRecord(epoch=1, replicas=(0,), joining=(1,), lost=0)],
 )
 
 
 def rows(replicas: list[int], joining: list[int], epoch: int = 1) -> dict[str, object]:
-    return {"rows": [RowRecord(epoch=epoch, replicas=replicas, joining=joining, lost=0)]}
+    return {"rows": [RowRecord(epoch=epoch, replicas=(*replicas,), joining=(*joining,), lost=0)]}
 
 
 @pytest.mark.parametrize(
