@@ -73,24 +73,29 @@ class Cutter:
 
     Args:
         replica: the source of the entries, read when a message is built.
-        keys: the keys of each map. Keys that have been removed are skipped.
+        keys: the keys of each map. Keys that have been removed are skipped. None stands for all keys at the
+            first cut. Listing them earlier would fetch them from main memory twice.
         chunk_bytes: the approximate size of a message. Only a single entry can exceed twice this size.
     """
 
     def __init__(
-        self, replica: PartitionReplica, keys: Mapping[str, list[bytes]], chunk_bytes: int
+        self, replica: PartitionReplica, keys: Mapping[str, list[bytes]] | None, chunk_bytes: int
     ) -> None:
         self._replica = replica
-        self._keys = keys
+        self._keys = None if keys is None else dict(keys)
+        """The keys of the maps that are left to cut. The first one is the current map."""
         self._chunk_bytes = chunk_bytes
-        self._names = list(keys)[::-1]
-        """Maps with keys left to cut. The last one is the current map."""
         self._at = 0
         """Index of the next key in the current map."""
         self._entry_bytes = OVERHEAD_BYTES + replica.size_bytes // max(1, replica.entry_count)
         """Estimated bytes of an entry, from those read last."""
         self.size_bytes = 0
         """Approximate bytes of the last message."""
+
+    @property
+    def is_done(self) -> bool:
+        """Whether all keys have been cut."""
+        return not (self._replica.entry_count if self._keys is None else self._keys)
 
     def cut(self, partition: int, epoch: int, now: float) -> CopyEntries | None:
         """Return the next message, or None at the end.
@@ -100,13 +105,15 @@ class Cutter:
             epoch: the epoch of the sending owner.
             now: the instant from which times to live count.
         """
+        if self._keys is None:
+            self._keys = self._replica.everything()
         maps: list[str] = []
         counts: list[int] = []
         columns: EntryColumns = ([], [], [], [], [])
         left = self._chunk_bytes
-        while left > 0 and self._names:
-            name = self._names[-1]
-            taken, size = self._take(name, left)
+        while left > 0 and self._keys:
+            name = next(iter(self._keys))
+            taken, size = self._take(name, self._keys[name], left)
             left -= size
             if taken[0]:
                 maps.append(name)
@@ -114,7 +121,7 @@ class Cutter:
                 for column, more in zip(columns, taken, strict=True):
                     column.extend(more)  # type: ignore[attr-defined]  # Both are the same kind of list.
             if self._at >= len(self._keys[name]):
-                self._names.pop()
+                del self._keys[name]
                 self._at = 0
         self.size_bytes = self._chunk_bytes - left
         keys, values, hlcs, origins, ends = columns
@@ -133,7 +140,7 @@ class Cutter:
             [NEVER] if is_endless else [remaining(end, now) for end in ends],
         )
 
-    def _take(self, name: str, space: int) -> tuple[EntryColumns, int]:
+    def _take(self, name: str, listed: list[bytes], space: int) -> tuple[EntryColumns, int]:
         """Take approximately `space` bytes of a map's entries; return them and their size.
 
         The entries are read in bulk and measured afterwards, because that is several times faster.
@@ -141,7 +148,7 @@ class Cutter:
         entries = self._replica.entries(name)
         count = max(1, space // self._entry_bytes)
         while True:
-            keys = self._keys[name][self._at : self._at + count]
+            keys = listed[self._at : self._at + count]
             columns = columns_of(entries, keys)
             present, values = columns[:2]
             size = OVERHEAD_BYTES * len(present) + total_size(present) + total_size(values)

@@ -26,6 +26,7 @@ from cache.cluster.replication.operations import in_chunks
 from cache.cluster.replication.ownership import Ownership
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.replication.transit import TRANSIT_MAX, expiring_keys, is_expiring
+from cache.cluster.wire.messages import NEVER
 from cache.cluster.wire.registry import Reply
 from cache.metrics import Metrics
 
@@ -44,8 +45,8 @@ URGENT: Final = 8
 Newer = Callable[[Ownership, Sequence[EntryRecord], Sequence[OperationRecord], float], object]
 """Receives a holder's later versions, and the instant at which the request was sent."""
 
-_Sent = tuple[float, CopyEntries, asyncio.Future[Reply]]
-"""The instant at which a chunk was sent, the chunk, and its response."""
+_Sent = tuple[float, CopyEntries | None, asyncio.Future[Reply]]
+"""The instant at which a chunk was sent, the chunk unless none of its entries expires, and its response."""
 
 
 class Window:
@@ -132,11 +133,11 @@ class Copier:
     async def send(
         self,
         ownership: Ownership,
-        keys: Mapping[str, list[bytes]],
+        keys: Mapping[str, list[bytes]] | None,
         address: Address,
         round_trip: float,
     ) -> None:
-        """Send entries, with their times to live shortened by `round_trip` seconds.
+        """Send the entries of `keys`, or all for None. Their times to live lose `round_trip` seconds.
 
         Entries of a delayed chunk are resent. After two delays in a row, the shorter one replaces
         `round_trip`. A single delay may be a stall, and subtracting it would end leases early.
@@ -148,7 +149,7 @@ class Copier:
         late: dict[Key, None] = {}
         before = round_trip
         try:
-            while keys:
+            while keys is None or keys:
                 late = {}
                 slowest = await self._send_once(ownership, keys, address, round_trip, late)
                 round_trip, before = min(before, slowest), slowest
@@ -159,7 +160,7 @@ class Copier:
     async def _send_once(
         self,
         ownership: Ownership,
-        keys: Mapping[str, list[bytes]],
+        keys: Mapping[str, list[bytes]] | None,
         address: Address,
         round_trip: float,
         late: dict[Key, None],
@@ -173,7 +174,7 @@ class Copier:
         window = self._window_to(address, ownership)
         cutter = Cutter(ownership.replica, keys, self._replication.config.chunk_bytes)
         try:
-            while True:
+            while not cutter.is_done:
                 await window.open()
                 now = self._clock.monotonic()
                 message = cutter.cut(ownership.partition, ownership.epoch, now + round_trip)
@@ -184,8 +185,10 @@ class Copier:
                     address, message, timeout=window.timeout(cutter.size_bytes)
                 )
                 window.add(cutter.size_bytes, call)
-                sent.append((now, message, call))
                 self._keys_sent.add(len(message.keys))
+                if message.ttls == [NEVER]:
+                    message = None  # Freeing it costs less while the processor still caches it.
+                sent.append((now, message, call))
                 if len(sent) >= window.chunks:
                     slowest = max(slowest, await self._confirmed(ownership, sent, round_trip, late))
             while sent:
@@ -194,7 +197,8 @@ class Copier:
             for _, message, call in sent:
                 if not call.cancel() and not call.cancelled():
                     call.exception()  # Prevents asyncio's warning.
-                late.update(dict.fromkeys(expiring_keys(message)))
+                if message is not None:
+                    late.update(dict.fromkeys(expiring_keys(message)))
         return slowest
 
     def _window_to(self, address: Address, ownership: Ownership) -> Window:
@@ -202,7 +206,9 @@ class Copier:
         config = self._replication.config
         is_urgent = len(ownership.row.replicas) < config.replica_count
         chunks = config.chunk_window * (URGENT if is_urgent else 1)
-        return self._windows.setdefault((address, is_urgent), Window(chunks, config.chunk_bytes))
+        if (address, is_urgent) not in self._windows:
+            self._windows[address, is_urgent] = Window(chunks, config.chunk_bytes)
+        return self._windows[address, is_urgent]
 
     async def send_operations(self, ownership: Ownership, address: Address) -> None:
         """Send the records of operations that callers may retry. A replica is incomplete without them.
@@ -237,7 +243,7 @@ class Copier:
         assert isinstance(answer, Replicated)
         seconds = self._clock.monotonic() - sent_at
         is_late = seconds > round_trip + TRANSIT_MAX
-        if is_late:
+        if is_late and message is not None:
             late.update(dict.fromkeys(expiring_keys(message)))
         if is_late and any(is_expiring(one.value, one.ttl) for one in answer.newer):
             late.update(dict.fromkeys((one.map, one.key) for one in answer.newer))

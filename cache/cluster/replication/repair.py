@@ -86,6 +86,9 @@ SETTLES_AT_ONCE: Final = 16
 FETCH_KEYS_FIRST: Final = 256
 """Keys in the first request of a fetch. Each later one has twice as many as the last reply covered."""
 
+STARTS_AT_ONCE: Final = 8
+"""Partitions whose bring-up starts in one turn of the event loop."""
+
 DIGEST_BATCH: Final = 128
 """Partitions compared by one message."""
 
@@ -199,8 +202,11 @@ class Repair:
             for ownership in batch:
                 ownership.deactivate(holder)
             return
-        copies = [self._complete_one(holder, address, one, unequal.get(one)) for one in batch]
-        await asyncio.gather(*copies)
+        async with asyncio.TaskGroup() as group:
+            for count, one in enumerate(batch, 1):
+                group.create_task(self._complete_one(holder, address, one, unequal.get(one)))
+                if count % STARTS_AT_ONCE == 0:
+                    await asyncio.sleep(0)  # Let requests run.
         await self._report(holder)
 
     async def _complete_one(
@@ -343,7 +349,7 @@ class Repair:
                 self._delayed_ttls.note(partition, address, late)
                 raise
             if found.is_empty:
-                await send(ownership, replica.everything(), address, round_trip)
+                await send(ownership, None, address, round_trip)
             for batch in buckets:
                 theirs = await self._versions(partition, batch, address)
                 mine = replica.versions(batch)

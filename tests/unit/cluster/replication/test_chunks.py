@@ -190,3 +190,16 @@ def test_one_for_all_is_as_one_for_each(values: list[bytes | None], ttl: float) 
     )
 
     assert each == entries_of(values, hlcs, [7], [ttl], now=5.0, tombstone_lifetime=LIFETIME)
+
+
+def test_all_keys_are_listed_at_the_first_cut() -> None:
+    """The cutter knows of its end without a further cut, for which a transfer would have to wait."""
+    entry = Entry(b"v", 1, 1, math.inf)
+    replica = copy_of({("m", b"a"): entry})
+    cutter = Cutter(replica, None, CHUNK)
+    replica.apply("m", b"b", entry)
+
+    was_done, message = cutter.is_done, cutter.cut(1, 2, 0.0)
+
+    assert message is not None
+    assert (False, [b"a", b"b"], True) == (was_done, message.keys, cutter.is_done)
