@@ -20,6 +20,8 @@ SWEEP_LIMIT: Final = 512
 """Approximate number of entries expired in one iteration of the event loop: a millisecond of work."""
 KEPT_WORK: Final = 16
 """Number of operation records that take as long to check as one entry takes to expire."""
+REPLICA_WORK: Final = 4
+"""Cost of visiting a replica in expired entries, even if it has nothing to expire."""
 IDLE_WORK: Final = 4
 """Cost of an idle entry in expired entries. It is higher because the removal is replicated."""
 
@@ -76,6 +78,9 @@ class Upkeep:
                 replication.callers.turn()
             worked = 0
             for partition, replica in list(replication.copies.items()):
+                if replication.copies.get(partition) is not replica:
+                    continue  # It was dropped while this task yielded, and its memory no longer counts.
+                worked += REPLICA_WORK
                 if replica.operations.recent or replica.operations.before:  # Most have none.
                     worked += len(replica.operations) // KEPT_WORK
                     replica.operations.forget_over(replication.callers)
@@ -85,7 +90,7 @@ class Upkeep:
                 if replica.bookkeeping:
                     worked += self._end_idle(partition, replica, now)
                 names = tuple(replica.bookkeeping)  # The sweep forgets empty maps.
-                while True:
+                while replication.copies.get(partition) is replica:
                     expired, _, looked = replica.sweep(now, SWEEP_LIMIT)
                     self._expired.add(expired)
                     worked += looked
