@@ -281,7 +281,8 @@ class Holder:
         self._check_partition(message.partition)
         self._replication.comparisons[message.partition] += 1
         replica = self._replication.copy_of(message.partition)
-        return Buckets(digests=replica.bucket_digests(), entry_count=replica.entry_count)
+        is_equal = message.equal_to == (replica.entry_count, replica.digest())
+        return Buckets([] if is_equal else replica.bucket_digests(), replica.entry_count)
 
     def _on_fetch_versions(self, message: FetchVersions, peer: Peer) -> Reply:
         self._check_partition(message.partition)

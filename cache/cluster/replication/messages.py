@@ -161,6 +161,8 @@ class FetchBuckets(WireMessage, frozen=True, tag=44):
     """Requests the bucket digests of one partition. Answered by `Buckets`."""
 
     partition: int
+    equal_to: tuple[int, int] | None = None
+    """The sender's entry count and digest. An equal replica returns no buckets, and so reads no entry."""
 
 
 class Buckets(WireMessage, frozen=True, tag=45):

@@ -107,6 +107,8 @@ class Repair:
         self._rpc = replication.rpc
         self._scope = replication.scope
         self._slots = asyncio.Semaphore(self._config.migration_parallelism)
+        self._summing = asyncio.Lock()
+        """Lets each turn of the event loop sum the buckets of one replica, because that reads every entry."""
         self._copier = Copier(replication, metrics, self._merge)
         self._bringing_up: dict[MemberId, float] = {}
         """For each joining member that this one fills: when complete replicas were last reported."""
@@ -363,9 +365,18 @@ class Repair:
         self, partition: int, replica: PartitionReplica, address: Address
     ) -> list[list[int]]:
         """Return the buckets in which the replica at `address` differs, in batches for `_versions`."""
-        answer = await self._measure(address, FetchBuckets(partition=partition), CALL_TIMEOUT)
+        message = FetchBuckets(partition, (replica.entry_count, replica.digest()))
+        answer = await self._measure(address, message, CALL_TIMEOUT)
         assert isinstance(answer, Buckets)
-        pairs = zip(replica.bucket_digests(), answer.digests, strict=False)
+        if not answer.digests:
+            if message.equal_to == (replica.entry_count, replica.digest()):
+                return []
+            # A write has arrived here meanwhile, and the other replica may lack it.
+            answer = await self._measure(address, FetchBuckets(partition), CALL_TIMEOUT)
+            assert isinstance(answer, Buckets)
+        async with self._summing:
+            await asyncio.sleep(0)
+            pairs = zip(replica.bucket_digests(), answer.digests, strict=False)
         buckets = [bucket for bucket, (mine, theirs) in enumerate(pairs) if mine != theirs]
         return list(batches(buckets, max(replica.entry_count, answer.entry_count)))
 

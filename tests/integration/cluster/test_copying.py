@@ -23,6 +23,7 @@ from cache.cluster.replication.messages import (
     OperationRecord,
     Replicated,
 )
+from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.transit import RoundTrips
 from cache.cluster.transport.rpc import Peer, RpcEndpoint
 from cache.cluster.wire.messages import NEVER
@@ -240,6 +241,62 @@ async def test_an_empty_copy_is_asked_nothing_more(cluster: TestCluster) -> None
     assert sent[FetchDigests] > 0
     assert 16 == sent[CopyEntries]
     assert (0, 0) == (sent[FetchBuckets], sent[FetchVersions])
+
+
+@cluster_test("simulated", size=1, replica_count=1, partition_count=8)
+async def test_an_equal_orphan_is_dropped_without_reading_its_entries(cluster: TestCluster) -> None:
+    """Summing the buckets of each moved partition would delay the requests of both members."""
+    await cluster.member(0).map("users").set_many({f"k{n}": n for n in range(100)})
+    copies = node_of(cluster, 0)._services.replication.copies
+
+    with patch.object(PartitionReplica, "bucket_digests", return_value=[]) as summed:
+        await cluster.add_member()
+        await cluster.wait_for_convergence(2)
+        await cluster.sleep(2.0)
+
+    assert (4, 0) == (len(copies), summed.call_count)
+
+
+@cluster_test("simulated", size=2, replica_count=1, partition_count=8)
+async def test_a_write_that_reaches_an_equal_orphan_is_offered(cluster: TestCluster) -> None:
+    """The replicas are equal when the request leaves, and differ when its response arrives."""
+    owner, stray = node_of(cluster, OWNER)._services, node_of(cluster, HOLDER)._services
+    partition, stamp = min(owner.replication.owned), owner.replication.stamp()
+    first, late = Entry(VALUE, stamp, 1, math.inf), Entry(VALUE, stamp + 1, 1, math.inf)
+    owner.replication.copy_of(partition).apply("users", KEYS[0], first)
+    call = RpcEndpoint.call
+
+    def overtaken(
+        rpc: RpcEndpoint, to: Address, request: Request, **options: Any
+    ) -> asyncio.Future[Reply]:
+        if isinstance(request, FetchBuckets):
+            stray.replication.copy_of(partition).apply("users", KEYS[1], late)
+        return call(rpc, to, request, **options)
+
+    with patch.object(RpcEndpoint, "call", overtaken):
+        stray.replication.copy_of(partition).apply("users", KEYS[0], first)
+        await cluster.sleep(3.0)
+
+    assert KEYS[:2] == list(owner.replication.copies[partition].entries("users"))
+
+
+@cluster_test("simulated", size=1, partition_count=8)
+async def test_a_replica_that_is_dropped_during_a_sweep_is_skipped(cluster: TestCluster) -> None:
+    """The sweep yields, and expiring the entries of a dropped replica would free their memory twice."""
+    await cluster.member(0).map("users").set_many({f"k{n}": n for n in range(50)}, ttl=0.01)
+    replication = node_of(cluster, 0)._services.replication
+    sweep = PartitionReplica.sweep
+
+    def dropping(replica: PartitionReplica, now: float, limit: int) -> tuple[int, int, int]:
+        result = sweep(replica, now, limit)
+        for partition in list(replication.copies) if result[0] else ():
+            replication.drop_copy(partition)
+        return result
+
+    with patch.object(PartitionReplica, "sweep", dropping):
+        await cluster.sleep(3.0)
+
+    assert ({}, 0) == (replication.copies, replication.budget.usage.bytes)
 
 
 @cluster_test("simulated", size=2, replica_count=2, partition_count=8, anti_entropy_interval=1.0)
