@@ -191,13 +191,17 @@ class Member:
         """Wait until copying of partitions starts and finishes; return both instants."""
         now = asyncio.get_running_loop().time
         began: float | None = None
+        checked = (
+            None  # Checking all rows at each poll would delay the reads that are being measured.
+        )
         while True:
-            rows = self._node.partition_table().rows
-            if began is None and any(row.joining for row in rows):
-                began = now()
-            whole = all(len(row.replicas) == copies and not row.joining for row in rows)
-            if began is not None and whole:
-                return [began, now()]
+            if (table := self._node.partition_table()) is not checked:
+                checked, rows = table, dict.fromkeys(table.rows)
+                if began is None and any(row.joining for row in rows):
+                    began = now()
+                whole = all(len(row.replicas) == copies and not row.joining for row in rows)
+                if began is not None and whole:
+                    return [began, now()]
             await asyncio.sleep(POLL_INTERVAL)
 
 

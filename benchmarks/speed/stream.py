@@ -2,8 +2,9 @@
 
 One member holds all keys, and a second one joins and receives a replica of each. "Flat out" uses chunks of
 256 KiB, two in flight, and 64 of 128 partitions at once. With the defaults of `ClusterConfig`, a client reads
-sequentially from the sending member. Rates count keys and values. The baseline sends bare chunks of 16 KiB,
-four in flight, between two processes over the same kind of socket.
+sequentially from the keys' owners. Every partition then lacks a replica, so it is copied urgently. A further
+row keeps one replica of each key, so that the join only moves partitions. Rates count keys and values. The
+baseline sends bare chunks of 16 KiB, four in flight, between two processes over the same kind of socket.
 """
 
 from __future__ import annotations
@@ -58,7 +59,8 @@ async def measure(report: Report) -> None:
         report.note(bar, rates)
         bar = Bar(f"rebalance, {size}-byte values, flat out, of bare chunks", None)
         report.note(bar, ratios(rates, raw))
-    await _felt(report, rounds)
+    await _felt(report, rounds, replica_count=2)
+    await _felt(report, rounds, replica_count=1)
 
 
 async def _raw_rate() -> float:
@@ -77,7 +79,7 @@ async def _raw_rate() -> float:
 async def _holder(stack: AsyncExitStack, **settings: Any) -> Worker:
     """Start a member. `settings` are fields of `ClusterConfig`."""
     common: dict[str, Any] = {"cluster_name": "workers", "secret": SECRET, "replica_count": 2}
-    return await start_worker(stack, "member", placement="free", index=1, **common, **settings)
+    return await start_worker(stack, "member", placement="free", index=1, **common | settings)
 
 
 async def _joined(
@@ -86,7 +88,8 @@ async def _joined(
     **settings: Any,  # Any: fields of ClusterConfig
 ) -> tuple[float, float]:
     """Join a member; return the instants at which copying started and finished."""
-    watching = asyncio.ensure_future(holder.order("stream", copies=2))
+    copies = settings.get("replica_count", 2)
+    watching = asyncio.ensure_future(holder.order("stream", copies=copies))
     try:
         await _holder(stack, peers=[holder.ready["address"]], **settings)
         began, ended = await watching
@@ -106,21 +109,21 @@ async def _flat_out(rounds: int, size: int, count: int) -> list[float]:
     return rates
 
 
-async def _felt(report: Report, rounds: int) -> None:
+async def _felt(report: Report, rounds: int, *, replica_count: int) -> None:
     size, count, _ = SIZES[0]
     quiet: list[float] = []
     busy: list[float] = []
     rates: list[float] = []
     for _ in range(rounds):
         async with AsyncExitStack() as stack:
-            holder = await _holder(stack)
+            holder = await _holder(stack, replica_count=replica_count)
             sent = await holder.order("fill", count=count, size=size)
             reader = await stack.enter_async_context(reader_of([holder.ready["address"]]))
             idle = await _read(reader, IDLE_SECONDS)
             reads = Reads(reader)
             reading = asyncio.ensure_future(reads.run())
             try:
-                began, ended = await _joined(stack, holder)
+                began, ended = await _joined(stack, holder, replica_count=replica_count)
                 if reading.done():  # The task only finishes early if a read failed.
                     reading.result()
             finally:
@@ -128,10 +131,13 @@ async def _felt(report: Report, rounds: int) -> None:
             quiet.append(percentile(idle, 0.99))
             busy.append(percentile(reads.between(began, ended), 0.99))
             rates.append(sent / (ended - began) / MEGA)
-    report.note(Bar("rebalance, 100-byte values, default settings", None, "MB/s"), rates)
-    report.note(Bar("p99 of a get at rest", None, "µs"), [1e6 * value for value in quiet])
-    limit = 2.0 if accelerated else 3.0
-    bar = Bar("p99 of a get while partitions are copied, of its p99 at rest", limit, is_least=False)
+    if replica_count > 1:
+        report.note(Bar("rebalance, 100-byte values, default settings", None, "MB/s"), rates)
+        report.note(Bar("p99 of a get at rest", None, "µs"), [1e6 * value for value in quiet])
+    verb, limit = "copied" if replica_count > 1 else "moved", 2.0 if accelerated else 3.0
+    bar = Bar(
+        f"p99 of a get while partitions are {verb}, of its p99 at rest", limit, is_least=False
+    )
     report.note(bar, ratios(busy, quiet))
 
 
