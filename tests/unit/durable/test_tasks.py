@@ -1205,6 +1205,16 @@ def test_the_timeout_of_a_blocking_wait_names_the_run() -> None:
     assert "run a has not ended within timeout=0 s; it goes on" == str(raised.value)
 
 
+def test_a_blocking_wait_without_time_returns_the_result_of_a_finished_run() -> None:
+    app = App("local://")
+    job = app.task(lambda: 7, name="job")
+
+    with SyncApp(app) as jobs:
+        run = jobs.submit(job)
+
+        assert (7, 7) == (run.result(), run.result(0))
+
+
 def test_an_async_task_can_be_called_with_step_like_a_blocking_one() -> None:
     app = App("local://")
 
