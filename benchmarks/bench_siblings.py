@@ -2,7 +2,7 @@
 
 Two clusters of two processes differ only in discovery: `Siblings` uses Unix sockets, and `peers` uses TCP.
 This process is a member of both and generates the load. All processes run on uvloop. Rounds alternate, and
-values have 100 bytes and one replica.
+values have 100 bytes and one replica. Shared memory is off, so that every read uses a socket.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from benchmarks.support import Contender, compete, pin, print_table, run, write_json
-from cache.cluster import ClusterConfig, Node, Siblings
+from cache.cluster import ClusterConfig, LimitsConfig, Node, Siblings
 from cache.cluster.maps.map import DistributedMap
 
 if TYPE_CHECKING:
@@ -37,7 +37,8 @@ def config_of(found_by: str) -> ClusterConfig:
         how: dict[str, Any] = {"discovery": Siblings("bench", where)}  # Any: field values
     else:
         how = {"peers": (where,) if where else (), "secret": "benchmark"}
-    return ClusterConfig.local(replica_count=1, leave_timeout=1.0, **how)
+    limits = LimitsConfig(shared_bytes_max=1)
+    return ClusterConfig.local(replica_count=1, leave_timeout=1.0, limits=limits, **how)
 
 
 async def serve(found_by: str) -> int:
