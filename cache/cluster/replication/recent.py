@@ -38,7 +38,7 @@ TEXT: Final = b"s"
 
 
 class RecentReads:
-    """Caches decoded values of the keys that one member owns.
+    """Caches decoded values of the keys that one member owns, and withdraws their cells from shared memory.
 
     Args:
         limit: approximate bytes. Reaching the limit clears the cache, which `forgotten` counts.
@@ -111,7 +111,7 @@ class RecentReads:
         return True
 
     def forget(self, map_name: str, key: bytes, entry: Entry) -> None:
-        """Remove the value of a key whose entry is about to be replaced or removed."""
+        """Remove the value and the cell of a key whose entry is about to be replaced or removed."""
         if self.cells is not None:
             self.cells.withdraw(map_name, key)
         values, raw = self._maps.get(map_name), entry.value
@@ -131,7 +131,7 @@ class RecentReads:
         self.clear()
 
     def clear(self) -> None:
-        """Remove all values."""
+        """Remove all values. The cells stay valid."""
         for values in self._maps.values():
             values.clear()
         self.size_bytes = 0

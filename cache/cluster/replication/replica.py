@@ -123,7 +123,7 @@ class PartitionReplica:
         self.size_bytes = 0
         """Bytes of keys and values."""
         self.recent: RecentReads | None = None
-        """The cache of decoded values. A value is removed from it before its entry is replaced."""
+        """Set while an entry may be cached or in shared memory. Call its `forget` before an entry changes."""
         self.pending: Sized = ()
         """The owner's unconfirmed writes. While there are any, reads take the path that can wait."""
         self.listener: Listener | None = None
@@ -673,7 +673,8 @@ def apply_plain(
 ) -> Entry | Literal[False] | None:
     """Do what `replica.apply` does, if a value is new or replaces one with an earlier timestamp.
 
-    `hasher(key, seed)` is the key's hash in the digest.
+    `hasher(key, seed)` is the key's hash in the digest. `native/writes.c` also inlines `_count` and
+    `Digest.replace`, and uses their attributes by name.
 
     Returns:
         The replaced entry, or None for a new key. False means that nothing has changed, and the caller has to

@@ -34,7 +34,7 @@ RETRY_MAX: Final = 60.0
 
 
 class SharedReader:
-    """Knows the cells of each partition that a sibling owns."""
+    """Maps the memory of each sibling, and lists it by partition for `MapAccess`, which reads it."""
 
     def __init__(
         self,
