@@ -1,4 +1,4 @@
-/* The twin of cache.clock.instants. Its clock parses no arguments, which halves the cost of a reading. */
+/* The twin of cache.clock.instants. Its clock parses no arguments, which makes a reading cheaper. */
 #include "core.h"
 
 #include <time.h>

@@ -139,9 +139,8 @@ class Schedules:
         try:
             await call_function(spec, (), {}, self._workplace.threads)
         except Exception as error:
-            with suppress(
-                Exception
-            ):  # `logging` reads attributes of the exception, which may raise.
+            # `logging` reads attributes of the exception, which may raise.
+            with suppress(Exception):
                 logger.exception("durable.singleton_failed name=%s", spec.name)
             return str(Failure.of(error))
         return None
