@@ -193,7 +193,9 @@ class Repair:
     async def _complete(self, holder: MemberId, batch: Sequence[Ownership]) -> None:
         """Fill the replicas of `holder` for a batch of partitions, as far as it responds."""
         address = self._replication.address_of(holder)
-        if address is None:
+        # A table may have withdrawn `holder` during an earlier batch. It would then get writes for ever.
+        batch = [ownership for ownership in batch if holder in ownership.row.joining]
+        if address is None or not batch:
             return
         for ownership in batch:
             ownership.activate(holder)

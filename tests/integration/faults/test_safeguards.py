@@ -614,3 +614,20 @@ async def test_a_stray_copy_that_an_owner_asked_for_stays(cluster: TestCluster) 
         return partition in node._services.replication.copies
 
     assert await run_on(cluster, stray, offer_while_asked)
+
+
+@cluster_test("simulated", size=3, partition_count=8, replica_count=2)
+async def test_a_batch_from_an_earlier_table_adds_no_holder(cluster: TestCluster) -> None:
+    """A table may withdraw a joining member while an earlier batch of its partitions is copied."""
+    partition, owner, holder = await _placed(cluster)
+    (stranger,) = {0, 1, 2} - {owner, holder}
+    services = node_of(cluster, owner)._services
+    batch = [services.replication.owned[partition]]
+
+    await run_on(
+        cluster, owner, lambda: services.repair._complete(node_of(cluster, stranger).id, batch)
+    )
+    await cluster.member(0).map("users").set(KEY, 2)
+
+    assert [node_of(cluster, holder).id] == list(batch[0].holders)
+    assert {owner, holder} == set(await cluster.copies("users", KEY))
