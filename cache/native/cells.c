@@ -158,7 +158,8 @@ reader_new(PyTypeObject *type, PyObject *args, PyObject *kwargs)
         Py_XDECREF(reader);
         return NULL;
     }
-    if ((uintptr_t)reader->memory.buf % WORD != 0) {
+    /* An empty buffer may have any address. */
+    if (reader->memory.len > 0 && (uintptr_t)reader->memory.buf % WORD != 0) {
         Py_DECREF(reader);
         return PyErr_Format(PyExc_ValueError, "the memory must begin at a whole word");
     }
