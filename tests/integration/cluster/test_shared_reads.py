@@ -463,13 +463,13 @@ async def test_a_handle_with_a_near_cache_reads_no_shared_memory(team: Siblings)
 async def test_a_stopping_owner_ends_its_lease_first(team: Siblings) -> None:
     """The later steps of a stop may wait, so the memory does not depend on them."""
     await team.share()
-    owner, cells = node_of(team.cluster, team.owner), team.node._services.shared_reader.cells
-    reader = cells[team.partition]
-    assert reader is not None
+    owner = node_of(team.cluster, team.owner)
+    writer = owner._services.map_owner.shared._cells
+    assert writer is not None
 
     await run_on(team.cluster, team.owner, owner._stop_services)
 
-    assert 0 == reader._words[LEASE] >> TERM_BITS
+    assert 0 == writer._words[LEASE] >> TERM_BITS
 
 
 @among_siblings()
