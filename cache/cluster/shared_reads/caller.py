@@ -21,6 +21,7 @@ from cache.cluster.shared_reads.cells import CellReader
 from cache.cluster.shared_reads.messages import TOKEN_BYTES, ShareMemory
 from cache.errors import CacheError
 from cache.metrics import Metrics
+from cache.retries import doubled
 
 logger = logging.getLogger(__name__)
 
@@ -59,8 +60,8 @@ class SharedReader:
         self.misses = metrics.counter("shared.misses")
         self._failures = metrics.counter("shared.failures")
         self._attached: dict[MemberId, CellReader] = {}
-        self._retries: dict[MemberId, tuple[float, float]] = {}
-        """By sibling: the instant of the next attempt, and the pause before it."""
+        self._retries: dict[MemberId, tuple[float, int]] = {}
+        """By sibling: the instant of the next attempt, and the number of failed ones."""
         metrics.gauge("shared.owners", lambda: len(self._attached))
 
     def start(self) -> None:
@@ -120,11 +121,11 @@ class SharedReader:
                 cells = CellReader(*inbox.receive())
         except (CacheError, OSError) as error:
             self._failures.add()
-            earlier = self._retries.get(sibling.id)
-            if earlier is None:
+            failures = self._retries.get(sibling.id, (0.0, 0))[1] + 1
+            if failures == 1:
                 logger.info("shared.unavailable member=%s: %s", sibling.id, error)
-            pause = RETRY_FIRST if earlier is None else min(2 * earlier[1], RETRY_MAX)
-            self._retries[sibling.id] = (replication.clock.monotonic() + pause, pause)
+            pause = doubled(RETRY_FIRST, failures, longest=RETRY_MAX)
+            self._retries[sibling.id] = (replication.clock.monotonic() + pause, failures)
             return
         if self.is_on:
             self._attached[sibling.id] = cells
