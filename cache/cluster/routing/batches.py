@@ -25,9 +25,8 @@ from cache.cluster.wire.messages import CODE_INDETERMINATE, CODE_UNAVAILABLE, NE
 from cache.errors import CacheError, IndeterminateError, RemoteProtocolError
 from cache.keys import K
 
-SharedValues = Callable[
-    [MemberId | None, Columns[Any]], list[bytes] | None
-]  # Any: the type of the keys
+# Any: the type of the keys
+SharedValues = Callable[[MemberId | None, Columns[Any]], list[bytes] | None]
 """Reads the keys of one owner without a request; see `MapAccess.shared_values`."""
 
 
