@@ -194,7 +194,10 @@ class ClusterClient:
             self._maps.set_read_through(view.read_through)
 
     async def close(self) -> None:
-        """Close all connections; calls under way fail with `ClosedError`. Idempotent."""
+        """Close all connections. Idempotent.
+
+        A write that may have been applied raises `IndeterminateError`, and any other call `ClosedError`.
+        """
         if self._state in ("closed", "forked"):
             return
         if self._state != "new":

@@ -12,19 +12,13 @@ from typing import Any
 
 from cache.cluster.ids import MemberId
 from cache.cluster.maps.messages import Pipelined, PipelineReplies
-from cache.cluster.routing.outcomes import ALONE_MAX, each, uncertain
+from cache.cluster.routing.outcomes import ALONE_MAX, NOT_APPLIED, each, uncertain
 from cache.cluster.routing.router import RETRIED, Router
 from cache.cluster.transport.failures import failure_to_exception
 from cache.cluster.wire.encoding import decode_reply, encode_message
 from cache.cluster.wire.messages import Failure
 from cache.cluster.wire.registry import Reply
-from cache.errors import (
-    CacheError,
-    ClosedError,
-    IndeterminateError,
-    RejectedError,
-    UnavailableError,
-)
+from cache.errors import CacheError, IndeterminateError, UnavailableError
 from cache.keys import Key
 
 
@@ -93,7 +87,7 @@ class Delivery:
                 call.outcome = await self._router.call_owner(message.partition, message, deadline)
             except CacheError as error:
                 self._fail(call, error)
-                if isinstance(error, RejectedError | ClosedError):
+                if isinstance(error, NOT_APPLIED):
                     continue  # `Router.check` may have raised it, and that applies to batches, too.
             if batch := self._take(queue, size):
                 await self.attempt(batch, deadline)

@@ -10,13 +10,12 @@ from typing import Any
 from cache.cluster.ids import MemberId
 from cache.cluster.maps.messages import Counted
 from cache.cluster.queries.messages import EntriesPage
-from cache.cluster.routing.outcomes import BATCH_SHARE
+from cache.cluster.routing.outcomes import BATCH_SHARE, NOT_APPLIED
 from cache.cluster.routing.router import Router
 from cache.cluster.wire.registry import Reply
 from cache.errors import (
     CacheError,
     IndeterminateError,
-    RejectedError,
     RemoteProtocolError,
     StoreError,
     UnavailableError,
@@ -75,7 +74,7 @@ class FanOut:
                 progress,
                 share=BATCH_SHARE,
             )
-        except RejectedError as error:
+        except NOT_APPLIED as error:
             if not progress.is_any:
                 raise
             text = f"{what}: some keys were removed, or may have been; then: {error}"

@@ -9,6 +9,7 @@ from typing import Final, TypeVar
 from cache.errors import (
     BatchError,
     CacheError,
+    ClosedError,
     IndeterminateError,
     OperationTimeoutError,
     RejectedError,
@@ -27,6 +28,9 @@ BATCH_SHARE: Final = 0.5
 
 NAMED_MAX: Final = 3
 """Maximum number of keys in an error message."""
+
+NOT_APPLIED: Final = (RejectedError, ClosedError)
+"""Errors of an attempt without effect. They may be raised only if no earlier attempt can have had one."""
 
 
 async def each(keys: Collection[H], do: Callable[[H], Awaitable[T]]) -> dict[H, T | CacheError]:
@@ -60,7 +64,7 @@ def gave_up(unknown: IndeterminateError | None, last: CacheError, seconds: float
 
 def uncertain(key: Key, error: CacheError) -> CacheError:
     """Turn a rejection into `IndeterminateError`, for a key whose batch got no response earlier."""
-    if not isinstance(error, RejectedError):
+    if not isinstance(error, NOT_APPLIED):
         return error
     return IndeterminateError(f"the batch with {key!r} was not confirmed; then: {error}")
 

@@ -25,7 +25,7 @@ from cache.cluster.owner.answers import Answer, confirmed
 from cache.cluster.partitions.table import Table
 from cache.cluster.replication.operations import LOWEST_INTERVAL, OperationIds
 from cache.cluster.routing.gather import Reads, Sets
-from cache.cluster.routing.outcomes import gave_up
+from cache.cluster.routing.outcomes import NOT_APPLIED, gave_up
 from cache.cluster.routing.routes import Route, routes_of
 from cache.cluster.routing.site import Site, TableSource
 from cache.cluster.shared_reads.caller import SharedReader
@@ -38,7 +38,6 @@ from cache.errors import (
     IndeterminateError,
     NotOwnerError,
     OverloadedError,
-    RejectedError,
     UnavailableError,
 )
 from cache.metrics import Metrics
@@ -475,7 +474,7 @@ class Router:
                     return await ask(max(ATTEMPT_MIN, remaining))
                 except RETRIED as error:
                     last = error
-                except RejectedError as error:
+                except NOT_APPLIED as error:
                     if unknown is None:
                         raise
                     # This attempt was rejected, but an earlier one may have been applied.
@@ -505,7 +504,7 @@ class Router:
 
     async def _refresh(self, deadline: float) -> None:
         """Fetch the table, but stop waiting for the coordinator at `deadline`."""
-        with suppress(TimeoutError):
+        with suppress(TimeoutError, ClosedError):  # The next attempt reports a close.
             async with asyncio.timeout(max(0.0, deadline - self.clock.monotonic())):
                 await self._tables.refresh()
 

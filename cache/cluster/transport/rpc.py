@@ -31,7 +31,13 @@ from cache.cluster.transport.messages import Hello, Traced
 from cache.cluster.transport.tunnel import relay
 from cache.cluster.wire.encoding import decode_request
 from cache.cluster.wire.registry import Notice, Reply, Request
-from cache.errors import CacheError, ClosedError, RemoteProtocolError, UnavailableError
+from cache.errors import (
+    CacheError,
+    ClosedError,
+    IndeterminateError,
+    RemoteProtocolError,
+    UnavailableError,
+)
 from cache.metrics import Metrics
 
 __all__ = ["Handler", "Peer", "RpcEndpoint"]
@@ -319,14 +325,17 @@ class RpcEndpoint:
                 self.disconnect(address)
 
     async def close(self) -> None:
-        """Fail every call with `ClosedError`, flush finished replies and close every stream. Idempotent."""
+        """Fail every call, flush finished replies and close every stream. Idempotent.
+
+        A call that was sent fails with `IndeterminateError`, and any other with `ClosedError`.
+        """
         self._closed = True
         self.detours.members = tuple
         if self._keepalive_timer is not None:
             self._keepalive_timer.cancel()
         self._stop_sweep()
         connections: list[Connection] = [*self._links.values(), *self._inbound]
-        ending = Ending("this endpoint was closed", sent=ClosedError, unsent=ClosedError)
+        ending = Ending("this endpoint was closed", sent=IndeterminateError, unsent=ClosedError)
         for connection in connections:
             connection.end(ending, flushing=True)
         if writing := [c.gone for c in connections if c.gone is not None]:

@@ -633,7 +633,9 @@ async def test_close_fails_calls_and_refuses_new_ones(endpoints: Endpoints) -> N
     await caller.rpc.close()
     await caller.rpc.close()
 
-    for call in (sent, unsent, caller.rpc.call(server.address, GET, timeout=5)):
+    with pytest.raises(IndeterminateError):
+        await sent
+    for call in (unsent, caller.rpc.call(server.address, GET, timeout=5)):
         with pytest.raises(ClosedError):
             await call
     await eventually(lambda: server.count("inbound_connections") == 0)
