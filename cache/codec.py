@@ -161,13 +161,13 @@ def encode_value(value: object) -> bytes:
         return RAW + value
     try:
         packed: bytes = msgpack.packb(value, strict_types=True)
-    except (TypeError, ValueError, OverflowError, RecursionError):
+    except (TypeError, ValueError, OverflowError, BufferError, RecursionError):
         pass
     else:
         return PACKED + packed
     try:
         return EXTENDED + pack(value)
-    except (TypeError, ValueError, OverflowError, RecursionError) as error:
+    except (TypeError, ValueError, OverflowError, BufferError, RecursionError) as error:
         raise CodecError(_explain(value, "$", 0) or f"value cannot be stored: {error}") from error
 
 
@@ -318,6 +318,6 @@ def _explain_scalar(value: object, path: str) -> str | None:
         pack(value)
     except UnicodeEncodeError:
         return f"{path}: text that is not valid Unicode"
-    except (TypeError, ValueError, OverflowError):
+    except (TypeError, ValueError, OverflowError, BufferError):
         return f"{path}: {type(value).__name__} {UNDECLARED}"
     return None

@@ -134,6 +134,7 @@ def test_bytes_are_stored_untouched(value: bytes) -> None:
         ({"a": {"b": {1j}}}, r"^\$\.a\.b\[0\]: complex"),
         (["ok", "\ud800"], r"^\$\[1\]: text that is not valid"),
         ({"a": {1j: 1}}, r"^\$\.a key 1j: complex"),
+        ([memoryview(b"abcd")[::2]], r"^\$\[0\]: memoryview"),
     ],
 )
 def test_what_cannot_be_stored_is_named_by_its_path(value: object, where: str) -> None:
