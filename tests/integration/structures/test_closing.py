@@ -39,7 +39,8 @@ def test_a_write_that_a_close_interrupts_is_indeterminate(caller: str) -> None:
                 return_exceptions=True,
             )
             read = asyncio.gather(site.map("warm").get_many(KEYS), return_exceptions=True)
-            await asyncio.sleep(0.05)
+            await asyncio.wait([writes], timeout=0.05)  # The time is virtual.
+            assert not writes.done()
             await site.abort()
 
             errors = await writes
