@@ -51,6 +51,7 @@ LIBRARIES: Final = [
     "msgpack",
     "msgspec",
     "xxhash",
+    "blake3",
     "uvloop",
     "redis",
     "hiredis",

@@ -220,9 +220,7 @@ int
 cells_exec(PyObject *module)
 {
     CoreState *state = core_state(module);
-    PyObject *xxhash = PyImport_ImportModule("xxhash");
-    state->cell_hasher = xxhash == NULL ? NULL : PyObject_GetAttrString(xxhash, "xxh3_64_intdigest");
-    Py_XDECREF(xxhash);
+    state->cell_hasher = import_from("xxhash", "xxh3_64_intdigest");
     PyObject *type = state->cell_hasher == NULL ? NULL : PyType_FromModuleAndSpec(module, &reader_spec, NULL);
     int result = type == NULL ? -1 : PyModule_AddType(module, (PyTypeObject *)type);
     Py_XDECREF(type);

@@ -18,6 +18,7 @@
 /* The objects that the module keeps. Every field is a strong reference, or NULL: _core.c visits and clears
  * them as an array. */
 typedef struct {
+    PyObject *blake3_type;
     PyObject *cell_hasher;
     PyTypeObject *entry_type;
     PyObject *readable_name;
@@ -58,6 +59,16 @@ as_double(PyObject *number, double *result)
 {
     *result = PyFloat_CheckExact(number) ? PyFloat_AS_DOUBLE(number) : PyFloat_AsDouble(number);
     return *result != -1.0 || !PyErr_Occurred();
+}
+
+/* Returns `name` of the module `source`, or NULL with an exception. */
+static inline PyObject *
+import_from(const char *source, const char *name)
+{
+    PyObject *module = PyImport_ImportModule(source);
+    PyObject *object = module == NULL ? NULL : PyObject_GetAttrString(module, name);
+    Py_XDECREF(module);
+    return object;
 }
 
 /* columns.c */

@@ -8,6 +8,7 @@
 #define TAG_BYTES BLAKE_DIGEST_BYTES
 #define RECORD_HEADER_BYTES (LENGTH_BYTES + TAG_BYTES)
 #define PAYLOAD_BYTES_MAX (128 * 1024)
+#define LARGE_BYTES 2048
 #define ENVELOPE_BYTES 9
 #define FRAME_HEADER_BYTES (LENGTH_BYTES + ENVELOPE_BYTES)
 
@@ -34,13 +35,11 @@ contents_of(PyObject *object)
 static PyObject *
 protocol_error(const char *format, unsigned long number)
 {
-    PyObject *errors = PyImport_ImportModule("cache.errors");
-    PyObject *kind = errors == NULL ? NULL : PyObject_GetAttrString(errors, "RemoteProtocolError");
+    PyObject *kind = import_from("cache.errors", "RemoteProtocolError");
     if (kind != NULL) {
         PyErr_Format(kind, format, number);
     }
     Py_XDECREF(kind);
-    Py_XDECREF(errors);
     return NULL;
 }
 
@@ -95,6 +94,32 @@ sealer_new(PyTypeObject *type, PyObject *args, PyObject *kwargs)
     return side_new(type, key, size, outer == Py_None ? NULL : outer);
 }
 
+/* Adds a record to the hash of a stream, and writes its tag. Returns false with an exception if that fails. */
+static bool
+hash_record(Side *self, Bytes length, Bytes payload, unsigned char *tag)
+{
+    Py_ssize_t size = read_uint32(length);
+    PyObject *digest = NULL;
+    if (size >= LARGE_BYTES) {
+        CoreState *state = PyType_GetModuleState(Py_TYPE(self));
+        PyObject *view = PyMemoryView_FromMemory((char *)payload, size, PyBUF_READ);
+        PyObject *hasher = view == NULL ? NULL : PyObject_CallOneArg(state->blake3_type, view);
+        digest = hasher == NULL ? NULL : PyObject_CallMethod(hasher, "digest", NULL);
+        Py_XDECREF(hasher);
+        Py_XDECREF(view);
+        if (digest == NULL || (payload = contents_of(digest)) == NULL) {
+            Py_XDECREF(digest);
+            return false;
+        }
+        size = PyBytes_GET_SIZE(digest);
+    }
+    blake_update(&self->hash, length, LENGTH_BYTES);
+    blake_update(&self->hash, payload, size);
+    blake_digest(&self->hash, tag);
+    Py_XDECREF(digest);
+    return true;
+}
+
 static PyObject *
 seal(Side *self, Bytes payload, size_t size)
 {
@@ -102,8 +127,9 @@ seal(Side *self, Bytes payload, size_t size)
     for (int i = 0; i < LENGTH_BYTES; i++) {
         header[i] = (unsigned char)(size >> 8 * (LENGTH_BYTES - 1 - i));
     }
-    blake_update(&self->hash, payload, size);
-    blake_digest(&self->hash, header + LENGTH_BYTES);
+    if (!hash_record(self, header, payload, header + LENGTH_BYTES)) {
+        return NULL;
+    }
     if (self->outer == NULL) {
         return PyBytes_FromStringAndSize((char *)header, sizeof(header));
     }
@@ -167,8 +193,9 @@ open_records(Side *self, Bytes *start, Bytes end)
             break;
         }
         unsigned char tag[TAG_BYTES];
-        blake_update(&self->hash, payload, length);
-        blake_digest(&self->hash, tag);
+        if (!hash_record(self, at, payload, tag)) {
+            return NULL;
+        }
         if (!are_equal_tags(tag, at + LENGTH_BYTES)) {
             return protocol_error("a record failed authentication", 0);
         }
@@ -296,6 +323,9 @@ static PyMethodDef stream_functions[] = {{"cut_frames", METHOD(cut_frames), METH
 int
 stream_exec(PyObject *module)
 {
+    if ((core_state(module)->blake3_type = import_from("blake3", "blake3")) == NULL) {
+        return -1;
+    }
     for (size_t i = 0; i < Py_ARRAY_LENGTH(side_specs); i++) {
         PyObject *type = PyType_FromModuleAndSpec(module, &side_specs[i], NULL);
         int status = type == NULL ? -1 : PyModule_AddType(module, (PyTypeObject *)type);

@@ -3,12 +3,12 @@
 A stream is cut into records:
 
     length   4 bytes, big endian: bytes of the payload
-    tag      16 bytes: keyed hash of all payloads that this side has sent so far, this one included
+    tag      16 bytes: keyed BLAKE2b of the lengths and payloads that this side has sent, up to this one
     payload  bytes of frames (`wire/frames.py`), cut anywhere
 
 Because a tag covers everything before it, a record that was changed, left out, repeated or moved does not
 verify. Each direction of each stream has a key of its own (`Handshake.stream_keys`). Nothing is
-encrypted. Pure, except for `is_of_same_user`.
+encrypted. A large payload enters the tag as its BLAKE3 digest. Pure, except for `is_of_same_user`.
 """
 
 from __future__ import annotations
@@ -21,6 +21,8 @@ import struct
 from collections.abc import Iterable, Iterator
 from typing import Final
 
+from blake3 import blake3
+
 from cache.errors import RemoteProtocolError
 from cache.native.choice import twin
 
@@ -31,6 +33,8 @@ HEADER_BYTES: Final = LENGTH_BYTES + TAG_BYTES
 PAYLOAD_BYTES_MAX: Final = 128 * 1024
 """Largest payload of a record. The receiver must buffer a whole payload before it can verify it."""
 
+LARGE_BYTES: Final = 2048
+"""Smallest payload that enters the tag as a digest. From this size on, BLAKE3 is faster than BLAKE2b."""
 
 CREDENTIALS: Final = struct.Struct("3i")
 """Linux's `struct ucred`: process, user and group of the other side of a Unix socket."""
@@ -47,6 +51,15 @@ def is_of_same_user(stream: socket.socket) -> bool:
     credentials = stream.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, CREDENTIALS.size)
     _, user, _ = CREDENTIALS.unpack(credentials)
     return bool(user == os.geteuid())
+
+
+def _hash_record(running: hashlib.blake2b, length: bytes, payload: bytes | memoryview) -> bytes:
+    """Add a record to the hash of a stream, and return its tag.
+
+    The length comes first, so that a digest cannot pass for a small payload.
+    """
+    running.update(length + (payload if len(payload) < LARGE_BYTES else blake3(payload).digest()))
+    return running.digest()
 
 
 @twin
@@ -66,8 +79,8 @@ class Sealer:
 
     def seal(self, payload: bytes | memoryview, /) -> bytes:
         """Return the record header to send before `payload`."""
-        self._hash.update(payload)
-        header = len(payload).to_bytes(LENGTH_BYTES, "big") + self._hash.digest()
+        length = len(payload).to_bytes(LENGTH_BYTES, "big")
+        header = length + _hash_record(self._hash, length, payload)
         if self._outer is None:
             return header
         return self._outer.seal(header) + header + self._outer.seal(payload)
@@ -113,7 +126,8 @@ class Opener:
         payloads: list[bytes] = []
         start, size, needed = 0, len(data), HEADER_BYTES
         while size - start >= HEADER_BYTES:
-            length = int.from_bytes(data[start : start + LENGTH_BYTES], "big")
+            raw_length = data[start : start + LENGTH_BYTES]
+            length = int.from_bytes(raw_length, "big")
             if not 0 < length <= PAYLOAD_BYTES_MAX:
                 raise RemoteProtocolError(f"a record of {length} bytes in an authenticated stream")
             end = start + HEADER_BYTES + length
@@ -121,9 +135,8 @@ class Opener:
                 needed = end - start
                 break
             payload = data[start + HEADER_BYTES : end]
-            self._hash.update(payload)
             tag = data[start + LENGTH_BYTES : start + HEADER_BYTES]
-            if not hmac.compare_digest(tag, self._hash.digest()):
+            if not hmac.compare_digest(tag, _hash_record(self._hash, raw_length, payload)):
                 raise RemoteProtocolError("a record failed authentication")
             payloads.append(payload)
             start = end
