@@ -11,8 +11,7 @@ import signal
 import sys
 import threading
 import time
-from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from types import ModuleType
 from typing import Final
@@ -95,11 +94,28 @@ def call_at_sigterm(leave: Callable[[], None]) -> bool:
     handler = signal.getsignal(signal.SIGTERM)
     server = getattr(handler, "__self__", None)
     if server is not None and hasattr(server, "_captured_signals"):
-        # uvicorn has no setting for this. Without a signal to raise again it returns, and `atexit` runs.
-        server._captured_signals = deque(maxlen=0)
+        server._captured_signals = _UvicornSignals(leave)  # uvicorn has no setting for this.
     elif handler is signal.SIG_DFL and threading.current_thread() is threading.main_thread():
         signal.signal(signal.SIGTERM, _SigtermHandler(leave))
     return signal.getsignal(signal.SIGTERM) is not signal.SIG_DFL
+
+
+class _UvicornSignals:
+    """Replaces the list of signals that uvicorn raises again after it has restored the previous handlers.
+
+    The list stays empty, so uvicorn returns and `atexit` runs. Reading it sets the handler for SIGTERM,
+    because a second one may follow: systemd signals all processes, and uvicorn's master signals its workers.
+    """
+
+    def __init__(self, leave: Callable[[], None]) -> None:
+        self._leave = leave
+
+    def append(self, _: int) -> None:
+        pass
+
+    def __reversed__(self) -> Iterator[int]:
+        call_at_sigterm(self._leave)
+        return iter(())
 
 
 class _SigtermHandler:
@@ -147,8 +163,12 @@ class _SigtermHandler:
                 spawn_from_signal(self._leave_and_exit)
                 return
             thread = threading.Thread(target=self._leave_and_exit, name="cache.exit")
-            thread.start()
-            thread.join(HANDLER_PATIENCE)
+            try:
+                thread.start()
+            except RuntimeError:  # Python 3.12 starts no thread once the interpreter exits.
+                self._leave_and_exit()
+            else:
+                thread.join(HANDLER_PATIENCE)
 
     def _leave_and_exit(self) -> None:
         try:

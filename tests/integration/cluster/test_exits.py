@@ -43,6 +43,27 @@ async def close(node, close=Node.close):
 Node.close = close
 """
 
+LEAVING: Final = """
+from cache.cluster import Node
+
+async def close(node, close=Node.close):
+    signal.pthread_kill(threading.main_thread().ident, signal.SIGTERM)
+    await close(node)
+    os._exit(7)
+
+Node.close = close
+"""
+
+NO_THREADS: Final = """
+import atexit
+
+def refuse(_):
+    raise RuntimeError("can't create new thread at interpreter shutdown")  # As Python 3.12 does.
+
+open_shop().incr("n")
+atexit.register(setattr, threading.Thread, "start", refuse)
+"""
+
 INTERRUPTED: Final = """
 import atexit
 from cache.cluster import Node
@@ -217,6 +238,8 @@ def run() -> Iterator[Run]:
         (HANDLED + TERMINATED, 7),
         (UVICORN, 0),
         (TWICE + TERMINATED, -signal.SIGTERM),
+        (LEAVING + UVICORN, 7),
+        (LEAVING + NO_THREADS, 7),
         (INTERRUPTED + TERMINATED, 7),
         (INTERRUPTED + CLOSING, 7),
     ],
@@ -225,6 +248,8 @@ def run() -> Iterator[Run]:
         "the application's handler",
         "uvicorn",
         "twice",
+        "again after uvicorn has restored the default",
+        "during an exit that starts no threads",
         "the application's handler during the exit",
         "the application's handler during close",
     ],
