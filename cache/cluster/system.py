@@ -50,7 +50,7 @@ def system_environment(
 def _shared_memory() -> SharedMemory | None:
     """Return the shared memory of a 64-bit Linux, where a word is read in one step, or else None."""
     origin = clock_origin() if SystemClock.monotonic() < INSTANT_MAX else ""
-    if not (origin and hasattr(os, "memfd_create") and sys.maxsize > 2**32):
+    if not (origin and sys.platform == "linux" and sys.maxsize > 2**32):
         return None
     try:
         from cache.cluster.shared_reads.linux import LinuxMemory  # noqa: PLC0415  It loads ctypes.

@@ -30,6 +30,14 @@ PROCESS_SHARED: Final = 1
 ROBUST: Final = 1
 """`PTHREAD_PROCESS_SHARED` and `PTHREAD_MUTEX_ROBUST`, in glibc and in musl."""
 
+FILE_FLAGS: Final = 0x1 | 0x2
+ADD_SEALS: Final = 1033
+FIXED_SIZE: Final = 0x2 | 0x4
+"""`MFD_CLOEXEC | MFD_ALLOW_SEALING`, `F_ADD_SEALS` and `F_SEAL_SHRINK | F_SEAL_GROW`, on every processor.
+
+A Python that was built for an old C library, such as conda-forge's, lacks these and `os.memfd_create`.
+"""
+
 CREDENTIALS: Final = struct.Struct("iII")
 """`struct ucred`: process, user and group."""
 
@@ -59,13 +67,13 @@ class _Segment:
     def __init__(self, size_bytes: int, origin: bytes) -> None:
         self._origin = origin
         self._process = os.getpid()
-        self._libc = ctypes.CDLL(None)
+        self._libc = ctypes.CDLL(None, use_errno=True)
         with ExitStack() as undo:
-            self._file = os.memfd_create("cachegrid", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+            self._file = self._create_file()
             undo.callback(os.close, self._file)
             os.fchmod(self._file, 0o600)
             os.posix_fallocate(self._file, 0, size_bytes)
-            fcntl.fcntl(self._file, fcntl.F_ADD_SEALS, fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW)
+            fcntl.fcntl(self._file, ADD_SEALS, FIXED_SIZE)
             self.memory = mmap.mmap(self._file, size_bytes)
             self._mutex = (ctypes.c_int32 * (HELD * WORD // 4)).from_buffer(self.memory)
             self._lock()
@@ -73,6 +81,14 @@ class _Segment:
         # The C library links the held mutexes of a thread. If the collector unmapped this one, the thread's
         # next robust mutex would crash the process.
         ctypes.pythonapi.Py_IncRef(ctypes.py_object(self.memory))
+
+    def _create_file(self) -> int:
+        if not hasattr(self._libc, "memfd_create"):
+            raise OSError("the C library has no memfd_create")
+        file: int = self._libc.memfd_create(b"cachegrid", FILE_FLAGS)
+        if file < 0:
+            raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+        return file
 
     def _lock(self) -> None:
         libc, settings = self._libc, (ctypes.c_int64 * 2)()

@@ -18,7 +18,7 @@ from cache.cluster.shared_reads.base import Segment
 from cache.cluster.shared_reads.cells import SIZE_MIN, WORD, Memory
 from cache.cluster.system import _shared_memory
 
-if sys.platform != "linux" or not hasattr(os, "memfd_create"):
+if sys.platform != "linux":
     pytest.skip("needs Linux", allow_module_level=True)
 
 from cache.cluster.shared_reads.linux import LinuxMemory
@@ -58,6 +58,17 @@ def test_all_pages_exist_and_nobody_can_take_them_away(segment: Segment) -> None
     assert (SIZE_MIN, 0) == (os.fstat(file).st_blocks * 512, os.fstat(file).st_nlink)
     with pytest.raises(PermissionError):
         os.ftruncate(file, 0)
+
+
+def test_a_python_without_memfd_create_shares_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    """conda-forge builds Python against a C library that is older than the function and the seals."""
+    monkeypatch.delattr("os.memfd_create", raising=False)
+    monkeypatch.delattr("fcntl.F_ADD_SEALS", raising=False)
+    system = _shared_memory()
+    assert system is not None
+
+    with closing(system.create(SIZE_MIN)) as segment:
+        assert SIZE_MIN == len(segment.memory)
 
 
 def test_a_closed_segment_is_marked_and_unmapped() -> None:
