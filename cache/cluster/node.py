@@ -66,6 +66,7 @@ from cache.file_locks import HAS_FILE_LOCKS
 from cache.forks import watch
 from cache.keys import Ttl
 from cache.metrics import Metrics
+from cache.native.choice import accelerated
 from cache.serializers import Serializer
 
 if TYPE_CHECKING:
@@ -147,6 +148,7 @@ class Node:
         self._name = member_name(own, environment)
         self._id = new_member_id(self._name, environment.seed("generation"))
         self._scope = Scope(self._name)
+        self._metrics.gauge("node.accelerated", lambda: int(accelerated))
         self._metrics.gauge("node.tasks", lambda: self._scope.task_count)
         self._farewell = Scope(f"{self._name}.farewell")
         self._state = _State.NEW
