@@ -81,6 +81,7 @@ class Commits:
         merging: bool = False,
         dropping: Sequence[KeyVersion] = (),
         plain: int = 0,
+        needs_quorum: bool = True,
     ) -> PendingWrite | None:
         """Apply `changes` to the owner's replica and send them to every holder.
 
@@ -92,6 +93,7 @@ class Commits:
                 they are new writes, which get a new timestamp if a holder has a later one.
             dropping: entries to evict on all replicas.
             plain: the operation number of a plain write, which has no result to record.
+            needs_quorum: whether the write fails below the write quorum. Otherwise all holders then suffice.
 
         Returns:
             The pending write, or None if the partition has no other holders.
@@ -113,11 +115,14 @@ class Commits:
         evicted = self._evict(ownership, changes, dropping) if may_evict else ()
         if not ownership.holders:
             return None
+        needed = self._needed
+        if not needs_quorum and needed is not None and needed >= len(ownership.row.replicas):
+            needed = None
         pending = PendingWrite(
             ownership,
             changes,
             before,
-            self._needed,
+            needed,
             self._clock.monotonic() + self._timeout,
             self._confirmed,
             operations,

@@ -451,7 +451,10 @@ class Repair:
         effective = without_keys(operations, overtaken)
         if not changes and (overtaken or not effective or not is_offer):
             return None
-        pending = self._commits.commit(ownership, changes, effective, merging=True)
+        # A merge acknowledges no write. If it failed below the write quorum, a dump would never be loaded.
+        pending = self._commits.commit(
+            ownership, changes, effective, merging=True, needs_quorum=False
+        )
         return None if pending is None else pending.future
 
     # -- anti-entropy ------------------------------------------------------------------------

@@ -342,6 +342,29 @@ def test_hosts_below_the_member_quorum_keep_their_dumps(tmp_path: Path, delay: f
     run_cluster(scenario, size=0, partition_count=2, member_quorum=2, **SHORT_TIMEOUTS)
 
 
+def test_hosts_below_the_write_quorum_load_their_dumps(tmp_path: Path) -> None:
+    """Two of three hosts start. Each dump takes several batches, and the first must not fail."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await add_hosts(cluster, tmp_path, 3)
+        await cluster.member(0).map("shop").set_many(COUNTERS)
+        peers = tuple(member.address for member in cluster.members)
+        await asyncio.gather(*map(cluster.remove_member, range(3)))
+
+        await asyncio.gather(*(cluster.restart(index, peers=peers) for index in range(2)))
+        for index in range(2):
+            node_of(cluster, index)._services.dumps.close()
+
+        shop = cluster.member(0).map("shop")
+        assert COUNTERS == await shop.get_many(COUNTERS)
+        with pytest.raises(NoQuorumError):
+            await shop.set("n", 1)
+
+    quorum = {"replica_count": 3, "write_quorum": 3, **SHORT_TIMEOUTS}
+    with patch("cache.cluster.dumps.service.BROUGHT_COUNT", 1):
+        run_cluster(scenario, size=0, partition_count=4, **quorum)
+
+
 def test_the_last_host_keeps_its_loaded_dump_until_the_member_quorum_is_met(tmp_path: Path) -> None:
     """It rejects every call before, so a kill must cost nothing. Afterwards the dump is stale."""
 
