@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from typing import Any, Final
 
@@ -23,9 +22,10 @@ from cache.cluster.ids import MemberId
 from cache.cluster.maps.map import DistributedMap
 from cache.cluster.partitions.messages import TableRecord
 from cache.cluster.partitions.service import PartitionService
-from cache.cluster.partitions.table import Table, TableVersion
+from cache.cluster.partitions.table import TableVersion
 from cache.cluster.routing.site import Site
 from cache.cluster.transport.rpc import Peer, RpcEndpoint
+from cache.cluster.waiters import TopicWaiters
 from cache.cluster.wire.registry import Reply
 from cache.errors import CacheError, CodecError, RemoteProtocolError, UnavailableError
 
@@ -86,8 +86,8 @@ class Gateway:
         self._table = partitions.table
         self._record: TableRecord | None = None
         """The wire form of `_table`, built on the first request."""
-        self._next_table: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        partitions.subscribe(self._on_table)
+        self._polls = TopicWaiters()
+        partitions.subscribe(lambda old, new: self._polls.wake_all())
         rpc.register(FetchView, self._on_fetch_view)
         rpc.register(Call, self._on_call)
         rpc.register(Inspect, self._on_inspect)
@@ -101,14 +101,9 @@ class Gateway:
 
     async def _next_view(self, message: FetchView) -> Reply:
         """Respond when the table changes, or after `message.hold` seconds."""
-        if self._next_table.done():
-            self._next_table = asyncio.get_running_loop().create_future()
-        await asyncio.wait([self._next_table], timeout=message.hold)
+        if self._view(message, False).table is None:  # It may change before this task starts.
+            await self._polls.wait(b"", message.hold)
         return self._view(message, False)
-
-    def _on_table(self, old: Table, new: Table) -> None:
-        if not self._next_table.done():
-            self._next_table.set_result(None)
 
     async def _confirmed_view(self, message: FetchView) -> Reply:
         # A stalled coordinator would confirm its own outdated table.

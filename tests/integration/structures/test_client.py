@@ -20,6 +20,8 @@ from cache.cluster import (
     StoreConfig,
 )
 from cache.cluster.client import site
+from cache.cluster.client.messages import FetchView
+from cache.cluster.partitions.messages import TableId
 from cache.cluster.transport import rpc
 from cache.cluster.transport.handshake import new_hello
 from cache.cluster.transport.messages import Hello
@@ -33,7 +35,7 @@ from cache.errors import (
 )
 from cache.testing import RecordingStore, TestCluster, cluster_test
 from cache.testing.members import ClientHandle
-from tests.integration.inside import forbid_tunnels
+from tests.integration.inside import forbid_tunnels, node_of, run_on
 
 KEYS = [f"key{number}" for number in range(60)]
 
@@ -56,6 +58,26 @@ async def test_what_members_write_a_client_reads_and_the_other_way_round(
     assert "n" == await mine.pop("new")
     assert len(KEYS) == await mine.clear()
     assert 0 == await theirs.size()
+
+
+@cluster_test("simulated", size=1, partition_count=8)
+async def test_a_poll_sees_a_table_that_arrives_before_its_task_starts(
+    cluster: TestCluster,
+) -> None:
+    """The handler returns a coroutine, and the table may change before that runs."""
+    node = node_of(cluster, 0)
+    known = node.partition_table().id
+    request = FetchView(TableId(known.version, known.coordinator), False, site.HOLD)
+    handler: Any = node._rpc._handlers[FetchView]  # Any: it needs no peer
+    poll = handler(request, None)
+    await cluster.add_member()
+    await cluster.wait_for_convergence()
+    began_at = cluster.now()
+
+    view = await run_on(cluster, 0, lambda: poll)
+
+    assert view.table is not None
+    assert cluster.now() - began_at < site.HOLD / 2
 
 
 @cluster_test("simulated", "sockets", size=3)
