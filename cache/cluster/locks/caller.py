@@ -17,6 +17,7 @@ from cache.cluster.locks.messages import (
     LOCK_FREE,
     LOCK_FULL,
     LOCK_HELD,
+    POLL_SECONDS,
     AcquireLock,
     CheckLock,
     LockTurn,
@@ -42,9 +43,6 @@ LEASE_MAX: Final = 86_400.0
 
 RENEWALS: Final = 3
 """Renewals per lease, so that a failed one can be repeated."""
-
-ANSWER_SECONDS: Final = 2.0
-"""Seconds that the owner may delay a response (`KEEP_SECONDS`). The usual timeout comes on top."""
 
 
 class LockToken(int):
@@ -122,15 +120,13 @@ class DistributedLock:
     ) -> None:
         if not LEASE_MIN <= lease <= LEASE_MAX:
             raise ConfigError(f"lease={lease!r}: must be {LEASE_MIN} to {LEASE_MAX:.0f} seconds")
-        if not 0 <= wait < math.inf:
-            raise ConfigError(f"wait={wait!r}: must be 0 or more seconds, and finite")
+        self._wait = _checked_wait(wait)
         self._access = access
         self._router = access.router
         self._clock = access.router.clock
         self._key, self._partition = access.locate(key)
         self._name = f"lock of {key!r} in map {access.name!r}"
         self._lease = float(lease)
-        self._wait = float(wait)
         self._renews = renew
         self._hold: _Hold | None = None
         self._acquiring = False
@@ -140,8 +136,8 @@ class DistributedLock:
 
     # -- acquiring ---------------------------------------------------------------------------------
 
-    async def acquire(self) -> LockToken:
-        """Wait up to `wait` seconds for the lock; return its fencing token.
+    async def acquire(self, *, wait: float | None = None) -> LockToken:
+        """Wait up to `wait` seconds, by default the handle's, for the lock; return its fencing token.
 
         Unlike `async with`, this method does not renew the lease in the background. Call `renew`.
 
@@ -151,6 +147,7 @@ class DistributedLock:
             RejectedError: the owner was unreachable, or this handle already holds or awaits the lock. Locks
                 are not reentrant, so a second handle would wait for the first.
         """
+        wait = self._wait if wait is None else _checked_wait(wait)
         if self._hold is not None or self._acquiring:
             raise RejectedError(
                 f"{self._name}: this handle holds it, or waits for it, already; locks are not reentrant, "
@@ -159,7 +156,7 @@ class DistributedLock:
         self._acquiring = True
         attempt = self._access.operations.token()
         try:
-            hold = await self._wait_for(attempt)
+            hold = await self._wait_for(attempt, wait)
         except BaseException:
             # The attempt may be queued, or may even hold the lock if the response was lost.
             self._send_release(attempt)
@@ -169,10 +166,10 @@ class DistributedLock:
         self._hold = hold
         return hold.token
 
-    async def _wait_for(self, attempt: bytes) -> _Hold:
+    async def _wait_for(self, attempt: bytes, wait: float) -> _Hold:
         began_at = self._clock.monotonic()
         while True:
-            reply, sent_at = await self._ask(attempt, began_at)
+            reply, sent_at = await self._ask(attempt, began_at, wait)
             now = self._clock.monotonic()
             if reply.turn == LOCK_HELD:
                 ends_at = sent_at + reply.kept + self._lease
@@ -184,25 +181,23 @@ class DistributedLock:
                 raise OverloadedError(
                     f"{self._name}: its owner has too many waiters (limits.lock_waiters_max)"
                 )
-            if now >= began_at + self._wait:
-                raise LockTimeoutError(
-                    f"{self._name}: held by another caller for wait={self._wait} s"
-                )
+            if now >= began_at + wait:
+                raise LockTimeoutError(f"{self._name}: held by another caller for wait={wait} s")
 
-    async def _ask(self, attempt: bytes, began_at: float) -> tuple[LockTurn, float]:
+    async def _ask(self, attempt: bytes, began_at: float, wait: float) -> tuple[LockTurn, float]:
         """Request the lock, retrying if the owner dies; return the response and the time of sending."""
         timeout = self._router.config.operation_timeout
 
         def request() -> AcquireLock:
             waited = self._clock.monotonic() - began_at
-            left = max(0.0, self._wait - waited)
+            left = max(0.0, wait - waited)
             return AcquireLock(
                 self._access.name, self._partition, self._key, attempt, self._lease, left, waited
             )
 
-        deadline = max(began_at + self._wait, self._clock.monotonic() + timeout)
+        deadline = max(began_at + wait, self._clock.monotonic() + timeout)
         reply, sent_at = await self._router.call_idempotent(
-            self._partition, request, ANSWER_SECONDS + timeout, deadline
+            self._partition, request, POLL_SECONDS + timeout, deadline
         )
         assert isinstance(reply, LockTurn)
         return reply, sent_at
@@ -327,3 +322,9 @@ class DistributedLock:
             raise LockLostError(
                 f"{self._name}: the lease expired while the body ran; another may have held the lock"
             )
+
+
+def _checked_wait(wait: float) -> float:
+    if not 0 <= wait < math.inf:
+        raise ConfigError(f"wait={wait!r}: must be 0 or more seconds, and finite")
+    return float(wait)

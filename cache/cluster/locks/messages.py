@@ -6,6 +6,9 @@ from typing import Final
 
 from cache.cluster.wire.messages import SecondsRemaining, WireMessage
 
+POLL_SECONDS: Final = 2.0
+"""Seconds of one long poll. The caller then repeats its request, which shows that it is alive."""
+
 
 class AcquireLock(WireMessage, frozen=True, tag=130):
     """Acquire the lock of a key, or queue for it. Answered by `LockTurn`.

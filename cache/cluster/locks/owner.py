@@ -30,6 +30,7 @@ from cache.cluster.locks.messages import (
     LOCK_FULL,
     LOCK_HELD,
     LOCK_LOST,
+    POLL_SECONDS,
     AcquireLock,
     CheckLock,
     LockTurn,
@@ -51,9 +52,6 @@ from cache.cluster.wire.messages import OPERATION_MAX
 from cache.cluster.wire.registry import Reply
 from cache.errors import CacheError, NotOwnerError
 from cache.metrics import Metrics
-
-KEEP_SECONDS: Final = 2.0
-"""Seconds of one long poll. The caller then repeats its request, which shows that it is alive."""
 
 TIMER_SLACK: Final = 0.001
 """Seconds added to the timer of a lease, because rounding can make a timer fire early."""
@@ -112,7 +110,7 @@ class LockService:
             return self._grant(ownership, lock, message.attempt, message.lease, now)
         if held is None and lock not in self._queues:
             return self._grant(ownership, lock, message.attempt, message.lease, now)
-        keep = min(message.wait, KEEP_SECONDS)
+        keep = min(message.wait, POLL_SECONDS)
         if keep <= 0:
             self._queues.leave(message.attempt)
             return BUSY

@@ -102,6 +102,21 @@ async def test_one_holds_it_and_numbers_rise(cluster: TestCluster) -> None:
     assert tokens == sorted(set(tokens))
 
 
+@cluster_test("simulated", size=1, partition_count=8)
+async def test_acquire_overrides_the_wait_of_the_handle(cluster: TestCluster) -> None:
+    """`ConsistentLock` and `SyncLock` take the same argument."""
+    await Caller(cluster, 0, lease=3).acquire()
+    lock = Caller(cluster, 0, wait=1).lock
+
+    with pytest.raises(ConfigError, match="wait=-1"):
+        await run_on(cluster, 0, lambda: lock.acquire(wait=-1))
+    with pytest.raises(LockTimeoutError, match=r"wait=0\.0"):
+        await run_on(cluster, 0, lambda: lock.acquire(wait=0))
+    with pytest.raises(LockTimeoutError, match=r"wait=1\.0"):
+        await run_on(cluster, 0, lock.acquire)
+    assert await run_on(cluster, 0, lambda: lock.acquire(wait=10))
+
+
 @cluster_test("simulated", size=3, partition_count=8)
 async def test_a_lock_is_no_entry_of_the_map(cluster: TestCluster) -> None:
     """Neither counted nor listed nor cleared; the key may be written meanwhile."""
