@@ -11,8 +11,9 @@ import itertools
 import logging
 import math
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import timedelta
+from functools import partial
 from typing import Final, Protocol, TypeVar
 
 from cache.clock import Clock
@@ -46,6 +47,7 @@ from cache.errors import (
     SessionLostError,
     WrongTypeError,
 )
+from cache.retries import RetryPolicy
 from cache.serializers import Serializer
 from cache.values import ValueCodec
 
@@ -61,8 +63,10 @@ HOLD_MAX: Final = 10.0
 """Seconds that one long poll lasts. The query is then repeated, perhaps at another leader."""
 
 RETRY_MIN: Final = 0.05
-RETRY_MAX: Final = 5.0
-"""Seconds between two attempts of `GroupContext.settle`."""
+"""Seconds before the first retry."""
+
+SETTLING: Final = RetryPolicy(errors=(CacheError,), first=RETRY_MIN, longest=5.0)
+"""Repeats the command of `GroupContext.settle`."""
 
 A = TypeVar("A", bound=Answer)
 
@@ -146,18 +150,13 @@ class GroupContext:
         task.add_done_callback(lambda _: self._end_call())
 
     async def _settle(self, data: bytes, lost: int) -> None:
-        pause = RETRY_MIN
-        while self._lost == lost:
-            try:
-                await self.group.command(data)
-            except (SessionLostError, ClosedError):
-                return
-            except CacheError as error:
-                logger.debug("consistent.unsettled group=%s error=%s", self.group.name, error)
-                await asyncio.sleep(pause)
-                pause = min(2 * pause, RETRY_MAX)
-            else:
-                return
+        async def attempt() -> None:
+            if self._lost == lost:
+                with suppress(SessionLostError, ClosedError):
+                    await self.group.command(data)
+
+        log = partial(logger.debug, "consistent.unsettled group=%s error=%s", self.group.name)
+        await SETTLING.run(attempt, on_error=log)
 
     def _on_lost(self, session: int) -> None:
         self._lost = max(self._lost, session)

@@ -44,6 +44,7 @@ from cache.errors import (
     RejectedError,
     RemoteProtocolError,
 )
+from cache.retries import doubled
 
 logger = logging.getLogger(__name__)
 
@@ -328,8 +329,8 @@ class GroupCaller(SessionKeeper):
 
     async def _pause(self, call: GroupCall) -> None:
         """Back off before the next attempt; return early when a leader of a later term becomes known."""
-        longest = min(PAUSE * 2 ** min(call.count, 10), PAUSE_MAX)
         call.count += 1
+        longest = doubled(PAUSE, call.count, longest=PAUSE_MAX)
         left = max(0.0, call.deadline - self._clock.monotonic())
         await self._group.await_leader(min(left, longest * self._rng.uniform(0.5, 1.0)))
 
