@@ -86,7 +86,6 @@ class SharedGroup(SessionKeeper):
     ) -> None:
         super().__init__(name, ttl=ttl, retry_interval=RETRY_INTERVAL, clock=clock, scope=scope)
         self._folder = folder
-        self._boot = boot
         self._guard = guard
         self._timeout = timeout
         self._closed = False

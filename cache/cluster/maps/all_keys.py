@@ -42,9 +42,8 @@ class AllKeysOperations(Generic[V]):
         self._access = access
         self._flights = state.flights
         self._counts = state.counts
-        self._fan_out = FanOut(access.name, access.router)
-        indexes = MapAccess(INDEXES, access.router, ttl=DEFAULT)
-        self._indexes = indexes
+        self._fan_out = FanOut(access.router)
+        self._indexes = MapAccess(INDEXES, access.router, ttl=DEFAULT)
 
     # -- listing -----------------------------------------------------------------------------
 

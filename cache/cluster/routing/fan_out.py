@@ -39,8 +39,7 @@ class _Progress:
 class FanOut:
     """Sends requests to the owners of all partitions, and retries the partitions that fail."""
 
-    def __init__(self, name: str, router: Router) -> None:
-        self._name = name
+    def __init__(self, router: Router) -> None:
         self._router = router
         self._partition_count = router.config.partition_count
 
