@@ -42,7 +42,8 @@ class DistributedMap(KeyOperations[V], AllKeysOperations[V], Cache[V]):
     Guarantees:
         Consistency: the operations on a key run one after the other on its owner, and every member reads
             all acknowledged writes. After a split, eventual: the last writer wins, by hybrid logical clock.
-            A write may be read before it is acknowledged, and is lost if its owner dies before then.
+            A read shows a write only once the backups have it. Near caches, scans, queries and counts do not
+            wait for that. `docs/guarantees.md` has two more exceptions, for a map with a store.
         An ack means: the write is in memory on every replica in the table (or on `write_quorum` of them).
         Under partition: each side with `member_quorum` members serves the data it holds. When the split
             heals, the later version of each key wins, deletes included. A side without the quorum stops
