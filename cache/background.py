@@ -291,7 +291,7 @@ def abandon(future: concurrent.futures.Future[R]) -> None:
     """Cancel a call whose thread was interrupted.
 
     A signal handler that raises inside a method of `future` can leave its lock held (bpo-29988). The loop
-    would block on that lock for ever.
+    would block on that lock permanently.
     """
     with contextlib.suppress(RuntimeError):  # This thread does not hold the lock.
         future._condition.release()

@@ -23,7 +23,7 @@ from cache.errors import ConfigError
 
 
 def check_main_thread() -> None:
-    """Refuse to start the loop in another native thread, whose greenlets stand still while it is idle."""
+    """Refuse to start the loop in another native thread, whose greenlets stall while it is idle."""
     if not gevent.get_hub().main_hub:
         raise ConfigError(
             "under gevent, the first call must come from the main thread, and not from a native thread"

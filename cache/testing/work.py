@@ -45,7 +45,7 @@ class _CrashingStore(MemoryStore):
 class _Lockstep:
     """Runs blocking functions in threads that take turns with the loop, so that a run stays deterministic.
 
-    The loop stands still from the start of a thread until that thread ends or waits for a call on the loop.
+    The loop pauses from the start of a thread until that thread ends or waits for a call on the loop.
     """
 
     def __init__(self) -> None:

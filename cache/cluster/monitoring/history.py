@@ -178,7 +178,7 @@ class History:
         event = next((e for e in self._events if e.kind == "healed" and not e.ended_at), None)
         if event is None:
             silence = span(self._wall() - self._absent_since[member.id])
-            because = f"The network was split, or a process stood still, for {silence}."
+            because = f"The network was split, or a process stalled, for {silence}."
             event = self._add("healed", "look", "", because)
         event.members.append(member)
         names = list(dict.fromkeys(one.name for one in event.members))

@@ -67,7 +67,7 @@ SIZE_SAMPLES: Final = 1024
 """Entries from which the memory of all maps is estimated, because a sum would visit every key."""
 
 VISITS_PER_SECOND: Final = 10_000
-"""A count visits each map of each replica. For every so many visits, the next count waits one second."""
+"""Visits that delay the next count by one second. A count visits each map of each replica."""
 
 
 class _Totals(NamedTuple):

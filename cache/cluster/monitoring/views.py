@@ -188,7 +188,7 @@ def _bare_row(member: MemberIdentity, state: str, why: str | None, *, pid: int |
 def _live_row(picture: Picture, member: ViewedMember, why_slow: str | None) -> MemberRow:
     state, why = _state(picture, member)
     if member["lag"] > SLOW_STALL:
-        why_slow = f"Its event loop stood still for {span(member['lag'])}."
+        why_slow = f"Its event loop stalled for {span(member['lag'])}."
     row: MemberRow = {
         **_bare_row(member, state, why or why_slow, pid=tagged_pid(member["tags"])),
         "coordinator": member["is_coordinator"],

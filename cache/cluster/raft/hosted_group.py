@@ -207,7 +207,7 @@ class HostedGroup:
 
     @property
     def is_lost(self) -> bool:
-        """Whether so many logs are gone that nothing can be committed again."""
+        """Whether too many logs are gone for any further commit."""
         return self.is_lost_without(self.gone)
 
     def is_lost_without(self, absent: Iterable[str]) -> bool:

@@ -193,7 +193,7 @@ class Repair:
     async def _complete(self, holder: MemberId, batch: Sequence[Ownership]) -> None:
         """Fill the replicas of `holder` for a batch of partitions, as far as it responds."""
         address = self._replication.address_of(holder)
-        # A table may have withdrawn `holder` during an earlier batch. It would then get writes for ever.
+        # A table may have withdrawn `holder` during an earlier batch. It would then get writes endlessly.
         batch = [ownership for ownership in batch if holder in ownership.row.joining]
         if address is None or not batch:
             return

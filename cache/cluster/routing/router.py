@@ -166,7 +166,7 @@ class Router:
     ) -> Reply:
         """Run a request on the partition's owner, retrying until the operation timeout or `deadline`."""
         # Any: a map request.
-        is_read = False  # A pipeline passes its deadline, and sends no read after it either.
+        is_read = False  # After a given `deadline` nothing is sent, not even a read.
         if deadline is None:
             deadline, is_read = self.deadline(), type(request) in (GetEntry, TimeToLive)
 

@@ -320,7 +320,7 @@ class Branch(Frame):
     async def _next(self, kind: StepKind, name: str, digest: int) -> tuple[str, StepRecord]:
         """Return the place and the record of the next step, after checking that it may be made.
 
-        A refusal does not yield, so a loop that catches it would block the event loop for ever. Such a
+        A refusal does not yield, so a loop that catches it would block the event loop endlessly. Such a
         loop fails its run. It is slowed down if it also catches `CancelledError`.
         """
         execution, run = self.execution, self.execution.run
