@@ -40,6 +40,13 @@ def test_random_reloads_keep_everything_without_an_alarm(seed: int, tmp_path: Pa
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("seed", [0, 1, 12])
+def test_random_reloads_with_unusual_settings_keep_everything(seed: int, tmp_path: Path) -> None:
+    """With seed 12, workers load their dumps below a `write_quorum` of 3."""
+    assert [] == simulated.run(seed, tmp_path, reload_count=2, is_unusual=True)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, 1, 2, 756])
 def test_random_outages_with_a_member_quorum_keep_everything(seed: int, tmp_path: Path) -> None:
     assert [] == outages.run(seed, tmp_path, outage_count=1)

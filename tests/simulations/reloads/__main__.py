@@ -8,6 +8,8 @@ import secrets
 import shutil
 import sys
 import tempfile
+from collections.abc import Callable, Mapping
+from functools import partial
 from itertools import product
 from pathlib import Path
 from random import Random
@@ -17,7 +19,11 @@ import cache.cluster.opened  # noqa: F401  (workers start faster when the librar
 from tests.simulations.reloads import outages, simulated
 from tests.simulations.reloads.supervisor import LAYOUTS, SECRET_VARIABLE, Supervisor
 
-SIMULATIONS: Final = {"simulated": simulated.run, "quorum": outages.run}
+SIMULATIONS: Final[Mapping[str, Callable[[int, Path, int], list[str]]]] = {
+    "simulated": simulated.run,
+    "settings": partial(simulated.run, is_unusual=True),
+    "quorum": outages.run,
+}
 
 
 def main() -> int:

@@ -8,13 +8,13 @@ from __future__ import annotations
 import asyncio
 import itertools
 import logging
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 from unittest.mock import patch
 
-from cache.cluster import ClusterConfig, Node
+from cache.cluster import ClusterConfig, LimitsConfig, MapPolicy, Node
 from cache.errors import ClosedError
 from cache.testing.sim.world import SimProcess, World
 from tests.simulations.reloads import worker
@@ -24,11 +24,28 @@ KEYS: Final = worker.KEYS[:20]
 SPREADS: Final = (0.0, 0.01, 0.03, 0.1, 0.3, 1.0)
 """Seconds within which all workers get their signal, or within which a stopped worker is replaced."""
 
+UNUSUAL: Final[Mapping[str, Sequence[object]]] = {
+    "partition_count": (1, 2, 31),
+    "limits": (
+        LimitsConfig(batch_keys_max=32, in_flight_max=4),
+        LimitsConfig(pending_writes_max=2),
+        LimitsConfig(memory_bytes_max=1_000_000),
+    ),
+    "maps": ({"shop": MapPolicy(max_entries=1000)}, {"shop": MapPolicy(ttl=3600, max_idle=3600)}),
+    "chunk_bytes": (1024,),
+    "migration_parallelism": (1,),
+    "anti_entropy_interval": (0.1,),
+}
+"""Settings that must not change what a reload keeps."""
 
-def run(seed: int, folder: Path, reload_count: int) -> list[str]:
-    """Fill the cache and reload its workers `reload_count` times; return the broken promises."""
+
+def run(seed: int, folder: Path, reload_count: int, *, is_unusual: bool = False) -> list[str]:
+    """Fill the cache and reload its workers `reload_count` times; return the broken promises.
+
+    With `is_unusual`, the seed also draws quorums and some of `UNUSUAL`.
+    """
     world = World(seed)
-    record(world, _Deployment(world, folder).run(reload_count), folder)
+    record(world, _Deployment(world, folder, is_unusual=is_unusual).run(reload_count), folder)
     return worker.violations(folder / "journal")
 
 
@@ -55,7 +72,7 @@ def record(world: World, scenario: Coroutine[None, None, None], folder: Path) ->
 class _Deployment:
     """The workers of one run, by host and port."""
 
-    def __init__(self, world: World, folder: Path) -> None:
+    def __init__(self, world: World, folder: Path, *, is_unusual: bool) -> None:
         self._world, self._folder, self._rng = world, folder, world.rng
         hosts = [f"127.0.1.{number + 1}" for number in range(self._rng.choice((2, 3)))]
         self._places = list(itertools.product(hosts, (7400, 7401)[: self._rng.choice((1, 2))]))
@@ -64,10 +81,23 @@ class _Deployment:
             partition_count=8,
             replica_count=self._rng.choice((1, 2, 2)),
         )
+        if is_unusual:
+            self._config = self._config.with_changes(**self._draw_settings())
         self._numbers = itertools.count()
         self._running: dict[tuple[str, int], tuple[SimProcess, Node]] = {}
 
+    def _draw_settings(self) -> dict[str, Any]:  # Any: fields of ClusterConfig
+        rng = self._rng
+        count = rng.randint(1, min(4, len(self._places)))
+        return {
+            **{name: rng.choice(values) for name, values in UNUSUAL.items() if rng.random() < 0.4},
+            "replica_count": count,
+            "write_quorum": rng.choice((None, rng.randint(1, count), count)),
+            "read_quorum": rng.choice((1, rng.randint(1, count))),
+        }
+
     async def run(self, reload_count: int) -> None:
+        worker.journal.info("SETTINGS %d workers, %s", len(self._places), self._config)
         await asyncio.gather(*itertools.starmap(self._start, self._places))
         await asyncio.sleep(1.0)
         process, node = self._running[self._places[0]]
@@ -84,6 +114,8 @@ class _Deployment:
                 *(self._replace(place, signals, pauses, count) for place in self._places)
             )
             await asyncio.sleep(self._rng.choice((0.0, 0.2, 1.5)))
+        process, node = self._running[self._places[0]]
+        await process.run(self._read_all(node))
         for _, node in self._running.values():
             node._services.dumps.close()  # The end of a simulated process closes no real file.
 
@@ -119,6 +151,12 @@ class _Deployment:
     async def _use(self, node: Node) -> None:
         with suppress(ClosedError):
             await worker.use(node.map("shop"), self._rng.choice(worker.COUNTERS[:3]), KEYS)
+
+    async def _read_all(self, node: Node) -> None:
+        """Require all keys at the end, because the calls during a reload may lack a quorum."""
+        await asyncio.sleep(1.0)
+        if missing := set(KEYS) - set(await node.map("shop").get_many(KEYS)):
+            worker.journal.info("WRONG %s", sorted(missing))
 
     async def _stop(self, node: Node) -> None:
         """Leave with calls under way."""
