@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from typing import Final
 
 from cache.cluster.maps.messages import Get, Value
@@ -12,7 +13,7 @@ from cache.cluster.partitions.table import Row
 from cache.cluster.replication.messages import Entries, FetchEntries
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.wire.registry import Reply
-from cache.errors import CacheError, NoQuorumError
+from cache.errors import CacheError, NoQuorumError, OverloadedError
 
 READ_TIMEOUT: Final = 2.0
 """Seconds that the backups have to respond."""
@@ -23,12 +24,17 @@ async def read_quorum(replication: ReplicationService, message: Get) -> Reply:
 
     Raises:
         NoQuorumError: too few replicas responded.
+        OverloadedError: too many requests to a backup are pending. The router retries.
         NotOwnerError: this member does not serve the partition, or stopped during the read.
     """
     ownership = replication.serve(message.partition)
     needed = replication.config.read_quorum - 1
-    answers = await _read_backups(replication, ownership.row, message)
+    replies = await _read_backups(replication, ownership.row, message)
+    answers = [reply for reply in replies if isinstance(reply, Entries)]
     if len(answers) < needed:
+        for reply in replies:
+            if isinstance(reply, OverloadedError):
+                raise reply
         raise NoQuorumError(
             f"{len(answers) + 1} of read_quorum={needed + 1} replicas responded for partition "
             f"{message.partition}"
@@ -44,7 +50,8 @@ async def read_quorum(replication: ReplicationService, message: Get) -> Reply:
     return await confirmed(once_committed(replication, message, reply), None)
 
 
-async def _read_backups(replication: ReplicationService, row: Row, message: Get) -> list[Entries]:
+async def _read_backups(replication: ReplicationService, row: Row, message: Get) -> Sequence[object]:
+    """Return the reply or the error of each backup."""
     request = FetchEntries(partition=message.partition, keys=[(message.map, message.key)])
     calls = [
         replication.rpc.call(address, request, timeout=READ_TIMEOUT)
@@ -55,4 +62,4 @@ async def _read_backups(replication: ReplicationService, row: Row, message: Get)
     for reply in replies:
         if isinstance(reply, BaseException) and not isinstance(reply, CacheError):
             raise reply
-    return [reply for reply in replies if isinstance(reply, Entries)]
+    return replies

@@ -5,6 +5,7 @@ import itertools
 
 import pytest
 
+from cache.cluster import LimitsConfig
 from cache.cluster.replication.repair import SETTLE_PATIENCE
 from cache.errors import NoQuorumError
 from cache.testing import TestCluster, cluster_test, run_cluster
@@ -127,6 +128,15 @@ async def test_a_read_quorum_that_cannot_be_met_is_refused(cluster: TestCluster)
     await cluster.wait_for_convergence(2)
     assert await users.get("ada") == 1
     assert {"ada": 1} == await users.get_many(["ada", "absent"])
+
+
+@cluster_test("simulated", size=2, read_quorum=2, limits=LimitsConfig(in_flight_max=4))
+async def test_more_quorum_reads_than_a_link_takes_are_retried(cluster: TestCluster) -> None:
+    """A full link to a backup says nothing about the quorum."""
+    users, entries = cluster.member(0).map("users"), {f"k{number}": number for number in range(20)}
+    await users.set_many(entries)
+
+    assert entries == await users.get_many(list(entries))
 
 
 @pytest.mark.slow
