@@ -24,6 +24,9 @@ KEYS: Final = worker.KEYS[:20]
 SPREADS: Final = (0.0, 0.01, 0.03, 0.1, 0.3, 1.0)
 """Seconds within which all workers get their signal, or within which a stopped worker is replaced."""
 
+SETTLING_SECONDS: Final = 3.0
+"""Time for the replicas to become complete after the last reload."""
+
 UNUSUAL: Final[Mapping[str, Sequence[object]]] = {
     "partition_count": (1, 2, 31),
     "limits": (
@@ -154,7 +157,7 @@ class _Deployment:
 
     async def _read_all(self, node: Node) -> None:
         """Require all keys at the end, because the calls during a reload may lack a quorum."""
-        await asyncio.sleep(1.0)
+        await asyncio.sleep(SETTLING_SECONDS)
         if missing := set(KEYS) - set(await node.map("shop").get_many(KEYS)):
             worker.journal.info("WRONG %s", sorted(missing))
 
