@@ -27,7 +27,7 @@ from cache.cluster.wire.encoding import (
 )
 from cache.cluster.wire.frames import FrameParser, encode_frame
 from cache.cluster.wire.messages import Done
-from cache.cluster.wire.registry import Reply
+from cache.cluster.wire.registry import Internal, Reply
 from cache.errors import CacheError, RemoteProtocolError, UnavailableError
 from cache.metrics import Metrics
 from tests.fuzz import seeds
@@ -196,6 +196,7 @@ class InboundTarget(StreamTarget):
         self._notice_handlers = dict.fromkeys(seeds.NOTICES[1:], self._take_notice)
         self._handled = 0
         self._late: list[asyncio.Future[Reply]] = []
+        self._late_calls = 0
 
     def _handle(self, request: object, peer: Peer) -> Reply | Awaitable[Reply]:
         """Respond at once, respond late and reject, in rotation."""
@@ -204,6 +205,7 @@ class InboundTarget(StreamTarget):
             raise UnavailableError(f"refused {request!r}"[:200])
         if self._handled % 3 == 1:
             return Done()
+        self._late_calls += not isinstance(request, Internal)
         self._late.append(asyncio.get_running_loop().create_future())
         return self._late[-1]
 
@@ -232,10 +234,12 @@ class InboundTarget(StreamTarget):
         outcome = self.deliver(connection, stream, data)
         if not self._established and self._secret is not None:
             expect(self._handled == 0, "a stranger's request was handled")
-        expect(len(self._late) <= IN_FLIGHT_MAX, "more requests wait than limits.in_flight_max")
+        expect(len(self._late) <= 2 * IN_FLIGHT_MAX, "more requests wait than the reserve allows")
+        expect(self._late_calls <= IN_FLIGHT_MAX, "more calls wait than limits.in_flight_max")
         for number, late in enumerate(self._late):
             late.set_result(Done()) if number % 2 else late.cancel()
         self._late.clear()
+        self._late_calls = 0
         expect(not connection._held, "frames are held back for ever")
         connection.connection_lost(None)
         expect(len(ended) == 1, f"a connection ended {len(ended)} times")

@@ -29,7 +29,8 @@ class LimitsConfig:
     need the same value, or they reject each other."""
 
     in_flight_max: int = 4096
-    """Requests outstanding to one peer; one more raises `OverloadedError`."""
+    """Requests outstanding to one peer; one more raises `OverloadedError`. Membership, partition tables and
+    replication may use twice as many, so that waiting calls do not block them."""
 
     send_buffer_bytes_max: int = 256 * MIB
     """Bytes waiting to be written to one peer; a request above it raises `OverloadedError`. The unfinished

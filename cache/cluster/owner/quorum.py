@@ -50,7 +50,9 @@ async def read_quorum(replication: ReplicationService, message: Get) -> Reply:
     return await confirmed(once_committed(replication, message, reply), None)
 
 
-async def _read_backups(replication: ReplicationService, row: Row, message: Get) -> Sequence[object]:
+async def _read_backups(
+    replication: ReplicationService, row: Row, message: Get
+) -> Sequence[object]:
     """Return the reply or the error of each backup."""
     request = FetchEntries(partition=message.partition, keys=[(message.map, message.key)])
     calls = [

@@ -41,7 +41,7 @@ from cache.cluster.wire.messages import (
     CODE_UNAVAILABLE,
     Failure,
 )
-from cache.cluster.wire.registry import Reply, Request, Write
+from cache.cluster.wire.registry import Reply, Request, Write, fits_reserve
 from cache.errors import CacheError, CodecError, RemoteProtocolError
 
 logger = logging.getLogger(__name__)
@@ -179,9 +179,10 @@ class InboundConnection(Connection):
             text = f"{type(request).__name__} is not served here"
             self._fail(request_id, Failure(CODE_BAD_REQUEST, text))
             return
-        if self._waiting_count >= self.context.limits.in_flight_max:
+        waiting, limit = self._waiting_count, self.context.limits.in_flight_max
+        if waiting >= limit and not fits_reserve(request, waiting, limit):
             self.context.overloads.add()
-            text = f"{self._waiting_count} requests of this peer wait here (limits.in_flight_max)"
+            text = f"{waiting} requests of this peer wait here (limits.in_flight_max)"
             self._fail(request_id, Failure(CODE_OVERLOADED, text))
             return
         if self._proven_at < self.context.doubt_ends_at and self._rejects_late(request_id, request):

@@ -27,7 +27,7 @@ from cache.cluster.wire import frames
 from cache.cluster.wire.detached import DETACHED_BYTES, Detached, bytes_of
 from cache.cluster.wire.encoding import decode_reply, encode_message
 from cache.cluster.wire.messages import Failure
-from cache.cluster.wire.registry import Notice, Reply, Request
+from cache.cluster.wire.registry import Notice, Reply, Request, fits_reserve
 from cache.errors import (
     CacheError,
     CodecError,
@@ -190,7 +190,7 @@ class Link(Connection):
             body, detached = self.encode_apart(request, body)
         size = len(body) + bytes_of(detached) if detached else len(body)
         waiting = len(self._pending)
-        self._admit(size, waiting, now)
+        self._admit(request, size, waiting, now)
         future: asyncio.Future[Reply] = self.loop.create_future()
         self._last_id = request_id = self._last_id + 1
         self._pending[request_id] = (future, deadline)
@@ -214,7 +214,7 @@ class Link(Connection):
         if self._is_elsewhere:
             self._reject_elsewhere()
         body = encode_message(notice)
-        self._admit(len(body), len(self._unsent_notices), now)
+        self._admit(notice, len(body), len(self._unsent_notices), now)
         self._notice_count += 1
         if self._open:
             self.send(frames.NOTICE, 0, body)
@@ -230,7 +230,7 @@ class Link(Connection):
         self.abandon()
         raise self._error(UnavailableError, ELSEWHERE)
 
-    def _admit(self, size: int, waiting: int, now: float) -> None:
+    def _admit(self, message: Request | Notice, size: int, waiting: int, now: float) -> None:
         """Check a message against the limits. On an idle link, start to measure the peer's silence."""
         if self.ended:
             raise self._error(ReroutedError, "the route is changing")
@@ -238,7 +238,8 @@ class Link(Connection):
             raise CodecError(
                 f"message of {size} bytes is over limits.frame_bytes_max ({self._body_bytes_max})"
             )
-        if waiting >= self._in_flight_max:
+        limit = self._in_flight_max
+        if waiting >= limit and not fits_reserve(message, waiting, limit):
             self.context.overloads.add()
             raise OverloadedError(
                 f"{self.address}: {waiting} messages are pending (limits.in_flight_max)"

@@ -129,7 +129,7 @@ Write = (
 )
 """The requests that carry a caller's operation ids to an owner, and must take effect once."""
 
-Request = (
+Internal = (
     StreamPing
     | PushPull
     | CompareMembers
@@ -151,6 +151,11 @@ Request = (
     | FetchEntries
     | Offer
     | FetchProgress
+)
+"""The requests of membership, partition tables and replication. The application's calls wait for these."""
+
+Request = (
+    Internal
     | Get
     | GetMany
     | Set
@@ -247,3 +252,11 @@ Reply = (
 
 Greeting = Hello | Proof | Refusal | NoPlace
 """Messages of the handshake."""
+
+
+def fits_reserve(message: Request | Notice, pending: int, in_flight_max: int) -> bool:
+    """Return whether a stream takes `message` although `in_flight_max` or more requests are pending.
+
+    Internal requests have a reserve. Otherwise calls that wait for a new table could keep that table out.
+    """
+    return pending < 2 * in_flight_max and isinstance(message, Internal)

@@ -40,9 +40,9 @@ def test_random_reloads_keep_everything_without_an_alarm(seed: int, tmp_path: Pa
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [0, 1, 12])
+@pytest.mark.parametrize("seed", [0, 12, 117])
 def test_random_reloads_with_unusual_settings_keep_everything(seed: int, tmp_path: Path) -> None:
-    """With seed 12, workers load their dumps below a `write_quorum` of 3."""
+    """With seed 12, workers load their dumps below a `write_quorum` of 3. With 117, calls fill the links."""
     assert [] == simulated.run(seed, tmp_path, reload_count=2, is_unusual=True)
 
 

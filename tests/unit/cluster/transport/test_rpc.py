@@ -11,6 +11,7 @@ import pytest
 from cache.cluster.client.messages import Drain
 from cache.cluster.ids import Address
 from cache.cluster.maps.messages import Get, Set, Value
+from cache.cluster.partitions.messages import FetchTable
 from cache.cluster.transport.rpc import Peer
 from cache.cluster.wire import frames
 from cache.cluster.wire.encoding import encode_message
@@ -443,6 +444,21 @@ async def test_calls_in_flight_are_bounded(endpoints: Endpoints) -> None:
 
     for call in calls:
         call.cancel()
+
+
+async def test_waiting_calls_do_not_keep_a_table_out(endpoints: Endpoints) -> None:
+    """Internal requests have a reserve of the same size, on both ends."""
+    caller, server = await _pair(endpoints, in_flight_max=1)
+    server.rpc.register(Get, _never)
+    server.rpc.register(FetchTable, lambda request, peer: Done())
+    waiting = caller.rpc.call(server.address, GET, timeout=60)
+
+    fetching = caller.rpc.call(server.address, FetchTable(), timeout=60)
+    with pytest.raises(OverloadedError, match="in_flight_max"):
+        await caller.rpc.call(server.address, FetchTable(), timeout=60)
+
+    assert Done() == await fetching
+    waiting.cancel()
 
 
 async def test_server_bounds_requests_that_wait(endpoints: Endpoints) -> None:
