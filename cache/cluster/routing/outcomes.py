@@ -74,6 +74,7 @@ def raise_failed(failed: Mapping[K, Exception], failures: int, count: int, what:
 
     Raises:
         RejectedError: all of them were rejected; nothing was applied.
+        ClosedError: the node closed before any of them was applied.
         BatchError: some were, or may have been, applied.
     """
     if not failed:
@@ -84,8 +85,6 @@ def raise_failed(failed: Mapping[K, Exception], failures: int, count: int, what:
     named = "; ".join(f"{key!r}: {error}" for key, error in list(failed.items())[:NAMED_MAX])
     more = "" if len(failed) <= NAMED_MAX else f"; and {len(failed) - NAMED_MAX} more"
     text = f"{failures} of {count} {what} failed: {named}{more}"
-    kind = type(first)
-    if failures == count and isinstance(first, RejectedError):
-        if all(isinstance(error, RejectedError) for error in failed.values()):
-            raise kind(text) from first
+    if failures == count and all(isinstance(error, NOT_APPLIED) for error in failed.values()):
+        raise type(first)(text) from first
     raise BatchError(text, failed) from first

@@ -53,3 +53,24 @@ def test_a_write_that_a_close_interrupts_is_indeterminate(caller: str) -> None:
         await handle.run(interrupt)
 
     run_cluster(scenario, size=2, replica_count=2, partition_count=8)
+
+
+@pytest.mark.parametrize("caller", ["client", "member"])
+def test_a_batch_after_a_close_is_not_indeterminate(caller: str) -> None:
+    """Nothing was sent, so the batch raises `ClosedError` like any other call."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        handle = await cluster.client() if caller == "client" else cluster.member(0)
+
+        async def write_late(site: ClusterClient | Node) -> None:
+            counters = site.map("counters")
+            await site.close()
+
+            with pytest.raises(ClosedError):
+                await counters.set_many(dict.fromkeys(KEYS, 1))
+            with pytest.raises(ClosedError):
+                await counters.delete_many(KEYS)
+
+        await handle.run(write_late)
+
+    run_cluster(scenario, size=1, partition_count=8)
