@@ -13,6 +13,7 @@ import concurrent.futures
 import contextlib
 import functools
 import logging
+import os
 import sys
 import threading
 import traceback
@@ -85,7 +86,8 @@ class LoopThread:
         """Return the loop, starting it if necessary.
 
         Raises:
-            ConfigError: eventlet has patched `threading`, or gevent has and this is not the main thread.
+            ConfigError: eventlet has patched `threading`, or gevent has and this is not the main thread, or
+                uWSGI would stall the thread.
         """
         with self._lock():
             if self._loop is None or self._loop.is_closed():
@@ -201,6 +203,7 @@ class LoopThread:
 
 def _runner() -> AbstractContextManager[asyncio.Runner]:
     """Return the runner that suits this process. It creates its loop when a thread enters it."""
+    _check_uwsgi()
     if thread_library() == "eventlet":
         raise ConfigError(
             "eventlet has patched `threading`, which this cache does not support; use gevent, threads or"
@@ -216,6 +219,22 @@ def _runner() -> AbstractContextManager[asyncio.Runner]:
     except ImportError:
         return asyncio.Runner()
     return asyncio.Runner(loop_factory=uvloop.new_event_loop)
+
+
+def _check_uwsgi() -> None:
+    """Refuse to start a thread that uWSGI would stall or lose, because calls would wait without end."""
+    uwsgi = sys.modules.get("uwsgi")
+    if uwsgi is None or not hasattr(uwsgi, "has_threads"):  # An application may have this name.
+        return
+    if not uwsgi.has_threads:
+        raise ConfigError("uWSGI runs no background thread between requests; set `enable-threads`")
+    master = uwsgi.masterpid()
+    if master == os.getpid() or (not master and not uwsgi.worker_id() and uwsgi.numproc > 1):
+        # uWSGI skips Python's fork hooks, so a worker would not notice that it lacks the thread.
+        raise ConfigError(
+            "uWSGI has not forked its workers yet, and they cannot inherit a running cache; set"
+            " `lazy-apps`, or make the first call in a worker"
+        )
 
 
 async def _close_all(caches: list[Closable]) -> None:

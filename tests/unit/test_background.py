@@ -1,6 +1,8 @@
 """The background event loop."""
 
+import os
 import sys
+from types import SimpleNamespace
 
 import pytest
 
@@ -14,6 +16,54 @@ def test_eventlet_is_rejected_with_a_remedy(monkeypatch: pytest.MonkeyPatch) -> 
 
     with pytest.raises(ConfigError, match="--worker-class gthread"):
         LoopThread().loop()
+
+
+def pretend_uwsgi(
+    monkeypatch: pytest.MonkeyPatch, *, threads: int, master: int, worker: int, processes: int
+) -> None:
+    """Provide the module that uWSGI adds to its processes. `master` is a process id, or 0 for none."""
+    module = SimpleNamespace(
+        has_threads=threads, masterpid=lambda: master, worker_id=lambda: worker, numproc=processes
+    )
+    monkeypatch.setitem(sys.modules, "uwsgi", module)
+
+
+def test_uwsgi_without_threads_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
+    """An idle worker keeps the GIL, so its member would stand still between requests."""
+    pretend_uwsgi(monkeypatch, threads=0, master=os.getppid(), worker=1, processes=2)
+
+    with pytest.raises(ConfigError, match="enable-threads"):
+        LoopThread().loop()
+
+
+@pytest.mark.parametrize("has_master", [True, False])
+def test_no_loop_starts_before_uwsgi_forks(
+    has_master: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """uWSGI skips Python's fork hooks, so its workers would wait for a thread that they lack."""
+    master, processes = (os.getpid(), 1) if has_master else (0, 2)
+    pretend_uwsgi(monkeypatch, threads=1, master=master, worker=0, processes=processes)
+
+    with pytest.raises(ConfigError, match="lazy-apps"):
+        LoopThread().loop()
+
+
+@pytest.mark.parametrize(
+    ("has_master", "worker", "processes"),
+    [(True, 1, 2), (False, 1, 2), (True, 0, 2), (False, 0, 1)],
+    ids=["worker", "worker without master", "mule", "single process"],
+)
+def test_the_loop_starts_where_uwsgi_forks_no_more(
+    has_master: bool, worker: int, processes: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    master = os.getpid() + 1 if has_master else 0
+    pretend_uwsgi(monkeypatch, threads=1, master=master, worker=worker, processes=processes)
+    thread = LoopThread()
+
+    loop = thread.loop()
+    thread.stop()
+
+    assert loop.is_closed()
 
 
 @pytest.mark.parametrize("package", ["uvloop", "asyncio"])
