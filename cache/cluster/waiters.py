@@ -1,4 +1,4 @@
-"""Tasks that wait for a change, each on its own future."""
+"""Tasks that wait for a change, each on its own future. A handler without a task uses `LongPoll`."""
 
 from __future__ import annotations
 

@@ -20,12 +20,12 @@ from cache.cluster.client.messages import (
 from cache.cluster.config import ClusterConfig
 from cache.cluster.ids import MemberId
 from cache.cluster.maps.map import DistributedMap
+from cache.cluster.owner.long_poll import LongPoll
 from cache.cluster.partitions.messages import TableRecord
 from cache.cluster.partitions.service import PartitionService
-from cache.cluster.partitions.table import TableVersion
+from cache.cluster.partitions.table import Table, TableVersion
 from cache.cluster.routing.site import Site
 from cache.cluster.transport.rpc import Peer, RpcEndpoint
-from cache.cluster.waiters import TopicWaiters
 from cache.cluster.wire.registry import Reply
 from cache.errors import CacheError, CodecError, RemoteProtocolError, UnavailableError
 
@@ -86,8 +86,8 @@ class Gateway:
         self._table = partitions.table
         self._record: TableRecord | None = None
         """The wire form of `_table`, built on the first request."""
-        self._polls = TopicWaiters()
-        partitions.subscribe(lambda old, new: self._polls.wake_all())
+        self._polls: dict[LongPoll, None] = {}
+        partitions.subscribe(self._on_table)
         rpc.register(FetchView, self._on_fetch_view)
         rpc.register(Call, self._on_call)
         rpc.register(Inspect, self._on_inspect)
@@ -97,13 +97,17 @@ class Gateway:
         if message.confirm:
             return self._confirmed_view(message)
         view = self._view(message, False)
-        return self._next_view(message) if message.hold and view.table is None else view
+        if not message.hold or view.table is not None:
+            return view
+        poll = LongPoll(
+            message.hold, reply=lambda: self._view(message, False), on_end=self._polls.pop
+        )
+        self._polls[poll] = None
+        return poll.future
 
-    async def _next_view(self, message: FetchView) -> Reply:
-        """Respond when the table changes, or after `message.hold` seconds."""
-        if self._view(message, False).table is None:  # It may change before this task starts.
-            await self._polls.wait(b"", message.hold)
-        return self._view(message, False)
+    def _on_table(self, old: Table, new: Table) -> None:
+        for poll in list(self._polls):
+            poll.respond()
 
     async def _confirmed_view(self, message: FetchView) -> Reply:
         # A stalled coordinator would confirm its own outdated table.

@@ -61,15 +61,15 @@ async def test_what_members_write_a_client_reads_and_the_other_way_round(
 
 
 @cluster_test("simulated", size=1, partition_count=8)
-async def test_a_poll_sees_a_table_that_arrives_before_its_task_starts(
+async def test_a_poll_sees_a_table_that_arrives_before_it_is_awaited(
     cluster: TestCluster,
 ) -> None:
-    """The handler returns a coroutine, and the table may change before that runs."""
+    """The table may change as soon as the handler has returned."""
     node = node_of(cluster, 0)
     known = node.partition_table().id
     request = FetchView(TableId(known.version, known.coordinator), False, site.HOLD)
     handler: Any = node._rpc._handlers[FetchView]  # Any: it needs no peer
-    poll = handler(request, None)
+    [poll] = await run_on(cluster, 0, lambda: [handler(request, None)])
     await cluster.add_member()
     await cluster.wait_for_convergence()
     began_at = cluster.now()
