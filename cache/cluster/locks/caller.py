@@ -10,6 +10,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
 from types import TracebackType
 from typing import Final, Self
 
@@ -107,8 +109,8 @@ class DistributedLock:
         Clocks: leases need clocks of approximately equal speed. Tokens rise regardless of wall clocks while
             a replica of the lock survives. If none does, or after `tombstone_lifetime` without use, they
             rise if the members' wall clocks differ by less than the time that has passed.
-        Loss is reported by: `token.lost`, and `LockLostError` on leaving `async with`. Losing all replicas
-            of a partition at once frees its locks, and increments the counter `partitions.lost`.
+        Loss is reported by: `token.lost`, `lost`, and `LockLostError` on leaving `async with`. Losing all
+            replicas of a partition at once frees its locks, and increments the counter `partitions.lost`.
         Tested by: tests/integration/structures/test_locks.py.
 
     If a holder dies, the lock stays held until the lease expires, plus half a second for differences between
@@ -133,6 +135,15 @@ class DistributedLock:
 
     def __repr__(self) -> str:
         return f"<DistributedLock {self._name} {'held' if self._hold else 'not held'}>"
+
+    @property
+    def lost(self) -> asyncio.Event:
+        """The `token.lost` of this handle's hold; already set if there is none."""
+        if self._hold is not None:
+            return self._hold.token.lost
+        nothing = asyncio.Event()
+        nothing.set()
+        return nothing
 
     # -- acquiring ---------------------------------------------------------------------------------
 
@@ -284,9 +295,20 @@ class DistributedLock:
     def _send_release(self, attempt: bytes) -> None:
         self._router.notify_owner(self._partition, self._release(attempt))
 
+    @asynccontextmanager
+    async def held(self, *, wait: float | None = None) -> AsyncIterator[LockToken]:
+        """Return a context manager that acts like `async with lock`, with its own `wait`."""
+        token = await self._enter(wait)
+        async with AsyncExitStack() as block:
+            block.push_async_exit(self)
+            yield token
+
     async def __aenter__(self) -> LockToken:
         """Acquire the lock, and renew it in the background if it was made with `renew=True`."""
-        token = await self.acquire()
+        return await self._enter(None)
+
+    async def _enter(self, wait: float | None) -> LockToken:
+        token = await self.acquire(wait=wait)
         hold = self._hold
         assert hold is not None, "just acquired"
         if self._renews:

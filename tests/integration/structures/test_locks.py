@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from cache.cluster import DistributedLock, LimitsConfig, LockToken
+from cache.cluster import ConsistentLock, DistributedLock, LimitsConfig, LockToken
 from cache.cluster.config.maps import LOCKS
 from cache.cluster.locks.messages import LOCK_LOST, AcquireLock, LockTurn
 from cache.cluster.replication.entries import Entry
@@ -115,6 +115,51 @@ async def test_acquire_overrides_the_wait_of_the_handle(cluster: TestCluster) ->
     with pytest.raises(LockTimeoutError, match=r"wait=1\.0"):
         await run_on(cluster, 0, lock.acquire)
     assert await run_on(cluster, 0, lambda: lock.acquire(wait=10))
+
+
+@pytest.mark.parametrize("kind", [DistributedLock, ConsistentLock])
+def test_both_kinds_of_locks_have_the_same_verbs(kind: type) -> None:
+    verbs = [name for name in dir(kind) if not name.startswith("_")]
+
+    assert ["acquire", "held", "locked", "lost", "release", "renew"] == verbs
+
+
+@cluster_test("simulated", size=1, partition_count=8)
+async def test_held_is_a_block_with_its_own_wait(cluster: TestCluster) -> None:
+    """It renews the lease and releases the lock, as `async with lock` does."""
+    await Caller(cluster, 0, lease=3).acquire()
+    lock = Caller(cluster, 0, wait=0, lease=1).lock
+
+    async def body() -> None:
+        with pytest.raises(LockTimeoutError, match=r"wait=0\.0"):
+            await lock.held().__aenter__()
+        async with lock.held(wait=10) as token:
+            await asyncio.sleep(3)
+            assert not token.lost.is_set()
+        assert not await lock.locked()
+        with pytest.raises(ZeroDivisionError):
+            async with lock.held():
+                raise ZeroDivisionError
+        assert not await lock.locked()
+
+    await run_on(cluster, 0, body)
+
+
+@cluster_test("simulated", size=1, partition_count=8)
+async def test_lost_is_the_event_of_the_current_hold(cluster: TestCluster) -> None:
+    """Without a hold it is set, so that nobody waits for the loss of nothing."""
+    lock = Caller(cluster, 0, lease=1, renew=False).lock
+
+    async def outlive_the_lease() -> None:
+        async with lock.held() as token:
+            assert lock.lost is token.lost
+            assert not lock.lost.is_set()
+            await lock.lost.wait()
+
+    assert lock.lost.is_set()
+    with pytest.raises(LockLostError, match="another may have held"):
+        await run_on(cluster, 0, outlive_the_lease)
+    assert lock.lost.is_set()
 
 
 @cluster_test("simulated", size=3, partition_count=8)
