@@ -19,7 +19,6 @@ from typing import TYPE_CHECKING, Any, Final, Literal, Self, overload
 
 from cache.asyncio_cleanup import cancel_and_wait
 from cache.cluster.admission.requests import JoinRequest
-from cache.cluster.client.member import RemoteMember
 from cache.cluster.cluster_events import ClusterEvents
 from cache.cluster.config import ClusterConfig
 from cache.cluster.config.checks import port_choices
@@ -42,23 +41,26 @@ from cache.cluster.loop_guard import LoopGuard
 from cache.cluster.maps.map import DistributedMap
 from cache.cluster.membership.members import Member
 from cache.cluster.near.settings import NearCache
-from cache.cluster.owner.builtin import BUILTIN
-from cache.cluster.owner.processors import Processor, Processors
+from cache.cluster.owner.processors import Processor
 from cache.cluster.partitions.table import Table
 from cache.cluster.replication.merges import MergeReport
-from cache.cluster.resp.atomic import RESP_PROCESSORS
-from cache.cluster.resp.client import Shared
 from cache.cluster.resp.port import GAUGE, SharedPort
-from cache.cluster.resp.server import RespServer
 from cache.cluster.scope import Scope
-from cache.cluster.services import NodeContext, Services, build_services
+from cache.cluster.services import (
+    NodeContext,
+    Services,
+    build_endpoint,
+    build_http_port,
+    build_observer,
+    build_processors,
+    build_services,
+)
 from cache.cluster.system import system_environment
 from cache.cluster.takeover import Takeover, require_free
 from cache.cluster.topics.caller import CAPACITY, CAPACITY_BYTES, ReliableTopic
 from cache.cluster.topics.service import TopicCounts
 from cache.cluster.topics.topic import Topic, TopicPattern
 from cache.cluster.transport.base import Transport
-from cache.cluster.transport.rpc import RpcEndpoint
 from cache.cluster.work_link import WorkLink
 from cache.durations import DEFAULT
 from cache.errors import ClosedError, ConfigError
@@ -125,8 +127,7 @@ class Node:
         with suppress(OSError):  # A read-only container has no temporary folder.
             self._standbys = Standbys(port) if is_shared else None
         self._finder = Finder(self.config, self._metrics, self._standbys)
-        value_limit = self.config.limits.value_bytes_max
-        self._processors = Processors({**BUILTIN, **RESP_PROCESSORS}, value_limit=value_limit)
+        self._processors = build_processors(self.config)
         self._given_environment = environment
         if environment is None:
             environment = system_environment(
@@ -163,7 +164,6 @@ class Node:
         self._receipt: DrainReceipt | None = None
         self._storage = store_of(own, environment, self._name)
         self._address: Address = self.config.bind
-        self._resp: RespServer | None = None
         self._resp_port: Takeover[Address] | None = None
         self._host_settings = host_member
         self._is_beside_port = host_member is not None
@@ -318,16 +318,9 @@ class Node:
             await membership.meet([port.advertise or port.bind, *unknown])
 
     async def _listen(self) -> Transport:
-        environment = self._environment
-        transport = environment.transport(self.config.bind)
-        self._rpc = RpcEndpoint(
-            transport=transport,
-            config=self.config,
-            member=self._id,
-            clock=environment.clock,
-            rng=environment.seed("rpc"),
-            metrics=self._metrics,
-            scope=self._scope,
+        transport = self._environment.transport(self.config.bind)
+        self._rpc = build_endpoint(
+            self.config, self._environment, transport, self._id, self._metrics, self._scope
         )
         self._rpc.guard = self._guard
         self._transport = transport
@@ -415,9 +408,6 @@ class Node:
                 drain=self._drain_remotely,
             )
         )
-        self._rpc.on_refused = services.membership.report_refused
-        self._rpc.detours.members = services.membership.other_addresses
-        self._rpc.on_lost = services.membership.report_lost
         services.membership.subscribe(self._on_members)
         if services.gate is not None:
             services.gate.on_waiting = self._on_members
@@ -429,20 +419,11 @@ class Node:
 
     async def _open_resp_port(self) -> None:
         """Serve Redis clients if `resp_bind` is configured."""
-        if self.config.resp_bind is None:
+        server, bind = self._services.resp, self.config.resp_bind
+        if server is None or bind is None:
             return
-        shared = Shared(
-            config=self.config,
-            clock=self._environment.clock,
-            metrics=self._metrics,
-            map_of=self.map,
-            stats=self.stats,
-            topics=self._services.topics,
-            backlog=self._rpc.backlog,
-        )
-        self._resp = RespServer(shared)
-        bind, patience = self.config.resp_bind, self.config.join_timeout
-        port = SharedPort(bind, self._resp.start, self._members_of_host, self._rpc, patience)
+        patience = self.config.join_timeout
+        port = SharedPort(bind, server.start, self._members_of_host, self._rpc, patience)
         self._resp_port = Takeover("resp_port", port.open)
         self._metrics.gauge(GAUGE, lambda: parse_address(self.resp_address or "-:0")[1])
         if self._has_siblings or self._host_settings is not None:
@@ -453,22 +434,19 @@ class Node:
     def _build_http_port(self) -> HttpPort | None:
         if (bind := self.config.http_bind) is None:
             return None
-        from cache.cluster.monitoring.dashboard import Dashboard  # noqa: PLC0415
-        from cache.cluster.monitoring.port import HttpPort  # noqa: PLC0415  # It loads aiohttp.
 
         async def review(action: str, name: str) -> object:
             if action == "pending":
                 return [asdict(one) for one in await self.pending()]
             return await (self.approve(name) if action == "approve" else self.reject(name))
 
-        observer = self.observer()
-        pages = Dashboard(self.config.cluster_name, observer, review, lambda: self.work_link.board)
-        return HttpPort(
-            token=self.config.http_token,
+        return build_http_port(
+            self.config,
+            bind,
+            observer=self.observer(),
+            review=review,
+            work=lambda: self.work_link.board,
             why_unready=self._why_unready,
-            metrics=lambda: observer.metrics(bind),
-            reads=pages.reads,
-            changes=pages.changes,
         )
 
     async def _open_http_port(self) -> None:
@@ -601,8 +579,8 @@ class Node:
             steps.push_async_callback(self._finder.withdraw)
             if self._built is not None:
                 steps.push_async_callback(self._stop_services)
-            if self._resp is not None:
-                steps.push_async_callback(self._resp.close)
+                if self._services.resp is not None:
+                    steps.push_async_callback(self._services.resp.close)
 
     async def _stop_services(self) -> None:
         self._services.shared_reader.close()
@@ -837,14 +815,7 @@ class Node:
 
     def observer(self) -> Observer:
         """Return an object that describes the whole cluster, with the data of the dashboard."""
-        from cache.cluster.monitoring.observer import ASK_TIMEOUT, Observer  # noqa: PLC0415  # Rarely used.
-
-        async def ask(address: Address, what: str) -> Any:  # Any: MessagePack values
-            if address == self._address:
-                return self.inspect(what)
-            return await RemoteMember(self._rpc, address, ASK_TIMEOUT).inspect(what)
-
-        return Observer(ask, lambda: [self._address])
+        return build_observer(lambda: self._address, lambda: self._rpc, self.inspect)
 
     def with_services(self, listener: Callable[[Services], None]) -> None:
         """Pass the services to `listener`: now, or as soon as `start` has built them.

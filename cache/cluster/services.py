@@ -1,4 +1,7 @@
-"""Constructs and connects the services of one node."""
+"""Constructs and connects the services of one node.
+
+`build_services` needs the node's address. The other public functions make what a node needs before that.
+"""
 
 from __future__ import annotations
 
@@ -10,6 +13,7 @@ from cache.clock import Clock
 from cache.cluster.admission.messages import ReviewJoins
 from cache.cluster.agreed_time import AgreedClock
 from cache.cluster.client.gateway import Gateway
+from cache.cluster.client.member import RemoteMember
 from cache.cluster.cluster_events import ClusterEventSource
 from cache.cluster.config import ClusterConfig
 from cache.cluster.consensus import ConsensusService
@@ -40,6 +44,7 @@ from cache.cluster.monitoring.meter import Meter
 from cache.cluster.monitoring.reports import Monitoring
 from cache.cluster.near.caller import NearReader
 from cache.cluster.near.owner import NearOwner
+from cache.cluster.owner.builtin import BUILTIN
 from cache.cluster.owner.changes import ChangeFeed
 from cache.cluster.owner.processors import Processors
 from cache.cluster.partitions.service import PartitionService
@@ -54,6 +59,9 @@ from cache.cluster.replication.repair import Repair
 from cache.cluster.replication.sending import Sender
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.replication.upkeep import Upkeep
+from cache.cluster.resp.atomic import RESP_PROCESSORS
+from cache.cluster.resp.client import Shared
+from cache.cluster.resp.server import RespServer
 from cache.cluster.routing.router import Router
 from cache.cluster.scope import Scope
 from cache.cluster.shared_reads.caller import SharedReader
@@ -67,11 +75,14 @@ from cache.cluster.topics.owner import TopicOwner
 from cache.cluster.topics.service import TopicService
 from cache.cluster.transport.base import Transport
 from cache.cluster.transport.rpc import RpcEndpoint
-from cache.cluster.work_link import ShardCalls, WorkLink
+from cache.cluster.work_link import ShardCalls, WorkLink, WorkSource
 from cache.metrics import Metrics
 
 if TYPE_CHECKING:
     from cache.cluster.admission.gate import AdmissionGate
+    from cache.cluster.monitoring.dashboard import Review
+    from cache.cluster.monitoring.observer import Observer
+    from cache.cluster.monitoring.port import HttpPort
     from cache.storage.base import Storage
 
 
@@ -122,8 +133,72 @@ class Services:
     inspection: Inspection
     monitoring: Monitoring
     work_link: WorkLink
+    resp: RespServer | None
+    """Set if `resp_bind` is configured."""
     gate: AdmissionGate | None = None
     """Set if `admit="ask"`."""
+
+
+def build_processors(config: ClusterConfig) -> Processors:
+    """Construct the registry of entry processors, with the built-in ones."""
+    return Processors({**BUILTIN, **RESP_PROCESSORS}, value_limit=config.limits.value_bytes_max)
+
+
+def build_endpoint(
+    config: ClusterConfig,
+    environment: Environment,
+    transport: Transport,
+    member: MemberId,
+    metrics: Metrics,
+    scope: Scope,
+) -> RpcEndpoint:
+    """Construct the endpoint that sends and serves a member's requests."""
+    return RpcEndpoint(
+        transport=transport,
+        config=config,
+        member=member,
+        clock=environment.clock,
+        rng=environment.seed("rpc"),
+        metrics=metrics,
+        scope=scope,
+    )
+
+
+def build_observer(
+    address: Callable[[], Address], rpc: Callable[[], RpcEndpoint], inspect: Callable[[str], Any]
+) -> Observer:
+    """Construct an observer of the cluster. It needs the node's address and endpoint only when it is used."""
+    from cache.cluster.monitoring.observer import ASK_TIMEOUT, Observer  # noqa: PLC0415  rarely used
+
+    async def ask(member: Address, what: str) -> Any:  # Any: MessagePack values
+        if member == address():
+            return inspect(what)
+        return await RemoteMember(rpc(), member, ASK_TIMEOUT).inspect(what)
+
+    return Observer(ask, lambda: [address()])
+
+
+def build_http_port(
+    config: ClusterConfig,
+    bind: Address,
+    *,
+    observer: Observer,
+    review: Review,
+    work: Callable[[], WorkSource | None],
+    why_unready: Callable[[], str | None],
+) -> HttpPort:
+    """Construct the server of the probes, the metrics and the dashboard."""
+    from cache.cluster.monitoring.dashboard import Dashboard  # noqa: PLC0415
+    from cache.cluster.monitoring.port import HttpPort  # noqa: PLC0415  it loads aiohttp
+
+    pages = Dashboard(config.cluster_name, observer, review, work)
+    return HttpPort(
+        token=config.http_token,
+        why_unready=why_unready,
+        metrics=lambda: observer.metrics(bind),
+        reads=pages.reads,
+        changes=pages.changes,
+    )
 
 
 def build_services(context: NodeContext) -> Services:
@@ -142,6 +217,8 @@ def build_services(context: NodeContext) -> Services:
         metrics=metrics,
         scope=scope,
     )
+    rpc.on_refused, rpc.on_lost = membership.report_refused, membership.report_lost
+    rpc.detours.members = membership.other_addresses
     partitions = PartitionService(
         config=config, membership=membership, rpc=rpc, metrics=metrics, scope=scope
     )
@@ -267,7 +344,21 @@ def _build_upper_layers(
             inspection, membership, replication, history, meter, metrics, stores=stores, pid=pid
         ),
         work_link=WorkLink(agreed, ShardCalls(context.rpc), membership, consistent, timekeeping),
+        resp=None if context.config.resp_bind is None else _resp(context, inspection, topics),
     )
+
+
+def _resp(context: NodeContext, inspection: Inspection, topics: TopicService) -> RespServer:
+    shared = Shared(
+        config=context.config,
+        clock=context.environment.clock,
+        metrics=context.metrics,
+        map_of=context.map_of,
+        stats=inspection.stats,
+        topics=topics,
+        backlog=context.rpc.backlog,
+    )
+    return RespServer(shared)
 
 
 def _router(

@@ -521,6 +521,20 @@ def test_public_classes_of_the_cluster_have_unique_names() -> None:
     assert [] == [name for name, count in names.items() if count > 1]
 
 
+def test_the_node_constructs_no_service() -> None:
+    """`services.py` does that. The node makes only its own state, its claims to ports, and handles."""
+    own = "AsyncExitStack Finder LoopGuard Metrics Node NodeContext Scope"
+    ports, handles = "SharedPort Standbys Takeover", "ReliableTopic Topic TopicPattern"
+    made = {
+        node.func.id
+        for node in ast.walk(LIBRARY["cache.cluster.node"].tree)
+        if isinstance(node, ast.Call) and isinstance(node.func, ast.Name)
+        if node.func.id[0].isupper() and not node.func.id.endswith("Error")
+    }
+
+    assert set() == made.difference(own.split(), ports.split(), handles.split())
+
+
 def test_the_tables_name_modules_that_exist() -> None:
     tables = (*PURE, *TASK_MAKERS, *RECEIVE_THEIR_MAKER, *USE_THE_CLUSTER)
 
