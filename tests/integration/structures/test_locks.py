@@ -134,8 +134,8 @@ async def test_held_is_a_block_with_its_own_wait(cluster: TestCluster) -> None:
         with pytest.raises(LockTimeoutError, match=r"wait=0\.0"):
             await lock.held().__aenter__()
         async with lock.held(wait=10) as token:
-            await asyncio.sleep(3)
-            assert not token.lost.is_set()
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(token.lost.wait(), 3)
         assert not await lock.locked()
         with pytest.raises(ZeroDivisionError):
             async with lock.held():
