@@ -16,6 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
+from functools import cache, partial
 
 from cache.cluster.ids import PROCESS_TAG, Address, MemberId
 from cache.cluster.membership.members import Member
@@ -44,6 +45,15 @@ class Plan:
     """Partitions that lost all complete replicas."""
 
 
+@dataclass(frozen=True, slots=True)
+class _Basis:
+    """Everything besides reports on which the next rows depend."""
+
+    table: Table
+    live: frozenset[MemberId]
+    targets: list[tuple[MemberId, ...]]
+
+
 class Coordinator:
     """Holds the current table and computes the next one."""
 
@@ -62,12 +72,11 @@ class Coordinator:
         self._merged: list[TableVersion] = []
         self._reported: dict[int, None] = {}
         """Partitions with a report since the last table was computed."""
-        self._still: dict[int, tuple[Row, MemberId | None]] = {}
-        """Cache of rows that were computed as unchanged, each with the owner that must release it, if any.
-        An item is valid until its partition has a report, other live holders or another target.
-        """
-        self._still_for: tuple[frozenset[MemberId], list[tuple[MemberId, ...]]] = (frozenset(), [])
-        """The live members and the targets for which `_still` was computed."""
+        self._unsure: dict[int, None] = {}
+        """Partitions whose rows may change again without a report, because they had one or have changed."""
+        self._releases: dict[int, MemberId] = {}
+        """The owner that must release each partition before it moves."""
+        self._computed_for: _Basis | None = None
 
     def adopt(self, table: Table) -> None:
         """Adopt a table that descends from the current one."""
@@ -148,11 +157,13 @@ class Coordinator:
         version = max(
             [self.table.id.version, *(merged.version for merged in self._merged)], default=0
         )
+        rows, lost = self._next_rows(live, version + 1)
         releases: dict[MemberId, list[int]] = {}
-        lost: list[int] = []
-        rows = self._next_rows(live, version + 1, releases, lost)
+        for partition in sorted(self._releases):
+            releases.setdefault(self._releases[partition], []).append(partition)
         addresses = {member.id: member.address for member in members}
         table = self._publish(rows, addresses, version + 1)
+        self._computed_for = _Basis(self.table, frozenset(live), self._targets)
         return Plan(table=table, releases=releases, lost=tuple(lost))
 
     def unsettled(self) -> int:
@@ -184,78 +195,85 @@ class Coordinator:
             self._targets = [() for _ in self.table.rows]
 
     def _next_rows(
-        self,
-        live: dict[MemberId, Member],
-        version: int,
-        releases: dict[MemberId, list[int]],
-        lost: list[int],
-    ) -> tuple[Row, ...]:
-        """Return the next rows, recomputing only those that may have changed.
+        self, live: dict[MemberId, Member], version: int
+    ) -> tuple[tuple[Row, ...], list[int]]:
+        """Return the next rows, and the partitions that lost all complete replicas.
 
-        Tables follow each other quickly while data moves, and each changes a few rows of a thousand.
+        Tables follow each other quickly while data moves, and each changes a few rows of a thousand. Most of
+        those change in the same way, so they share one computation and one object.
         """
-        self._forget_moving(live)
-        rows = []
-        shared: dict[Row, Row] = {}  # Every later pass over the table then reads few objects.
-        for partition, row in enumerate(self.table.rows):
-            still = self._still.get(partition)
-            if still is None or still[0] is not row or partition in self._reported:
-                self._still.pop(partition, None)
-                after, releasing = self._next_row(partition, row, live, version, lost)
-                if after == row:
-                    after = row
-                    if partition not in self._reported and not self._merged:
-                        self._still[partition] = (row, releasing)
-                else:
-                    after = shared.setdefault(after, after)
+        rows, lost = list(self.table.rows), []
+        next_row = cache(partial(self._next_row, live, version))
+        due, self._unsure = self._due(live), self._reported
+        self._reported = {}
+        for partition in due:
+            row = rows[partition]
+            after, releasing = next_row(
+                row,
+                self._targets[partition],
+                tuple(self._complete_copies(partition, row, live)),
+                self._released.get(partition),
+                is_renewed=partition in self._renewed,
+            )
+            if after != row:
+                rows[partition], self._unsure[partition] = after, None
+                if after.lost != row.lost:
+                    lost.append(partition)
+            if releasing is None:
+                self._releases.pop(partition, None)
             else:
-                after, releasing = still
-            rows.append(after)
-            if releasing is not None:
-                releases.setdefault(releasing, []).append(partition)
-        self._reported.clear()
-        return tuple(rows)
+                self._releases[partition] = releasing
+        if self._merged:
+            self._unsure = dict.fromkeys(due)
+        return tuple(rows), lost
 
-    def _forget_moving(self, live: dict[MemberId, Member]) -> None:
-        """Invalidate the cached rows whose live holders or targets have changed."""
-        members, aims = self._still_for
-        targets = self._targets
-        if self._merged or len(aims) != len(targets):
-            self._still.clear()
-        elif aims is not targets or members != live.keys():
-            changed = members ^ live.keys()
-            self._still = {
-                partition: still
-                for partition, still in self._still.items()
-                if targets[partition] == aims[partition] and changed.isdisjoint(still[0].holders)
+    def _due(self, live: dict[MemberId, Member]) -> Sequence[int]:
+        """Return the partitions whose next rows may differ from their current ones, ascending."""
+        basis, rows = self._computed_for, self.table.rows
+        if basis is None or self._merged:
+            return range(len(rows))
+        due = self._unsure | self._reported
+        if basis.table is not self.table:
+            due |= dict.fromkeys(self.table.changed_since(basis.table))
+        changed = basis.live ^ live.keys()
+        if changed or basis.targets is not self._targets:
+            aims = enumerate(zip(rows, basis.targets, self._targets, strict=True))
+            due |= {
+                partition: None
+                for partition, (row, before, target) in aims
+                if before != target or not changed.isdisjoint(row.holders)
             }
-        self._still_for = (frozenset(live), targets)
+        return sorted(due)
 
     def _next_row(
         self,
-        partition: int,
-        row: Row,
         live: dict[MemberId, Member],
         version: int,
-        lost: list[int],
+        row: Row,
+        target: tuple[MemberId, ...],
+        complete: tuple[MemberId, ...],
+        released: MemberId | None,
+        *,
+        is_renewed: bool,
     ) -> tuple[Row, MemberId | None]:
-        """Return the next row, and the owner that is to release the partition before it moves, if any."""
-        target = self._targets[partition]
+        """Return the next row, and the owner that is to release the partition before it moves, if any.
+
+        `complete` are the members with complete replicas, and `released` has stopped serving the partition.
+        """
         releasing: MemberId | None = None
-        replicas = self._complete_copies(partition, row, live)
+        replicas = list(complete)
         lost_at = row.lost
         if not replicas:
             if row.replicas:
-                lost.append(partition)
                 lost_at = version
-            partial = [member for member in row.joining if member in live]
-            replicas = partial[:1] or list(target)
+            incomplete = [member for member in row.joining if member in live]
+            replicas = incomplete[:1] or list(target)
         if self._merged:  # After a fork, backups may have diverged and must catch up again.
             del replicas[1:]
         missing = tuple(member for member in target if member not in replicas)
         if target and not missing:
             owner, serving = replicas[0], row.owner
-            if owner in (target[0], self._released.get(partition)) or owner != serving:
+            if owner in (target[0], released) or owner != serving:
                 spare = [member for member in replicas if member not in target]
                 replicas = [*target, *spare[: self._replica_count - len(target)]]
             else:
@@ -263,23 +281,20 @@ class Coordinator:
         if not replicas:
             return Row(row.epoch, (), (), lost_at), None
         # After a fork, both branches have used epochs, so every partition gets one above both.
-        same = replicas[0] == row.owner and not self._merged and partition not in self._renewed
+        same = replicas[0] == row.owner and not self._merged and not is_renewed
         epoch = row.epoch if same else epoch_of(TableVersion(version, self._me))
         return Row(epoch, tuple(replicas), missing, lost_at), releasing
 
     def _complete_copies(
         self, partition: int, row: Row, live: dict[MemberId, Member]
     ) -> list[MemberId]:
-        replicas = [
-            member
-            for index, member in enumerate(row.replicas)
-            if member in live and (index == 0 or (partition, member) not in self._struck)
-        ]
-        replicas.extend(
-            member
-            for member in row.joining
-            if member in live and (partition, member) in self._caught_up
-        )
+        replicas = [*row.replicas[:1]] if row.owner in live else []
+        for member in row.replicas[1:]:
+            if member in live and (partition, member) not in self._struck:
+                replicas.append(member)  # noqa: PERF401 - a generator costs more than these few items
+        for member in row.joining:
+            if member in live and (partition, member) in self._caught_up:
+                replicas.append(member)  # noqa: PERF401
         return replicas
 
     def _publish(

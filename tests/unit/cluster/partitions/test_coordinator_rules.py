@@ -43,7 +43,7 @@ class Forgetful(Coordinator):
     """Recomputes every row for every table."""
 
     def advance(self, members: Sequence[Member]) -> Plan:
-        self._still.clear()
+        self._computed_for = None
         return super().advance(members)
 
 
@@ -260,6 +260,19 @@ def test_every_epoch_begins_anew_after_a_split_at_rest() -> None:
     assert all(new.epoch > old.epoch for old, new in pairs)
 
 
+def test_rows_that_change_alike_are_computed_once() -> None:
+    """A join changes every row, and reads wait while the coordinator computes them."""
+    coordinator = Coordinator(MemberId("n0#0"), partition_count=64, replica_count=2)
+    members = members_of(2)
+    coordinator.advance(members[:1])
+
+    with patch.object(coordinator, "_next_row", wraps=coordinator._next_row) as next_row:
+        coordinator.advance(members)
+
+    assert 64 == len(all_joining(coordinator))
+    assert 2 == next_row.call_count  # One for each future owner.
+
+
 def test_only_rows_that_can_change_are_computed() -> None:
     """Those that something was reported of; and the row is the same object as long as it is equal."""
     coordinator = Coordinator(MemberId("n0#0"), partition_count=64, replica_count=2)
@@ -269,13 +282,13 @@ def test_only_rows_that_can_change_are_computed() -> None:
     coordinator.advance(members)
     rows = coordinator.table.rows
     computed: list[int] = []
-    next_row = coordinator._next_row
+    complete_copies = coordinator._complete_copies
 
     def counted(partition: int, *rest: Any) -> Any:  # Any: as the method
         computed.append(partition)
-        return next_row(partition, *rest)
+        return complete_copies(partition, *rest)
 
-    with patch.object(coordinator, "_next_row", counted):
+    with patch.object(coordinator, "_complete_copies", counted):
         coordinator.caught_up([(5, rows[5].joining[0])], coordinator.table.id)
         coordinator.advance(members)
 
