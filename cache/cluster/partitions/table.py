@@ -46,8 +46,8 @@ class TableVersion:
         return f"{self.version}@{self.coordinator}"
 
 
-class Row(msgspec.Struct, frozen=True, gc=False):
-    """The holders of one partition. Most rows of a table are equal, and a struct is fast to hash.
+class Row(msgspec.Struct, frozen=True, gc=False, cache_hash=True):
+    """The holders of one partition. Most rows of a table are equal, and share an object and its hash.
 
     `epoch` rises whenever the owner changes and is never used by two owners, see `epoch_of`.
     """
@@ -83,6 +83,10 @@ class Table:
     """The address of each member in this table, including every holder."""
     owners: tuple[MemberId | None, ...] = field(init=False, repr=False, compare=False)
     """The owner of each partition, precomputed because every operation looks it up."""
+    _compared: tuple[tuple[Row, ...], tuple[int, ...]] = field(
+        default=((), ()), init=False, repr=False, compare=False
+    )
+    """The rows and the result of the last `changed_since`, because every listener asks for the same."""
 
     def __post_init__(self) -> None:
         owners = [row.replicas[0] if row.replicas else None for row in self.rows]
@@ -125,7 +129,11 @@ class Table:
         Consecutive tables share the objects of unchanged rows, so a fast identity check is enough.
         """
         assert len(other.rows) == len(self.rows), "a cluster has one partition count"
-        return list(compress(range(len(self.rows)), map(is_not, other.rows, self.rows)))
+        rows, changed = self._compared
+        if rows is not other.rows:
+            changed = tuple(compress(range(len(self.rows)), map(is_not, other.rows, self.rows)))
+            object.__setattr__(self, "_compared", (other.rows, changed))
+        return list(changed)
 
     def to_record(self) -> TableRecord:
         """Return the wire form, the same for equal tables."""

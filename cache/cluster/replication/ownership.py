@@ -448,17 +448,18 @@ class Ownership:
 
     def update(self, row: Row) -> None:
         """Follow a newer table in which this member still owns the partition."""
-        replicas = dict.fromkeys(row.replicas[1:])
-        joining = [m for m in self.holders if m in row.joining and m not in replicas]
-        self.row = row
-        self.epoch = row.epoch
-        self.frozen = False
-        gone = [m for m in self.holders if m not in replicas and m not in row.joining]
-        self.holders = {**replicas, **dict.fromkeys(joining)}
+        self.row, self.epoch, self.frozen = row, row.epoch, False
+        before, self.holders = self.holders, dict.fromkeys(row.replicas[1:])
+        joined, self.joined = self.joined, {}
+        for holder in before:
+            if holder in row.joining:
+                self.holders[holder] = None
+                if holder in joined:
+                    self.joined[holder] = None
         self.held_by = tuple(self.holders)
-        self.joined = {m: None for m in self.joined if m in joining}
-        for holder in gone:
-            self.release(holder)
+        if self.pending:
+            for holder in [one for one in before if one not in self.holders]:
+                self.release(holder)
 
     def activate(self, holder: MemberId) -> None:
         """Send writes to a joining member from now on, and wait for its confirmations."""

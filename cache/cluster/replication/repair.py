@@ -182,11 +182,12 @@ class Repair:
         return sorted(joining, key=lambda one: len(one.row.replicas))
 
     def _all_joined(self, holder: MemberId) -> bool:
-        return all(holder in owned.joined for owned in self._joining(holder))
+        owned = self._replication.owned.values()
+        return all(holder in one.joined for one in owned if holder in one.row.joining)
 
     async def _report(self, holder: MemberId) -> None:
         self._bringing_up[holder] = self._clock.monotonic()
-        joined = [owned for owned in self._joining(holder) if holder in owned.joined]
+        joined = [owned for owned in self._replication.owned.values() if holder in owned.joined]
         if pairs := [(owned.partition, holder) for owned in joined if owned.can_spare_a_backup]:
             await self._replication.partitions.report_caught_up(pairs)
 
@@ -530,7 +531,7 @@ class Repair:
             if orphans := self.orphans():
                 queue = iter(orphans)
                 await asyncio.gather(*(self._offer_each(queue) for _ in orphans[:OFFERS_AT_ONCE]))
-            if self.orphans():
+            if orphans and self.orphans():
                 await asyncio.sleep(RETRY_INTERVAL)
                 self._offers_due.set()
 

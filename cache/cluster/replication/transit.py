@@ -12,7 +12,7 @@ A time to live is sent as seconds remaining, so every delay extends it. Rules:
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from itertools import chain, repeat
 from typing import Final
 
@@ -45,10 +45,9 @@ class DelayedTtls:
         """Remove and return the keys that must be resent."""
         return list(self._keys.pop((partition, address), ()))
 
-    def keep(self, partitions: Iterable[int]) -> None:
+    def keep(self, partitions: Container[int]) -> None:
         """Keep only `partitions`. Addresses stay, because a member may return with its replica."""
-        kept = dict.fromkeys(partitions)
-        for pair in [pair for pair in self._keys if pair[0] not in kept]:
+        for pair in [pair for pair in self._keys if pair[0] not in partitions]:
             del self._keys[pair]
 
 

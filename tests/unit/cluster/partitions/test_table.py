@@ -178,6 +178,14 @@ def test_changes_to_a_table_make_the_next_one(pairs: list[tuple[Row, Row | None]
     assert len(changed) == len(record.table.rows)
 
 
+def test_a_comparison_does_not_depend_on_the_previous_one() -> None:
+    """A table keeps its last result, but the listeners and the pushes compare it with different tables."""
+    first, second = Row(1, (A,), ()), Row(2, (A,), ())
+    one, other, new = table(first, first), table(second, second), table(first, second)
+
+    assert [[1], [1], [0], [1]] == [new.changed_since(old) for old in (one, one, other, one)]
+
+
 def decoded(record: TableChanges) -> TableChanges:
     message = decode_request(encode_message(record))
     assert isinstance(message, TableChanges)
