@@ -23,6 +23,12 @@ RESILIENCE_MUTATIONS: Final = (
         f"{CLUSTER}/test_confirmations.py::test_no_call_sees_a_write_before_the_backups_have_it",
     ),
     Mutation(
+        "resilience: the shortcut of a get shows a write that no backup has",
+        "MapOwner._on_get",
+        drop("pending"),
+        f"{CLUSTER}/test_confirmations.py::test_no_call_sees_a_write_before_the_backups_have_it",
+    ),
+    Mutation(
         "resilience: a resumed owner serves although no member has responded",
         "PartitionService.revalidate",
         before("sleep", "return"),

@@ -110,7 +110,7 @@ class MapOwner:
         self._now = replication.clock.monotonic
         self._serving = replication.serving
         self._handlers: dict[type, Handler] = {
-            Get: self._on_get,
+            Get: self._read_one,
             GetMany: self._on_get_many,
             Set: self._on_set,
             Modify: self._on_modify,
@@ -130,6 +130,7 @@ class MapOwner:
         }
         self._unwrapped: dict[type, Handler] = {}
         self._handlers = read_committed(replication, self._uncommitted)
+        self._on_other_get, self._handlers[Get] = self._handlers[Get], self._on_get
         shared.wrap(self._handlers)
         for message_type, handler in self._handlers.items():
             replication.rpc.register(message_type, handler)
@@ -162,17 +163,24 @@ class MapOwner:
     # -- reads -------------------------------------------------------------------------------
 
     def _on_get(self, message: Get, peer: Peer | None) -> Answer:
-        if self._config.read_quorum > 1 and not message.backup:
-            return read_quorum(self._replication, message)
+        """Respond at once to a read that needs no quorum, load or confirmation. Others get `_read_one`."""
         partition, now = message.partition, self._now()
-        if (  # Inlines the common case of `_read`. Local calls need its check of the event loop.
-            peer is not None
+        if (
+            peer is not None  # A local call needs the check of the event loop.
+            and self._config.read_quorum == 1
             and 0 <= partition < len(self._serving)
             and now <= self._replication.validity.until
             and (replica := self._serving[partition]) is not None
+            and not replica.pending
+            and message.map not in self.stores.reading
         ):
             return Value(replica.get(message.map, message.key, now))
-        return Value(self._read(message.map, partition, message.key, message.backup))
+        return self._on_other_get(message, peer)
+
+    def _read_one(self, message: Get, peer: Peer | None) -> Answer:
+        if self._config.read_quorum > 1 and not message.backup:
+            return read_quorum(self._replication, message)
+        return Value(self._read(message.map, message.partition, message.key, message.backup))
 
     def _read(self, map_name: str, partition: int, key: bytes, backup: bool) -> bytes | None:
         replication = self._replication
