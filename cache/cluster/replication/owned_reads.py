@@ -108,17 +108,14 @@ class OwnedReads(Generic[V]):
                     return value[0]
         source = self._reads_from
         found = source.look_up(key)  # type: ignore[arg-type]
-        raw = found if type(found) is bytes else None
         if type(found) is tuple:
-            raw = await source.fetch(found, max_staleness)  # type: ignore[arg-type]
+            found = await source.fetch(found, max_staleness)  # type: ignore[arg-type]
+        if found is None:
+            self._counts.misses += 1
+            return default
+        decode = source.decode  # Calling the attribute directly would be a slower method lookup.
         try:
-            if type(found) is Entry:
-                value = self._value_of(key, found)
-            elif raw is not None:
-                value = source.decode(raw)
-            else:
-                self._counts.misses += 1
-                return default
+            value = self._value_of(key, found) if type(found) is Entry else decode(found)  # type: ignore[arg-type]
         except CodecError as error:
             self._on_unreadable(error)
             self._counts.misses += 1

@@ -36,6 +36,7 @@ from cache.cluster.transport.failures import failure_to_exception
 from cache.cluster.transport.rpc import RpcEndpoint
 from cache.cluster.wire.messages import Failure
 from cache.cluster.wire.registry import Reply
+from cache.codec import largest_size, total_size
 from cache.errors import (
     CacheError,
     ClosedError,
@@ -125,8 +126,8 @@ class Reads(_Gatherer[tuple[Address, str]]):
 
     def __init__(self, rpc: RpcEndpoint, *, timeout: float, operation_timeout: float) -> None:
         super().__init__(rpc, timeout=timeout)
-        self._lone: asyncio.Future[Reply] | None = None
-        """The latest lone read. Later reads are batched while it is pending."""
+        self._has_lone = False
+        """Whether a lone read is pending. Later reads are batched meanwhile."""
         self._large: dict[tuple[Address, str], _LargeReads] = {}
         self._settled: Waiter = self._loop.create_future()
         self._settled.set_result(None)
@@ -136,7 +137,7 @@ class Reads(_Gatherer[tuple[Address, str]]):
         self, address: Address, map_name: str, partition: int, key: bytes
     ) -> Awaitable[bytes | None]:
         """Read a key's encoded value from its owner at `address`, once. Await the result at once."""
-        if self._was_alone and (self._lone is None or self._lone.done()):
+        if self._was_alone and not self._has_lone:
             return self._read_alone(address, Get(map_name, partition, key, False))
         place = (address, map_name)
         batch = self._gathering.get(place) or self._open(place, address)
@@ -147,12 +148,11 @@ class Reads(_Gatherer[tuple[Address, str]]):
         return reading
 
     async def _read_alone(self, address: Address, request: Get) -> bytes | None:
-        self._lone = self._rpc.call(address, request, timeout=self._timeout)
+        self._has_lone = True
         try:
-            reply = await self._lone
+            reply = await self._rpc.call(address, request, timeout=self._timeout)
         finally:
-            if self._lone is not None and self._lone.done():  # A later read may have replaced it.
-                self._lone = None  # Releases a large value, or the frames of an error.
+            self._has_lone = False
         if type(reply) is not Value:
             raise RemoteProtocolError("a read got an unexpected response")
         return reply.value
@@ -221,7 +221,7 @@ class Reads(_Gatherer[tuple[Address, str]]):
         values = _settle_reads(batch.waiters[rows.start : rows.stop], answer)
         # The rest of the batch may wait for long, and must not keep these values in memory.
         batch.waiters[rows.start : rows.start + len(values)] = [self._settled] * len(values)
-        size = max(map(len, filter(None, values)), default=0)
+        size = largest_size(values)
         rest = rows[len(values) :] if values else None
         if large is not None:
             large.under_way -= 1
@@ -233,7 +233,7 @@ class Reads(_Gatherer[tuple[Address, str]]):
             return
         if rest:
             # The reply ended early. Its next value is at least as large as the room that was left.
-            size = max(size, MANY_BYTES_MAX - sum(map(len, filter(None, values))))
+            size = max(size, MANY_BYTES_MAX - total_size(values))
             large.waiting.append((batch, rest))
         large.value_bytes = max(large.value_bytes * 7 // 8, size)
         while not values and large.waiting:  # The router tries the backups.
@@ -362,8 +362,10 @@ def _settle_reads(
         _fail(readings, RemoteProtocolError("a read got an unexpected response"))
         return ()
     for reading, value in zip(readings, values, strict=False):
-        if not reading.done():  # Otherwise its caller was cancelled.
+        try:  # Faster than a call of `done` for each.
             reading.set_result(value)
+        except asyncio.InvalidStateError:
+            continue  # Its caller was cancelled.
     return values
 
 
