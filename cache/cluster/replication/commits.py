@@ -103,8 +103,9 @@ class Commits:
         before = []
         for map_name, key, _ in changes:  # A comprehension costs a call before Python 3.12.
             before.append(replica.entry(map_name, key))
-        for map_name, key, entry in changes:
-            replica.apply(map_name, key, entry)
+        for name, key, entry in changes:
+            if apply_plain(replica, name, key, entry, seed_of(name), xxh3_64_intdigest) is False:
+                replica.apply(name, key, entry)
         if plain:
             replica.operations.recent[plain] = changes[0][1]
         if operations:

@@ -10,6 +10,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Final
 
+from xxhash import xxh3_64_intdigest
+
 from cache.clock import Clock
 from cache.cluster.config import ClusterConfig
 from cache.cluster.config.maps import Policies
@@ -19,6 +21,7 @@ from cache.cluster.loop_guard import LoopGuard
 from cache.cluster.partitions.service import PartitionService
 from cache.cluster.partitions.table import Table
 from cache.cluster.replication.budget import MemoryBudget
+from cache.cluster.replication.digest import seed_of
 from cache.cluster.replication.entries import Entry, Stamper, entry_of, shared_origin
 from cache.cluster.replication.messages import EntryRecord, OperationRecord
 from cache.cluster.replication.operations import DROPPED, SPAN_BITS, Callers, Unsorted
@@ -29,7 +32,7 @@ from cache.cluster.replication.ownership import (
     Unconfirmed,
 )
 from cache.cluster.replication.recent import RecentReads
-from cache.cluster.replication.replica import PartitionReplica
+from cache.cluster.replication.replica import PartitionReplica, apply_plain
 from cache.cluster.replication.transit import DelayedTtls, RoundTrips
 from cache.cluster.replication.usage import RESULT_BYTES_MIN, MapUsage
 from cache.cluster.scope import Scope
@@ -411,10 +414,11 @@ class ReplicationService:
             if not observed and not self.hlc.observe(record.hlc, self.clock.wall()):
                 self._absurd.add()
                 continue  # Far in the future: it would beat every write from now on.
-            entry = self.received(record, now)
-            applied = replica.apply(record.map, record.key, entry)
-            if not applied and replica.is_later(record.map, record.key, entry):
-                newer += replica.records_for([(record.map, record.key)], now)
+            name, key, entry = record.map, record.key, self.received(record, now)
+            held = apply_plain(replica, name, key, entry, seed_of(name), xxh3_64_intdigest)
+            applied = held is not False or replica.apply(name, key, entry)
+            if not applied and replica.is_later(name, key, entry):
+                newer += replica.records_for([(name, key)], now)
         return newer
 
     # -- readings ----------------------------------------------------------------------------
