@@ -118,7 +118,13 @@ reader_read(PyObject *self, PyObject *name)
     if (value == NULL) {
         return PyErr_Occurred() ? NULL : Py_NewRef(Py_None);
     }
-    return Py_BuildValue("(NKKd)", value, head.hlc, head.origin, head.expires_at);
+    /* Py_BuildValue is slower, because it parses a format. */
+    PyObject *items[] = {value, PyLong_FromUnsignedLongLong(head.hlc),
+                         PyLong_FromUnsignedLongLong(head.origin), PyFloat_FromDouble(head.expires_at)};
+    bool ok = items[1] != NULL && items[2] != NULL && items[3] != NULL;
+    PyObject *fields = ok ? PyTuple_Pack(4, items[0], items[1], items[2], items[3]) : NULL;
+    drop_columns(items, 4);
+    return fields;
 }
 
 static PyObject *

@@ -94,17 +94,17 @@ class CellReader:
 
     def read(self, name: bytes, /) -> tuple[bytes, int, int, float] | None:
         """Return the fields of the `Entry` of a name, or None if only the owner can tell."""
-        words, now = self._words, self.now()
-        lease = words[LEASE]
+        words, clock = self._words, self.now
+        now, lease = clock(), words[LEASE]
         if words[MUTEX] != self._held or now * 1000 >= lease >> TERM_BITS:
             return None
         hashed = xxh3_64_intdigest(name, self._salt)
-        at, tag = SLOTS + hashed % self._slot_count, hashed >> TAG_SHIFT
-        last = at + PROBES - 1
+        first = at = SLOTS + hashed % self._slot_count
+        tag = hashed >> TAG_SHIFT
         while (slot := words[at]) >> TAG_SHIFT != tag:
-            if not slot or at == last:
-                return None
             at += 1
+            if not slot or at == first + PROBES:
+                return None
         position = slot & POSITION_MASK
         start = (position + 1) * WORD
         body = self._memory[start : start + (slot >> LENGTH_SHIFT & LENGTH_MASK)]
@@ -114,7 +114,8 @@ class CellReader:
         end = HEAD_BYTES + name_bytes
         if now >= expires_at or body[HEAD_BYTES:end] != name:
             return None
-        return bytes(body[end:]), hlc, origin, expires_at
+        # A simulated memory gives a `bytearray`. The sum converts it, and is faster than `bytes()`.
+        return b"" + body[end:], hlc, origin, expires_at
 
     def read_all(self, names: Iterable[bytes], /) -> list[bytes] | None:
         """Return the values that the names had at one instant, or None if only the owner can tell.
