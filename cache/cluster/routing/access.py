@@ -16,6 +16,7 @@ from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.routing.columns import Columns, Fetched
 from cache.cluster.routing.outcomes import each
 from cache.cluster.routing.router import Router
+from cache.cluster.shared_reads.caller import SharedReader
 from cache.cluster.shared_reads.cells import BATCH_KEYS_MAX, name_prefix
 from cache.cluster.wire.messages import NEVER
 from cache.cluster.wire.registry import Reply
@@ -231,37 +232,32 @@ class MapAccess:
                     return None
                 return entry
         elif self.shared is not None and replica is None:
-            if fields := self._read_shared(partition, encoded):
+            if fields := self._read_shared(self.shared, partition, encoded):
                 return fields[0]
         return partition, encoded
 
     def _read_shared(
-        self, partition: int, encoded: bytes, *, counts_miss: bool = True
+        self, shared: SharedReader, partition: int, encoded: bytes, counts_miss: bool = True
     ) -> tuple[bytes, int, int, float] | None:
         """Return the fields of an entry that a sibling has published, or None. Thread-safe.
 
         A stalled member gets None, as for its own keys, so that a caller who polls lets the event loop run.
         """
-        shared = self.shared
-        assert shared is not None, "checked by the caller"
-        cells = shared.cells[partition]
-        if cells is None or self.now() > self.validity.until:
+        cells, now = shared.cells[partition], self.now
+        if cells is None or now() > self.validity.until:
             shared.is_wanted = True
             return None
         fields = cells.read(self._prefix + encoded)
-        if fields is None:
-            shared.misses.value += counts_miss
-            return None
-        shared.hits.value += 1
-        if shared.on_hit is not None:
-            shared.on_hit(self.name, encoded)
+        if fields or counts_miss:
+            shared.count(self.name, (encoded,), fields)
         return fields
 
     def shared_entry(self, partition: int, encoded: bytes) -> Found | None:
         """Return the response to `GetEntry` from shared memory, or None if the owner has to be asked."""
         if self.shared is None or self._serving[partition] is not None:
             return None
-        cells, fields = self.shared.cells[partition], self._read_shared(partition, encoded)
+        cells = self.shared.cells[partition]
+        fields = self._read_shared(self.shared, partition, encoded)
         if cells is None or fields is None:
             return None
         value, hlc, origin, expires_at = fields
@@ -281,13 +277,7 @@ class MapAccess:
             shared.is_wanted |= owner != self.site.member
             return None
         values = cells.read_all([prefix + encoded for encoded in batch.encoded])
-        if values is None:
-            shared.misses.value += len(batch.keys)
-            return None
-        shared.hits.value += len(values)
-        if shared.on_hit is not None:
-            for encoded in batch.encoded:
-                shared.on_hit(self.name, encoded)
+        shared.count(self.name, batch.encoded, values)
         return values
 
     def fetch(
@@ -378,7 +368,8 @@ class MapAccess:
         encoded, partition = self.locate(key)
         replica = self._serving[partition]
         if replica is None and self.shared is not None:
-            fields = self._read_shared(partition, encoded, counts_miss=False)  # `get` follows.
+            # The `get` that follows a miss counts it.
+            fields = self._read_shared(self.shared, partition, encoded, counts_miss=False)
             return fields[0] if fields else None
         now = self.now()
         if replica is None:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import closing
 from random import Random
 from typing import Final
@@ -56,8 +56,8 @@ class SharedReader:
         """Whether a read has found no cells for its partition. Any thread may set it."""
         self.on_hit: Callable[[str, bytes], None] | None = None
         """Called with the map and key of each hit, in the reader's thread. The `Meter` sets it."""
-        self.hits = metrics.counter("shared.hits")
-        self.misses = metrics.counter("shared.misses")
+        self._hits = metrics.counter("shared.hits")
+        self._misses = metrics.counter("shared.misses")
         self._failures = metrics.counter("shared.failures")
         self._attached: dict[MemberId, CellReader] = {}
         self._retries: dict[MemberId, tuple[float, int]] = {}
@@ -77,6 +77,16 @@ class SharedReader:
         self.is_on = False
         self._attached.clear()
         self.cells[:] = [None] * len(self.cells)
+
+    def count(self, map_name: str, keys: Sequence[bytes], found: object) -> None:
+        """Count a read of the cells of `keys`, as misses if `found` is None. Any thread may call this."""
+        if found is None:
+            self._misses.value += len(keys)
+            return
+        self._hits.value += len(keys)
+        if (on_hit := self.on_hit) is not None:
+            for key in keys:
+                on_hit(map_name, key)
 
     def _refresh(self) -> None:
         """Read only where a request would be sent. A suspect may be about to lose its partitions."""
