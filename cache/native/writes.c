@@ -1,4 +1,4 @@
-/* The twin of cache.cluster.replication.replica.apply_plain, which each replica runs for a batched write. */
+/* The twin of cache.cluster.replication.replica.apply_plain, which each replica runs for a write. */
 #include "core.h"
 
 /* The constants of the same names in replication/entries.py and replication/expiry.py. */
