@@ -81,6 +81,7 @@ class Removals:
         starts = key_starts(message.prefix)
         confirmations: Confirmations = []
         for ownership in self._admitted(message.partitions, refused):
+            self._stores.queue_intents(message.map, ownership)
             self._leases.outdate_map(ownership.partition, message.map, starts)
             if message.map in self._stores.through:
                 try:
@@ -107,6 +108,7 @@ class Removals:
         tags = frozenset(message.tags)
         confirmations: Confirmations = []
         for ownership in self._admitted(message.partitions, refused):
+            self._stores.queue_intents(message.map, ownership)
             self._leases.invalidate(ownership.partition, message.map, message.tags)
             keys = ownership.replica.tagged(message.map, tags, self._clock.monotonic())
             with self._events.invalidating():

@@ -34,7 +34,7 @@ from cache.cluster.replication.entries import Entry, Stamper, is_loaded, weight
 from cache.cluster.replication.operations import KEPT_SECONDS
 from cache.cluster.replication.ownership import Change, Ownership
 from cache.cluster.replication.service import ReplicationService
-from cache.cluster.stores.intents import intents_of
+from cache.cluster.stores.intents import decided, finished, intents_of
 from cache.cluster.stores.retries import Place
 from cache.cluster.transport.inbound import AGE_MAX
 from cache.cluster.wire.messages import NEVER
@@ -326,13 +326,44 @@ class Stores:
 
         Raises:
             OverloadedError: the map's write-behind queue is full. See also `ReplicationService.admit`.
+            UnavailableError: earlier writes came first. The caller retries, because its load is outdated.
         """
         ownership = self._replication.admit(partition, frees=frees)
         if map_name in self.behind:
+            if self.queue_intents(map_name, ownership):
+                raise UnavailableError(f"map {map_name!r} first finished earlier writes")
             waiting = ownership.replica.entry(queue_of(map_name), key)
             if waiting is None or waiting.value is None:  # Otherwise the key is queued already.
                 self._check_room(self.behind[map_name])
         return ownership
+
+    def queue_intents(self, map_name: str, ownership: Ownership) -> bool:
+        """Turn the intents of a write-behind map into queued writes; return whether there were any.
+
+        The map inherits intents from a member or a dump with write-through. The store may have their writes,
+        so they precede all others, and a retry must find its result.
+
+        Raises:
+            RemoteProtocolError: an intent is damaged.
+        """
+        replication, replica, name = self._replication, ownership.replica, intents_of(map_name)
+        if map_name not in self.behind or not _waiting_bytes(name, ownership):
+            return False
+        now = replication.clock.monotonic()
+        keys = list(replica.keys(name, now))
+        for key in keys:
+            intent = replica.entry(name, key)
+            assert intent is not None, "a listed key has an entry"
+            entry, operations = decided(intent)
+            done = finished(map_name, key, replication.stamp(), replication.origin, now)
+            held = (replica.entry(*place) for place in self.keys(map_name, key))
+            if any(one is not None and one.version >= entry.version for one in held):
+                self._commits.commit(ownership, [done])
+            else:
+                changes = [*self.changes(map_name, key, entry), done]
+                self._commits.commit(ownership, changes, operations)
+                self._leases.outdate((ownership.partition, map_name, key))
+        return bool(keys)
 
     def check_memory(self, map_name: str, ownership: Ownership, key: bytes, entry: Entry) -> None:
         """Raise `OverloadedError` if the map's queue or intents have no room for a decided write.

@@ -4,6 +4,8 @@ The owner decides the write, replicates an intent, calls the store, and commits.
 intent remains and blocks other writes of the key. The caller's retry, the key's next write or the owner's
 background task then finishes the write as decided. Only a rejection of its first attempt cancels a write.
 The owner then removes the intent from all replicas before it responds.
+
+A write-behind map has intents only if it inherits them. `Stores.queue_intents` finishes those.
 """
 
 from __future__ import annotations
@@ -69,7 +71,7 @@ class WriteThrough:
 
     def start(self) -> None:
         """Start the task that finds interrupted writes, in case their callers do not retry."""
-        if self._stores.through:
+        if self._stores.writing:
             self._replication.scope.spawn(self._watch(), name="through")
 
     async def write(
@@ -333,6 +335,14 @@ class WriteThrough:
                 if name not in tasks and self._with_intents(name):
                     run = self._run(name)
                     tasks[name] = self._replication.scope.spawn(run, name=f"through.{name}")
+            for name in self._stores.behind:
+                self._queue_intents(name)
+
+    def _queue_intents(self, map_name: str) -> None:
+        if self._replication.budget.usage.of(intents_of(map_name)).pending:
+            for ownership in filter(self._serves, self._replication.owned.values()):
+                with suppress(CacheError):  # A write reports a damaged intent.
+                    self._stores.queue_intents(map_name, ownership)
 
     async def _run(self, map_name: str) -> None:
         """Finish abandoned writes, each in its own call, so that a rejected row blocks no other."""

@@ -10,9 +10,9 @@ import pytest
 
 from cache.cluster import MapStore
 from cache.cluster.config import LimitsConfig, StoreConfig
-from cache.errors import CacheError
+from cache.errors import CacheError, IndeterminateError
 from cache.keys import Key
-from cache.testing import TestCluster, run_cluster
+from cache.testing import RecordingStore, TestCluster, run_cluster
 
 pytestmark = pytest.mark.sim
 LATENCY = 0.1
@@ -220,6 +220,45 @@ def test_a_write_through_owner_stores_an_inherited_queue(is_flushing: bool) -> N
     table = SlowTable()
     stores = {"users": StoreConfig(store=table, read=False, write="behind")}
     run_cluster(scenario, size=1, seed=1, partition_count=2, stores=stores)
+
+
+@pytest.mark.parametrize("then", ["retry", "nothing", "incr", "clear"])
+@pytest.mark.parametrize("ttl", [None, 0.001])
+def test_a_write_behind_owner_finishes_an_inherited_write(then: str, ttl: float | None) -> None:
+    """A deploy changes the mode while the store's response to an increment is under way."""
+
+    async def has_row() -> bool:
+        return bool(table.rows)
+
+    async def scenario(cluster: TestCluster) -> None:
+        client = await cluster.client(operation_timeout=30.0 if then == "retry" else 0.1)
+        table.after = 100.0
+        first = asyncio.ensure_future(client.run(lambda one: one.map("users", ttl=ttl).incr("n")))
+        await cluster.eventually(has_row)
+        table.after = 0.0
+        if then != "retry":
+            with pytest.raises(IndeterminateError):
+                await first
+            table.rows.clear()  # The owner cannot know whether the store has the write.
+        behind = {"users": StoreConfig(store=table, write="behind")}
+        users = (await cluster.add_member(stores=behind)).map("users")
+        await cluster.wait_for_convergence()
+        await cluster.kill(0)
+
+        if then == "retry":
+            assert 1 == await first
+        elif then == "incr":
+            assert 2 == await users.incr("n")
+        elif then == "clear":
+            await users.clear()
+        await cluster.sleep(5)
+
+        is_cleared = then == "clear" and ttl is None  # `clear` misses an expired key.
+        assert ({} if is_cleared else {"n": 2 if then == "incr" else 1}) == table.rows
+
+    table = RecordingStore()
+    stores = {"users": StoreConfig(store=table, timeout=60.0)}
+    run_cluster(scenario, size=1, partition_count=1, stores=stores)
 
 
 @pytest.mark.parametrize("write", ["through", "behind"])
