@@ -354,8 +354,8 @@ class Node:
         except OSError as error:
             if error.errno == errno.EADDRINUSE and self._is_host_missing(config):
                 raise ConfigError(
-                    f"another program has {config.bind}, where other hosts look for this one; stop it, or"
-                    " choose another port for this host, on all hosts"
+                    f"a hung worker or another program has {config.bind}, where other hosts look for this"
+                    " one; stop it, or choose another port for this host, on all hosts"
                 ) from error
             raise
         # Once this node has joined, the host member can join through it without waiting for other hosts.

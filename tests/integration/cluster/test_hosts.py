@@ -233,7 +233,7 @@ async def test_a_port_that_another_program_has_is_a_warning(
             await eventually(is_there, within=20, what="the host's own member")
 
     assert 2 == len(warnings())
-    assert all(f"another program has 127.0.0.1:{port}" in text for text in warnings())
+    assert all(f"worker or another program has 127.0.0.1:{port}" in text for text in warnings())
 
 
 async def test_the_redis_port_is_taken_over_as_well(folder: Path) -> None:
