@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import shutil
 import socket
 import sys
@@ -24,6 +25,7 @@ from cache.cluster.client.client import member_at
 from cache.cluster.ids import PROCESS_TAG
 from cache.testing import TestCluster, cluster_test
 from cache.testing.worlds.lan import Lan, why_unavailable
+from tests.docs.documented import ROOT
 from tests.integration.cluster.test_siblings import Worker, all_do, workers
 from tests.integration.waiting import eventually
 from tests.ports import free_port
@@ -347,6 +349,28 @@ async def test_a_host_that_is_not_listed_takes_part_without_a_vote(folder: Path)
         voters = [await (await host.stand_in()).do("voters") for host in hosts.hosts]
         assert [] == voters[2]
         assert any(voters[:2])
+
+
+async def test_the_documented_trial_on_one_machine_has_locks_on_every_host(folder: Path) -> None:
+    """Pretended hosts that share a folder look like one host whose entry in `peers` has changed."""
+    page = (ROOT / "docs/several_hosts.md").read_text()
+    [options] = re.findall(r"`(\S+)` to the URL of pretended host N", page)
+    port = free_port()
+    peers = ",".join(f"127.0.0.{number}:{port}" for number in "123")
+    url = f"cluster://siblings/shop?peers={peers}&secret=only-for-tests&"
+    owns = [options.replace("N", number).replace("7400", str(port)) for number in "123"]
+    hosts = [cache.open(url + re.sub("(?<=directory=)/tmp", str(folder), own)) for own in owns]
+
+    try:
+        await asyncio.gather(*(host.open() for host in hosts))
+        tokens = []
+        for host in hosts:
+            async with host.node.consistent.lock("trial") as token:
+                tokens.append(token)
+    finally:
+        await asyncio.gather(*(host.close() for host in hosts))
+
+    assert sorted(set(tokens)) == tokens
 
 
 # -- real networks ---------------------------------------------------------------------------------
