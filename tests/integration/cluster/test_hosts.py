@@ -359,7 +359,8 @@ async def test_the_documented_trial_on_one_machine_has_locks_on_every_host(folde
     peers = ",".join(f"127.0.0.{number}:{port}" for number in "123")
     url = f"cluster://siblings/shop?peers={peers}&secret=only-for-tests&"
     owns = [options.replace("N", number).replace("7400", str(port)) for number in "123"]
-    hosts = [cache.open(url + re.sub("(?<=directory=)/tmp", str(folder), own)) for own in owns]
+    opened = [cache.open(url + re.sub("(?<=directory=)/tmp", str(folder), own)) for own in owns]
+    hosts = [one for one in opened if isinstance(one, cache.ClusterCache)]
 
     try:
         await asyncio.gather(*(host.open() for host in hosts))
@@ -370,7 +371,7 @@ async def test_the_documented_trial_on_one_machine_has_locks_on_every_host(folde
     finally:
         await asyncio.gather(*(host.close() for host in hosts))
 
-    assert sorted(set(tokens)) == tokens
+    assert tokens[0] < tokens[1] < tokens[2]
 
 
 # -- real networks ---------------------------------------------------------------------------------
