@@ -19,7 +19,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from benchmarks.support import Contender, compete, pin, print_table, run, write_json
 from cache.cluster import ClusterConfig, LimitsConfig, Node, Siblings
-from cache.cluster.maps.map import DistributedMap
+from cache.cluster.maps.caller import DistributedMap
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator

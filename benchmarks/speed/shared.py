@@ -16,7 +16,7 @@ from benchmarks.speed.report import Report
 from benchmarks.support import Operation, pin
 from benchmarks.workers import MAP, start_worker
 from cache.cluster import Node, Siblings, siblings_config
-from cache.cluster.maps.map import DistributedMap
+from cache.cluster.maps.caller import DistributedMap
 from cache.cluster.shared_reads.cells import BATCH_KEYS_MAX
 
 ATTACH_SECONDS: Final = 0.5

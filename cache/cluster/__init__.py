@@ -50,7 +50,7 @@ if TYPE_CHECKING:
     from cache.cluster.inspection import NodeStats
     from cache.cluster.leaving import DrainReceipt
     from cache.cluster.locks.caller import DistributedLock, LockToken
-    from cache.cluster.maps.map import DistributedMap
+    from cache.cluster.maps.caller import DistributedMap
     from cache.cluster.membership.members import Member, MemberState
     from cache.cluster.near.settings import MapStats, NearCache
     from cache.cluster.node import Node

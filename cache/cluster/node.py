@@ -38,7 +38,7 @@ from cache.cluster.ids import (
 from cache.cluster.inspection import NodeStats
 from cache.cluster.leaving import DrainReceipt
 from cache.cluster.loop_guard import LoopGuard
-from cache.cluster.maps.map import DistributedMap
+from cache.cluster.maps.caller import DistributedMap
 from cache.cluster.membership.members import Member
 from cache.cluster.near.settings import NearCache
 from cache.cluster.owner.processors import Processor

@@ -33,7 +33,7 @@ from cache.cluster.leaving import Leaving
 from cache.cluster.loads.owner import LoadService
 from cache.cluster.locks.owner import LockService
 from cache.cluster.loop_guard import LoopGuard
-from cache.cluster.maps.map import DistributedMap
+from cache.cluster.maps.caller import DistributedMap
 from cache.cluster.maps.messages import ClearEntries, InvalidateTags
 from cache.cluster.maps.open_maps import OpenMaps
 from cache.cluster.maps.owner import MapOwner

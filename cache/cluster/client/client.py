@@ -19,7 +19,7 @@ from cache.cluster.discovery.siblings import Siblings
 from cache.cluster.environment import Environment
 from cache.cluster.ids import Address
 from cache.cluster.loop_guard import LoopGuard
-from cache.cluster.maps.map import DistributedMap
+from cache.cluster.maps.caller import DistributedMap
 from cache.cluster.maps.open_maps import OpenMaps
 from cache.cluster.near.caller import NearReader
 from cache.cluster.near.settings import NearCache

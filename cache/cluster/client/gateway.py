@@ -19,7 +19,7 @@ from cache.cluster.client.messages import (
 )
 from cache.cluster.config import ClusterConfig
 from cache.cluster.ids import MemberId
-from cache.cluster.maps.map import DistributedMap
+from cache.cluster.maps.caller import DistributedMap
 from cache.cluster.owner.long_poll import LongPoll
 from cache.cluster.partitions.messages import TableRecord
 from cache.cluster.partitions.service import PartitionService

@@ -7,7 +7,7 @@ from typing import Any, Final
 from weakref import WeakSet, WeakValueDictionary
 
 from cache.cluster.config.maps import HIDDEN
-from cache.cluster.maps.map import DistributedMap
+from cache.cluster.maps.caller import DistributedMap
 from cache.cluster.near.caller import NearReader
 from cache.cluster.near.settings import NearCache
 from cache.cluster.replication.owned_reads import Counts

@@ -9,7 +9,7 @@ from typing import Any, Final
 from cache.clock import Clock
 from cache.cluster.config import ClusterConfig
 from cache.cluster.inspection import NodeStats
-from cache.cluster.maps.map import DistributedMap
+from cache.cluster.maps.caller import DistributedMap
 from cache.cluster.resp.channels import Channels, Listening, Topics
 from cache.cluster.resp.parser import RequestLimits
 from cache.cluster.resp.replies import RESP2
