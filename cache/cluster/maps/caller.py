@@ -13,10 +13,10 @@ from cache.cluster.entry_events.caller import EntryEvents, EventKind
 from cache.cluster.ids import MemberId
 from cache.cluster.loads.caller import Loader
 from cache.cluster.locks.caller import DistributedLock
-from cache.cluster.maps.all_keys import AllKeysOperations
 from cache.cluster.maps.keyed import KeyOperations
 from cache.cluster.maps.pipeline import Pipeline
 from cache.cluster.near.settings import MapStats
+from cache.cluster.queries.caller import AllKeysOperations
 from cache.cluster.routing.access import MapAccess
 from cache.cluster.routing.batches import Batches
 from cache.cluster.routing.columns import Columns, Fetched
