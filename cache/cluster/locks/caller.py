@@ -157,6 +157,8 @@ class DistributedLock:
             OverloadedError: the owner has too many waiters (`limits.lock_waiters_max`).
             RejectedError: the owner was unreachable, or this handle already holds or awaits the lock. Locks
                 are not reentrant, so a second handle would wait for the first.
+            IndeterminateError: the owner did not respond. The caller does not hold the lock, but the owner
+                may have granted it, and may keep other callers waiting until the lease expires.
         """
         wait = self._wait if wait is None else _checked_wait(wait)
         if self._hold is not None or self._acquiring:
@@ -228,6 +230,7 @@ class DistributedLock:
         Raises:
             LockLostError: this handle does not hold the lock any more.
             RejectedError: the owner was unreachable. The current lease stays valid until it expires.
+            IndeterminateError: the owner did not respond. Rely on the current lease only.
         """
         hold = self._require_held()
         timeout = self._router.config.operation_timeout
@@ -271,6 +274,7 @@ class DistributedLock:
 
         Raises:
             UnavailableError: the owner was unreachable. The lock becomes free when its lease expires.
+            IndeterminateError: the owner did not respond. The lock may stay held until its lease expires.
         """
         hold, self._hold = self._hold, None
         if hold is None:

@@ -176,7 +176,7 @@ class Router:
         if self.on_write is not None:
             self.on_write(request)
         try:
-            return await self._until_answered(ask, deadline, idempotent=is_read)
+            return await self._until_answered(ask, deadline, is_read=is_read)
         finally:
             if self.on_write is not None:
                 self.on_write(request)
@@ -305,7 +305,7 @@ class Router:
             patience = READ_PATIENCE * 2 ** (attempt - 1)
             return await self._ask(member, message, min(self._remaining(deadline), patience))
 
-        reply = await self._until_answered(ask, deadline, idempotent=True)
+        reply = await self._until_answered(ask, deadline, is_read=True)
         assert isinstance(reply, Value)
         return reply.value
 
@@ -328,18 +328,21 @@ class Router:
         """Send idempotent requests to a partition's owner until it responds or the deadline passes.
 
         `request` builds the message of each attempt. An attempt times out after `patience` seconds.
+        The request may write, so the call raises `IndeterminateError` if an attempt may have been applied.
 
         Returns:
             (reply, instant at which the successful attempt was sent).
         """
         # Any: a map request.
-        reply, _, sent_at = await self._retry_idempotent(partition, request, patience, deadline)
+        reply, _, sent_at = await self._retry_idempotent(
+            partition, request, patience, deadline, is_read=False
+        )
         return reply, sent_at
 
     async def poll(self, partition: int, request: Any, wait: float) -> Reply:  # Any: a request
         """Send a long-polling request, which the partition's owner may hold for `wait` seconds."""
         patience = wait + READ_PATIENCE
-        reply, _ = await self.call_idempotent(
+        reply, _, _ = await self._retry_idempotent(
             partition, lambda: request, patience, self.deadline() + patience
         )
         return reply
@@ -352,6 +355,7 @@ class Router:
         deadline: float,
         *,
         growth: float = 1,
+        is_read: bool = True,
     ) -> tuple[Reply, MemberId, float]:
         """Retry an idempotent request. Each attempt multiplies its timeout, `patience`, by `growth`.
 
@@ -368,7 +372,7 @@ class Router:
             asked, sent_at = self.owner(partition), self.clock.monotonic()
             return await self._ask(asked, request(), timeout)
 
-        reply = await self._until_answered(ask, deadline, idempotent=True)
+        reply = await self._until_answered(ask, deadline, is_read=is_read)
         assert asked is not None, "a member responded"
         return reply, asked, sent_at
 
@@ -457,7 +461,7 @@ class Router:
         ask: Callable[[float], Awaitable[T]],
         deadline: float,
         *,
-        idempotent: bool = False,
+        is_read: bool = False,
         failed: CacheError | None = None,
     ) -> T:
         """Retry `ask` until it returns. `failed` is the error of an attempt that the caller already made."""
@@ -465,7 +469,7 @@ class Router:
         backoff = BACKOFF_FIRST
         last = failed
         remaining = deadline - self.clock.monotonic()
-        if last is None and remaining <= 0 and not idempotent:  # A batch made the first attempt.
+        if last is None and remaining <= 0 and not is_read:  # A batch made the first attempt.
             last = UnavailableError("no time was left to send the request")
         while True:
             if last is None:
@@ -479,7 +483,7 @@ class Router:
                         raise
                     # This attempt was rejected, but an earlier one may have been applied.
                     raise IndeterminateError(f"{unknown}; then: {error}") from error
-            if isinstance(last, IndeterminateError) and not idempotent:
+            if isinstance(last, IndeterminateError) and not is_read:
                 unknown = last
             self._retries.add()
             if self.clock.monotonic() + backoff >= deadline:

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from cache.cluster import ConsistentLock, DistributedLock, LimitsConfig, LockToken
+from cache.cluster import ClusterClient, ConsistentLock, DistributedLock, LimitsConfig, LockToken
 from cache.cluster.config.maps import LOCKS
 from cache.cluster.locks.messages import LOCK_LOST, AcquireLock, LockTurn
 from cache.cluster.replication.entries import Entry
@@ -21,6 +21,7 @@ from cache.codec import encode_key
 from cache.errors import (
     CacheError,
     ConfigError,
+    IndeterminateError,
     LockLostError,
     LockTimeoutError,
     OverloadedError,
@@ -449,6 +450,25 @@ async def test_a_grant_whose_answer_is_lost_is_given_again(cluster: TestCluster)
     await caller.renew()
     assert await caller.release()
     assert await Caller(cluster, two, wait=0).acquire() > token
+
+
+@cluster_test("simulated", size=1, partition_count=1)
+async def test_a_call_whose_response_is_lost_is_not_called_rejected(cluster: TestCluster) -> None:
+    """The owner has granted, renewed or released the lock, and `RejectedError` would deny that."""
+
+    async def call(client: ClusterClient) -> list[object]:
+        new, renewed, released = (client.map("jobs").lock(key, wait=0) for key in range(3))
+        await renewed.acquire()
+        await released.acquire()
+        cluster.cut(0, handle.index)
+        calls = (new.acquire(), renewed.renew(), released.release())
+        return list(await asyncio.gather(*calls, return_exceptions=True))
+
+    handle = await cluster.client(operation_timeout=0.5)
+
+    errors = await handle.run(call)
+
+    assert [True] * 3 == [isinstance(error, IndeterminateError) for error in errors]
 
 
 @cluster_test("simulated", size=3, partition_count=8)
