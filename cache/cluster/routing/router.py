@@ -432,11 +432,26 @@ class Router:
                 elif asyncio.iscoroutine(answer):
                     answer.close()  # Finished, or never started because the caller was cancelled.
 
-    def notify_owner(self, partition: int, request: Any) -> None:  # Any: a map request
-        """Send a request to a partition's owner once, and ignore the response."""
+    def notify_owner(self, partition: int, request: Any, *, retries: bool = False) -> None:
+        """Send a request to a partition's owner at once, and ignore the response.
+
+        With `retries`, a task repeats a failed request for up to the operation timeout.
+        """
+        # Any: a map request.
+
+        async def repeat() -> None:
+            with suppress(CacheError):
+                await self.call_owner(partition, request)
+
+        def ended(result: object) -> None:
+            if retries and isinstance(result, RETRIED):
+                self.site.scope.spawn_if_open(repeat(), name="notify")
+
         answer = self._start(self.owner(partition), request, self.config.operation_timeout)
         if isinstance(answer, asyncio.Future):
-            answer.add_done_callback(mark_retrieved)
+            answer.add_done_callback(lambda done: ended(done.cancelled() or done.exception()))
+        else:
+            ended(answer)
 
     def _start(self, member: MemberId | None, request: Any, timeout: float) -> Answer | CacheError:
         # Any: a map request.
