@@ -181,7 +181,7 @@ def __getattr__(name: str) -> object:
         "inspection": "NodeStats",
         "leaving": "DrainReceipt",
         "locks.caller": "DistributedLock LockToken",
-        "maps.map": "DistributedMap",
+        "maps.caller": "DistributedMap",
         "membership.members": "Member MemberState",
         "near.settings": "MapStats NearCache",
         "node": "Node",
