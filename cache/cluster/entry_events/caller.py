@@ -189,9 +189,9 @@ class EntryEvents:
         waiting: list[asyncio.Future[Any]] = [table]  # Any: replies, and the table's None
         waiting += [s.poll for s in self._sources.values() if s.poll is not None]
         await asyncio.wait(waiting, timeout=RETRY_INTERVAL, return_when=asyncio.FIRST_COMPLETED)
-        for source in list(self._sources.values()):
+        for member, source in list(self._sources.items()):
             if source.poll is not None and source.poll.done():
-                self._receive(source, source.poll)
+                self._receive(source, _reply_of(member, source.poll))
         if self._in_round and not any(s.is_due for s in self._sources.values()):
             self._end_round()
 
@@ -239,18 +239,15 @@ class EntryEvents:
             source.poll.cancel()
             source.poll = None
 
-    def _receive(self, source: _Source, poll: asyncio.Future[Reply]) -> None:
+    def _receive(self, source: _Source, reply: EntryChanges | None) -> None:
         source.poll = None
-        error = poll.exception()
-        if isinstance(error, CacheError):
+        if reply is None:
             source.retry_at = self._router.clock.monotonic() + RETRY_INTERVAL
             if source.is_due or source.journal == 0:
                 # Continue without this member. Events that it logs until it responds count as missed.
                 source.is_due = False
                 source.journal = UNKNOWN
             return
-        reply = poll.result()
-        assert isinstance(reply, EntryChanges)
         source.is_due = source.is_due and reply.sequence < reply.latest
         if not self._in_round and (EVENT_BEGINS in reply.kinds or reply.missed < 0):
             self._begin_round()
@@ -328,6 +325,18 @@ class EntryEvents:
             self._begin_round()
         else:
             self._in_round = False
+
+
+def _reply_of(member: MemberId, poll: asyncio.Future[Reply]) -> EntryChanges | None:
+    """Return the member's response to a finished poll, or None if the member did not respond.
+
+    A successor at the same address may respond instead. The reader gets that log under the successor's id.
+    """
+    if isinstance(poll.exception(), CacheError):
+        return None
+    reply = poll.result()
+    assert isinstance(reply, EntryChanges)
+    return reply if reply.member == member else None
 
 
 def _parse(token: str) -> dict[MemberId, _Source]:

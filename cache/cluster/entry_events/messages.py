@@ -37,6 +37,8 @@ class EntryChanges(WireMessage, frozen=True, tag=108):
     values: list[bytes | None]
     stamps: list[int]
     """Timestamp of the version that each change concerns."""
+    member: str
+    """Id of the sender, which may have taken over the address of the polled member."""
 
     def __post_init__(self) -> None:
         columns = (self.kinds, self.keys, self.values, self.stamps)

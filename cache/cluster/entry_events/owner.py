@@ -223,6 +223,7 @@ class EventOwner:
             keys=[change.key for _, change in columns],
             values=[change.value if poll.include_value else None for _, change in columns],
             stamps=[change.stamp for _, change in columns],
+            member=self._replication.member,
         )
 
 

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from cache.cluster import EntryEvent, EventsMissed, Node
+from cache.cluster import ClusterClient, EntryEvent, EventsMissed, Node
 from cache.cluster.entry_events.log import COUNT_MAX
 from cache.cluster.entry_events.owner import BETWEEN_POLLS, IDLE_SECONDS, MAPS_MAX, SWEEP_INTERVAL
 from cache.cluster.replication.entries import Entry
@@ -204,6 +204,36 @@ async def test_a_member_that_comes_back_is_not_heard_from_its_beginning(
 
     await _check(cluster, listener, writer)
     assert EventsMissed(None) in gaps(listener)
+
+
+@cluster_test("simulated", size=1, partition_count=8)
+async def test_a_member_that_restarts_at_its_address_repeats_no_event(cluster: TestCluster) -> None:
+    """The client polls the address for the old member until it learns of the new one."""
+    client = await cluster.client()
+
+    async def read(caller: ClusterClient) -> list[EntryEvent | EventsMissed]:
+        items: list[EntryEvent | EventsMissed] = []
+        async with caller.map("users").events() as changes:
+            while EntryEvent("created", "last", None) not in items:
+                items.append(await anext(changes))
+        return items
+
+    reading = asyncio.ensure_future(client.run(read))
+    await cluster.sleep(0.5)
+    await cluster.kill(0)
+    await cluster.sleep(0.1)
+    users = (await cluster.restart(0)).map("users")
+    await cluster.sleep(0.5)
+    await users.set("ada", 1)
+    await users.delete("ada")
+    await cluster.sleep(5.0)
+    await users.set("last", 1)
+
+    items = await reading
+    assert EventsMissed(None) == items[0]
+    assert [("created", "ada"), ("removed", "ada"), ("created", "last")] == [
+        (item.kind, item.key) for item in items if isinstance(item, EntryEvent)
+    ]
 
 
 @cluster_test("simulated", size=1)

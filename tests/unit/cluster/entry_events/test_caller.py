@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from unittest.mock import Mock
 
 from cache.cluster.cluster_events import EventsMissed
@@ -10,27 +9,23 @@ from cache.cluster.entry_events.caller import ALL, EntryEvent, EntryEvents, _Sou
 from cache.cluster.entry_events.log import EVENT_UPDATED
 from cache.cluster.entry_events.messages import EntryChanges
 from cache.cluster.ids import MemberId
-from cache.cluster.wire.registry import Reply
 
 
-def answer(*stamps: int, missed: int = 0, owned: int = 1, unread: int = 0) -> asyncio.Future[Reply]:
-    poll: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
+def answer(*stamps: int, missed: int = 0, owned: int = 1, unread: int = 0) -> EntryChanges:
     count = len(stamps)
-    poll.set_result(
-        EntryChanges(
-            journal=1,
-            sequence=count,
-            latest=count + unread,
-            missed=missed,
-            owned=owned,
-            sequences=list(range(1, count + 1)),
-            kinds=[EVENT_UPDATED] * count,
-            keys=[b"sk"] * count,
-            values=[None] * count,
-            stamps=list(stamps),
-        )
+    return EntryChanges(
+        journal=1,
+        sequence=count,
+        latest=count + unread,
+        missed=missed,
+        owned=owned,
+        sequences=list(range(1, count + 1)),
+        kinds=[EVENT_UPDATED] * count,
+        keys=[b"sk"] * count,
+        values=[None] * count,
+        stamps=list(stamps),
+        member="m#1",
     )
-    return poll
 
 
 async def test_a_gap_without_events_precedes_the_next_events_of_its_member() -> None:
