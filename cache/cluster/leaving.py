@@ -115,6 +115,7 @@ class Leaving:
         await self._consensus.close_sessions(FAREWELL_TIMEOUT)
         # Successors now accept writes without notifying this member, whose table stays as it is.
         self._replication.retire()
+        await self._until_replicated(deadline)
         await self._finder.withdraw()
         await self._membership.leave()
         return DrainReceipt(
@@ -172,6 +173,18 @@ class Leaving:
                 is_held = self._finder.hold_starts(self._membership.addresses())
                 if is_held or clock.monotonic() >= patient_until:
                     return
+            await asyncio.sleep(DRAIN_POLL_INTERVAL)
+
+    async def _until_replicated(self, deadline: float) -> None:
+        """Wait until the backups have the writes that a lower write quorum has acknowledged without them.
+
+        A backup is promoted when this member leaves. It serves and dumps its replica as the latest one.
+        """
+        replication = self._replication
+        while replication.has_lower_quorum and replication.clock.monotonic() < deadline:
+            owned = replication.owned.values()
+            if not any(write.waiting for ownership in owned for write in ownership.pending):
+                return
             await asyncio.sleep(DRAIN_POLL_INTERVAL)
 
     async def _dump(self) -> int | None:

@@ -88,6 +88,27 @@ def test_two_hosts_with_every_partition_wait_for_the_last_write_of_the_third(
     run_cluster(scenario, world="simulated", size=0, partition_count=8)
 
 
+def test_a_full_stop_keeps_the_writes_that_a_backup_still_lacks(tmp_path: Path) -> None:
+    """The slow backup leaves last and starts first. As the last owner, it waits for no other dump."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await add_hosts(cluster, tmp_path, 2)
+        owner = await cluster.owner_of(0)
+        backup, shop = 1 - owner, cluster.member(owner).map("shop")
+        await shop.set("n", 0)
+        await cluster.sleep(0.1)
+        cluster.link(owner, backup, bandwidth=2_000_000)
+        await shop.set("large", bytes(1_000_000))
+        assert 1 == await shop.incr("n")
+        assert not await cluster.member(backup).holds("shop", "large")
+
+        await asyncio.gather(*map(cluster.remove_member, range(2)))
+
+        assert 2 == await (await cluster.restart(backup)).map("shop").incr("n")
+
+    run_cluster(scenario, size=0, partition_count=1, write_quorum=1)
+
+
 def test_a_leaving_member_does_not_serve_a_partition_that_went_to_a_dump(tmp_path: Path) -> None:
     """The coordinator has promoted its incomplete replica, in which a counter would restart."""
 
