@@ -156,7 +156,8 @@ class SqliteStorage(RecordedStorage):
             os.close(descriptor)
             raise StorageInUseError(
                 f"{self.directory} is open in process {owner or '(unknown)'}; give each node a "
-                "directory of its own, or end that process"
+                "directory of its own, or end that process. Workers that share a URL need "
+                "`cluster://siblings/…`, or `dump_dir` instead of `data_dir`"
             )
         os.ftruncate(descriptor, 0)
         os.pwrite(descriptor, f"{os.getpid()}\n".encode(), 0)

@@ -221,7 +221,7 @@ def test_a_second_process_is_refused(tmp_path: Path) -> None:
     ) as holder:
         assert holder.stdout is not None
         assert b"open\n" == holder.stdout.readline()
-        with pytest.raises(StorageInUseError, match=f"process {holder.pid}; give each node"):
+        with pytest.raises(StorageInUseError, match=f"process {holder.pid}; give each.*dump_dir"):
             asyncio.run(use())
         holder.kill()
         holder.wait()
