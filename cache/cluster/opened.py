@@ -508,6 +508,7 @@ class ClusterCache(OpenedCache[V, Node]):
             if isinstance(reason, TimeoutError):
                 raise error from None
             raise
+        _warn_without_dumps(config)
         return node
 
     def _config_here(self) -> ClusterConfig:
@@ -521,6 +522,18 @@ class ClusterCache(OpenedCache[V, Node]):
             met = []
         peers = tuple(dict.fromkeys((*config.peers, *met)))
         return config.with_changes(peers=peers, name=_own_name(config))
+
+
+def _warn_without_dumps(config: ClusterConfig) -> None:
+    """Warn if workers that share a port have no folder for dumps, unless dumps are turned off."""
+    has_folder = config.dump_dir or config.data_dir or isinstance(config.discovery, Siblings)
+    if config.dump_lifetime is not None and not has_folder:
+        logger.warning(
+            "cache.no_dump_dir bind=%s: several workers share this address, and their entries are lost"
+            " if all members stop at once, as in a reload; write cluster://siblings/NAME, with peers="
+            " on several hosts, or set dump_dir, or dump_lifetime=none to accept the loss",
+            config.bind,
+        )
 
 
 async def _compare_memory_limits(node: Node) -> None:

@@ -168,7 +168,8 @@ def test_children_of_a_configured_port_share_it_out() -> None:
     results = run("""
 with socket.create_server(("127.0.0.1", 0)) as probe:
     port = probe.getsockname()[1]
-shared = SyncCache.open(f"cluster://127.0.0.1:{port}/users?preset=local&partitions=16")
+url = f"cluster://127.0.0.1:{port}/users?preset=local&partitions=16&dump_lifetime=none"
+shared = SyncCache.open(url)
 done, release = os.pipe()
 
 def body(name):

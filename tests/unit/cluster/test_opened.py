@@ -8,6 +8,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable, Coroutine
+from pathlib import Path
 from typing import Any, assert_type
 
 import pytest
@@ -18,6 +19,7 @@ from cache.cluster.ids import format_address
 from cache.cluster.opened import BOUND, ClusterCache
 from cache.errors import CacheError, ClosedError, WrongLoopError
 from cache.interface import Cache
+from tests.ports import free_port
 from tests.unit.cluster.transport.support import eventually
 
 
@@ -154,6 +156,19 @@ async def test_only_a_member_with_another_memory_limit_warns(
             await eventually(lambda: f"memory_limit_differs member={last.node.id}" in caplog.text)
 
     assert 1 == caplog.text.count("memory_limit_differs")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("setting", [None, "dump_dir", "dump_lifetime"])
+async def test_workers_that_share_a_port_warn_if_a_reload_would_empty_the_cache(
+    setting: str | None, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Unlike siblings, they have no folder for dumps by default."""
+    values = {"dump_dir": str(tmp_path), "dump_lifetime": None}
+    given = {} if setting is None else {setting: values[setting]}
+    bind = f"127.0.0.1:{free_port()}"
+    async with make(bind=bind, **given), make(bind=bind, **given):
+        assert (setting is None) == caplog.text.count("cache.no_dump_dir")
 
 
 def test_each_loop_gets_a_node_of_its_own() -> None:
