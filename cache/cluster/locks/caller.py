@@ -285,9 +285,13 @@ class DistributedLock:
             hold.token.lost.set()
         timeout = self._router.config.operation_timeout
         deadline = self._clock.monotonic() + timeout
-        reply, _ = await self._router.call_idempotent(
-            self._partition, lambda: self._release(hold.attempt), timeout, deadline
-        )
+        try:
+            reply, _ = await self._router.call_idempotent(
+                self._partition, lambda: self._release(hold.attempt), timeout, deadline
+            )
+        except asyncio.CancelledError:
+            self._send_release(hold.attempt)
+            raise
         assert isinstance(reply, LockTurn)
         if reply.turn != LOCK_FREE:
             hold.token.lost.set()

@@ -489,6 +489,22 @@ async def test_a_cancelled_holder_releases_at_the_next_owner(cluster: TestCluste
 
 
 @cluster_test("simulated", size=3, partition_count=8)
+async def test_a_cancelled_release_reaches_the_next_owner(cluster: TestCluster) -> None:
+    """The body has ended, and the cancellation comes while the release waits for an owner that hangs."""
+    _, owner, (one, two) = await _placed(cluster)
+
+    async def hold() -> None:
+        async with asyncio.timeout(None) as limit, Caller(cluster, one, lease=3600).lock:
+            await cluster.pause(owner)
+            limit.reschedule(asyncio.get_running_loop().time() + 0.1)
+
+    with pytest.raises(TimeoutError):
+        await run_on(cluster, one, hold)
+
+    assert await Caller(cluster, two, wait=20).acquire() > 0
+
+
+@cluster_test("simulated", size=3, partition_count=8)
 async def test_a_request_that_comes_after_the_release_gets_nothing(cluster: TestCluster) -> None:
     """It was long on the way: nobody would give that lock back."""
     partition, owner, _ = await _placed(cluster)
