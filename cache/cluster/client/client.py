@@ -196,7 +196,8 @@ class ClusterClient:
     async def close(self) -> None:
         """Close all connections. Idempotent.
 
-        A write that may have been applied raises `IndeterminateError`, and any other call `ClosedError`.
+        A write or a pipeline that may have been applied raises `IndeterminateError`. Any other call raises
+        `ClosedError`.
         """
         if self._state in ("closed", "forked"):
             return

@@ -19,6 +19,7 @@ from cache.clock import Clock
 from cache.cluster.config import ClusterConfig
 from cache.cluster.config.maps import Policies
 from cache.cluster.ids import Address, MemberId
+from cache.cluster.locks.messages import CheckLock
 from cache.cluster.maps.messages import Get, GetEntry, Set, TimeToLive, Value
 from cache.cluster.near.messages import GetNear
 from cache.cluster.owner.answers import Answer, confirmed
@@ -168,7 +169,7 @@ class Router:
         # Any: a map request.
         is_read = False  # After a given `deadline` nothing is sent, not even a read.
         if deadline is None:
-            deadline, is_read = self.deadline(), type(request) in (GetEntry, TimeToLive)
+            deadline, is_read = self.deadline(), type(request) in (GetEntry, TimeToLive, CheckLock)
 
         def ask(remaining: float) -> Awaitable[Reply]:
             return self._ask(self.owner(partition), request, remaining)

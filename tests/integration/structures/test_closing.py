@@ -55,6 +55,28 @@ def test_a_write_that_a_close_interrupts_is_indeterminate(caller: str) -> None:
     run_cluster(scenario, size=2, replica_count=2, partition_count=8)
 
 
+def test_a_check_of_a_lock_that_a_close_interrupts_is_not_indeterminate() -> None:
+    """`locked` only reads."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        handle = await cluster.client()
+
+        async def interrupt(client: ClusterClient) -> None:
+            lock = client.map("jobs").lock("report")
+            await lock.locked()
+            cluster.cut(0, handle.index)
+            check = asyncio.ensure_future(lock.locked())
+            await asyncio.wait([check], timeout=0.05)  # The time is virtual.
+            await client.close()
+
+            with pytest.raises(ClosedError):
+                await check
+
+        await handle.run(interrupt)
+
+    run_cluster(scenario, size=1, partition_count=1)
+
+
 @pytest.mark.parametrize("caller", ["client", "member"])
 def test_a_batch_after_a_close_is_not_indeterminate(caller: str) -> None:
     """Nothing was sent, so the batch raises `ClosedError` like any other call."""
