@@ -525,9 +525,9 @@ class ClusterCache(OpenedCache[V, Node]):
 
 
 def _warn_without_dumps(config: ClusterConfig) -> None:
-    """Warn if workers that share a port have no folder for dumps, unless dumps are turned off."""
+    """Warn if data members that share a port have no folder for dumps, unless dumps are turned off."""
     has_folder = config.dump_dir or config.data_dir or isinstance(config.discovery, Siblings)
-    if config.dump_lifetime is not None and not has_folder:
+    if config.data and config.dump_lifetime is not None and not has_folder:
         logger.warning(
             "cache.no_dump_dir bind=%s: several workers share this address, and their entries are lost"
             " if all members stop at once, as in a reload; write cluster://siblings/NAME, with peers="

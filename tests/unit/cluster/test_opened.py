@@ -159,12 +159,12 @@ async def test_only_a_member_with_another_memory_limit_warns(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("setting", [None, "dump_dir", "dump_lifetime"])
+@pytest.mark.parametrize("setting", [None, "dump_dir", "dump_lifetime", "data"])
 async def test_workers_that_share_a_port_warn_if_a_reload_would_empty_the_cache(
     setting: str | None, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Unlike siblings, they have no folder for dumps by default."""
-    values = {"dump_dir": str(tmp_path), "dump_lifetime": None}
+    """Unlike siblings, they have no folder for dumps by default. A lite member needs none."""
+    values = {"dump_dir": str(tmp_path), "dump_lifetime": None, "data": False}
     given = {} if setting is None else {setting: values[setting]}
     bind = f"127.0.0.1:{free_port()}"
     async with make(bind=bind, **given), make(bind=bind, **given):
