@@ -130,7 +130,9 @@ class MapOwner:
         }
         self._unwrapped: dict[type, Handler] = {}
         self._handlers = read_committed(replication, self._uncommitted)
-        self._on_other_get, self._handlers[Get] = self._handlers[Get], self._on_get
+        # `_on_get` skips the wrappers above, so it must exclude every read on which one of them acts.
+        self._wrapped_get = self._handlers[Get]
+        self._handlers[Get] = self._on_get
         shared.wrap(self._handlers)
         for message_type, handler in self._handlers.items():
             replication.rpc.register(message_type, handler)
@@ -163,7 +165,10 @@ class MapOwner:
     # -- reads -------------------------------------------------------------------------------
 
     def _on_get(self, message: Get, peer: Peer | None) -> Answer:
-        """Respond at once to a read that needs no quorum, load or confirmation. Others get `_read_one`."""
+        """Respond at once to a read that needs no quorum, load or confirmation.
+
+        Any other read passes the wrappers for read committed and read-through, and then `_read_one`.
+        """
         partition, now = message.partition, self._now()
         if (
             peer is not None  # A local call needs the check of the event loop.
@@ -175,7 +180,7 @@ class MapOwner:
             and message.map not in self.stores.reading
         ):
             return Value(replica.get(message.map, message.key, now))
-        return self._on_other_get(message, peer)
+        return self._wrapped_get(message, peer)
 
     def _read_one(self, message: Get, peer: Peer | None) -> Answer:
         if self._config.read_quorum > 1 and not message.backup:
