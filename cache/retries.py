@@ -1,4 +1,4 @@
-"""The retry loop of durable work and of admission, and its two policies.
+"""The retry loop of durable work, admission and consistent structures, and two common policies.
 
 A policy says which errors repeat, and how long the pauses are. Each attempt must be idempotent.
 """

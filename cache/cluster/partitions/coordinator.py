@@ -47,7 +47,7 @@ class Plan:
 
 @dataclass(frozen=True, slots=True)
 class _Basis:
-    """Everything besides reports on which the next rows depend."""
+    """The inputs of the last computation of rows, except for the reports of members."""
 
     table: Table
     live: frozenset[MemberId]
@@ -73,7 +73,7 @@ class Coordinator:
         self._reported: dict[int, None] = {}
         """Partitions with a report since the last table was computed."""
         self._unsure: dict[int, None] = {}
-        """Partitions whose rows may change again without a report, because they had one or have changed."""
+        """Partitions that the last computation changed or had a report for. Their rows may change again."""
         self._releases: dict[int, MemberId] = {}
         """The owner that must release each partition before it moves."""
         self._computed_for: _Basis | None = None

@@ -93,7 +93,8 @@ class Commits:
                 they are new writes, which get a new timestamp if a holder has a later one.
             dropping: entries to evict on all replicas.
             plain: the operation number of a plain write, which has no result to record.
-            needs_quorum: whether the write fails below the write quorum. Otherwise all holders then suffice.
+            needs_quorum: False lets the write succeed although the partition has fewer replicas than the
+                write quorum. It then waits for all holders.
 
         Returns:
             The pending write, or None if the partition has no other holders.

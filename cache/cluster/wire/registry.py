@@ -152,7 +152,7 @@ Internal = (
     | Offer
     | FetchProgress
 )
-"""The requests of membership, partition tables and replication. The application's calls wait for these."""
+"""The requests of membership, partition tables and replication. They have a reserve, see `fits_reserve`."""
 
 Request = (
     Internal
