@@ -23,10 +23,10 @@ from cache.cluster.maps.messages import (
     TimeToLive,
     Value,
 )
+from cache.cluster.replication.operations import OperationIds
 from cache.cluster.routing.access import MapAccess
 from cache.cluster.routing.delivery import Delivery, KeyCall
 from cache.cluster.routing.outcomes import BATCH_SHARE, raise_failed
-from cache.cluster.routing.router import Router
 from cache.cluster.routing.state import MapState
 from cache.cluster.wire.messages import NEVER
 from cache.cluster.wire.registry import Reply
@@ -80,11 +80,28 @@ class _Request:
         return reply
 
 
+class _NoIds(OperationIds):
+    """Leaves the requests of a pipeline without ids until they are sent.
+
+    An id in progress makes the owners keep the results of all later operations of this process. A pipeline's
+    block may stay open for minutes.
+    """
+
+    def __init__(self) -> None:
+        """Keep no state."""
+
+    def begin(self, count: int = 1) -> int:
+        return 0
+
+    def end(self, first: int) -> None:
+        pass
+
+    def lowest(self) -> int:
+        return 0
+
+
 class Recorder:
     """Replaces the router in a pipeline, and records requests instead of sending them."""
-
-    def __init__(self, router: Router) -> None:
-        self.router = router
 
     async def call_owner(self, partition: int, request: Any) -> Reply:  # Any: a map request
         """Record a request and wait for its reply."""
@@ -94,13 +111,7 @@ class Recorder:
         self, map_name: str, partition: int, key: bytes, value: bytes, ttl: float
     ) -> None:
         """Record an unconditional write and wait for its reply."""
-        operations = self.router.operations
-        operation = operations.begin()
-        try:
-            finished_below = operations.lowest()
-            await _Request(Set(map_name, partition, key, value, ttl, operation, finished_below))
-        finally:
-            operations.end(operation)
+        await _Request(Set(map_name, partition, key, value, ttl, 0))
 
     async def read(
         self, map_name: str, partition: int, key: bytes, deadline: float | None
@@ -161,9 +172,7 @@ class Pipeline(Generic[V]):
 
     def __init__(self, access: MapAccess, state: MapState) -> None:
         self._router = access.router
-        self._map: KeyOperations[V] = KeyOperations(
-            access.recording(Recorder(access.router)), state
-        )
+        self._map: KeyOperations[V] = KeyOperations(access.recording(Recorder(), _NoIds()), state)
         self._operations: list[_Operation] = []
 
     async def __aenter__(self) -> Self:
@@ -265,7 +274,7 @@ class Pipeline(Generic[V]):
             raise
         deadline = self._router.deadline()
         first = self._router.operations.begin(len(operations) + 1)
-        _number_reads(operations, first, self._router.operations.lowest())
+        _number(operations, first, self._router.operations.lowest())
         delivery = Delivery(self._router)
         delivery.report_writes(operations)
         try:
@@ -282,13 +291,16 @@ class Pipeline(Generic[V]):
             raise_failed(_errors(operations), failures, len(operations), "operations")
 
 
-def _number_reads(operations: Sequence[_Operation], first: int, finished_below: int) -> None:
-    """Give an id to each read that precedes a write of its key, so that a retry returns the same result."""
+def _number(operations: Sequence[_Operation], first: int, finished_below: int) -> None:
+    """Give an id to each write, and to each read before a write of its key, so that retries are known."""
     written: dict[bytes, None] = {}
     for number, operation in reversed(list(enumerate(operations, first))):
         message = operation.message
         if operation.is_write:
             written[message.key] = None
+            operation.message = msgspec.structs.replace(
+                message, operation=number, finished_below=finished_below
+            )
         elif isinstance(message, Get) and message.key in written:
             place = (message.map, message.partition, message.key)
             operation.message = Modify(

@@ -11,6 +11,7 @@ from cache.cluster.maps.messages import Found, Get, Modification, Modify, Value
 from cache.cluster.owner.operations import wire_ttl
 from cache.cluster.partitions.table import key_hasher, map_seed, partition_of
 from cache.cluster.replication.entries import Entry, remaining
+from cache.cluster.replication.operations import OperationIds
 from cache.cluster.replication.recent import OVERHEAD_BYTES, VALUE_BYTES_MAX
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.routing.columns import Columns, Fetched
@@ -338,10 +339,10 @@ class MapAccess:
                 raise outcome
         return {key: raw for key, raw in found.items() if not isinstance(raw, CacheError)}
 
-    def recording(self, recorder: KeyRequests) -> MapAccess:
+    def recording(self, recorder: KeyRequests, operations: OperationIds) -> MapAccess:
         """Return a copy of this object that passes its requests to `recorder`, for a pipeline."""
         other = copy(self)
-        other.requests = recorder
+        other.requests, other.operations = recorder, operations
         other.near = other.shared = None
         other._reads_here = other.is_loaded = False  # A read may follow a write in the pipeline.
         other.recent, other.recent_bytes_max = {}, -1

@@ -255,6 +255,25 @@ async def test_results_are_kept_only_while_they_can_be_asked_for(cluster: TestCl
     assert 0 == sum(map(len, kept))
 
 
+@cluster_test("simulated", size=1, partition_count=1)
+async def test_an_open_pipeline_keeps_no_results_of_other_calls(cluster: TestCluster) -> None:
+    value, usage = bytes(300_000), node_of(cluster, 0)._services.replication.budget.usage
+
+    async def pop(node: Node) -> None:
+        users = node.map("users")
+        async with users.pipeline() as batch:
+            batch.set("n", 1)
+            batch.incr("n")
+            batch.compare_and_set("n", 2, 3)
+            for _ in range(20):
+                await users.set("large", value)
+                await users.pop("large")
+            assert usage.result_bytes < 8 * len(value)
+        assert 3 == await users.get("n")
+
+    await cluster.member(0).run(pop)
+
+
 def key_on(cluster: TestCluster, index: int) -> str:
     """Return a key that this member owns."""
     users = node_of(cluster, index).map("users")
