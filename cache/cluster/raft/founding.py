@@ -167,7 +167,9 @@ class Wait:
 def may_ask(me: MemberId, present: Sequence[MemberId], expected_size: int) -> Wait | None:
     """Return why this member must not start creating a group; None if it may."""
     if len(present) < expected_size:
-        return Wait(f"waits for {expected_size} members, sees {len(present)}")
+        return Wait(
+            f"waits for {expected_size} members, sees {len(present)} (consistent.expected_size)"
+        )
     if me != min(present):
         return Wait(f"waits for {min(present)} to create it")
     return None

@@ -84,7 +84,7 @@ def test_a_founding_that_was_given_up_frees_the_member() -> None:
 def test_the_lowest_member_founds_when_enough_are_there() -> None:
     """One that is present, so that the founding of one that dies is taken over."""
     assert may_ask(A, (A, B, C), 3) is None
-    assert Wait("waits for 3 members, sees 2") == may_ask(A, (A, B), 3)
+    assert Wait("waits for 3 members, sees 2 (consistent.expected_size)") == may_ask(A, (A, B), 3)
     assert Wait("waits for a to create it") == may_ask(B, (C, B, A), 3)
 
 
