@@ -1,4 +1,8 @@
-"""The member's side of `ClusterClient`: sends the partition table, and serves `RemoteMember`."""
+"""The member's side of `ClusterClient`: sends the partition table, and serves `RemoteMember`.
+
+`Call` runs a map's method on this member. A client's map must reach the owners at their advertised addresses,
+but the command line must also work through one forwarded port.
+"""
 
 from __future__ import annotations
 
