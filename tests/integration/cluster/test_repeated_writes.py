@@ -164,7 +164,7 @@ async def test_many_increments_in_flight_count_once(cluster: TestCluster) -> Non
     assert count == await caller.map("users").get(KEY)
 
 
-@cluster_test("simulated", size=3, partition_count=8, limits=LimitsConfig(in_flight_max=4))
+@cluster_test("simulated", size=3, partition_count=8, limits=LimitsConfig(in_flight_max=2))
 async def test_a_copy_that_missed_a_write_gets_no_later_one_first(cluster: TestCluster) -> None:
     """Else it has the sum of both and does not know the first, which is repeated when the owner dies."""
     caller, other = [await cluster.add_member(data=False) for _ in range(2)]
