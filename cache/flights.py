@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Any, Generic, TypeVar, cast
 from weakref import WeakKeyDictionary
 
-from cache.asyncio_cleanup import cancel_and_wait
+from cache.asyncio_cleanup import cancel_and_wait, shielded
 from cache.durations import DEFAULT, Default, parse_ttl
 from cache.entries import CacheEntry
 from cache.errors import CacheError, ClosedError
@@ -190,7 +190,7 @@ class SingleFlight(Generic[V]):
     async def _wait(self, key: Key, flight: Flight[V]) -> V:
         flight.waiter_count += 1
         try:
-            return await asyncio.shield(flight.task)
+            return await shielded(flight.task)
         except asyncio.CancelledError:
             current = asyncio.current_task()
             if flight.task.cancelled() and current is not None and not current.cancelling():

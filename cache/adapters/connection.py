@@ -20,6 +20,7 @@ from typing import Any, Final, cast
 from hiredis import ProtocolError, Reader, ReplyError, pack_command
 
 from cache.adapters.failures import failure_of
+from cache.asyncio_cleanup import shielded
 from cache.errors import (
     ClosedError,
     ConnectionLostError,
@@ -184,7 +185,7 @@ class Connection(asyncio.Protocol):
         while self._writable is not None:
             try:
                 async with asyncio.timeout_at(deadline):
-                    await asyncio.shield(self._writable)
+                    await shielded(self._writable)
             except TimeoutError:
                 raise UnavailableError(
                     f"{self._place}: the server is not reading; not sent"

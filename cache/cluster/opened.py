@@ -23,7 +23,7 @@ from weakref import WeakKeyDictionary, WeakSet
 
 import msgpack
 
-from cache.asyncio_cleanup import mark_retrieved
+from cache.asyncio_cleanup import mark_retrieved, shielded
 from cache.cluster.client.messages import Inspect, Inspected
 from cache.cluster.config import ClusterConfig
 from cache.cluster.discovery.hosts import settings_of_door
@@ -227,7 +227,7 @@ class OpenedCache(ConnectedCache[V], Generic[V, L]):
             UnavailableError: see `ClusterClient.start`.
             ConfigError: see `Node.map`.
         """
-        return await asyncio.shield(self._begin().ready)
+        return await shielded(self._begin().ready)
 
     async def _open_for_call(self) -> DistributedMap[V]:
         """Open the cache. Calls wait for the quorum only in the first `operation_timeout` of a start."""

@@ -33,6 +33,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
+from cache.asyncio_cleanup import shielded
 from cache.errors import (
     CorruptStorageError,
     ForkedProcessError,
@@ -143,7 +144,7 @@ class SqliteStorage(RecordedStorage):
         watch(self, SqliteStorage._in_child)
         self._thread = thread
         thread.start()
-        await asyncio.shield(opened)
+        await shielded(opened)
 
     def _take_lock(self) -> None:
         if not HAS_FILE_LOCKS:
@@ -170,7 +171,7 @@ class SqliteStorage(RecordedStorage):
                 self._closing = True
                 self._changed.notify()
             assert self._ended is not None, "made with the thread"
-            await asyncio.shield(self._ended)
+            await shielded(self._ended)
             self._thread = None
         self._close_files()
 

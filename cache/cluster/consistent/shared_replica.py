@@ -29,6 +29,7 @@ from typing import Final, NoReturn
 
 import msgspec
 
+from cache.asyncio_cleanup import shielded
 from cache.clock import Clock
 from cache.cluster.consistent.earlier_log import reject_other_groups
 from cache.cluster.consistent.frames import FRAME_BYTES_MAX
@@ -362,7 +363,7 @@ class SharedReplica:
         """Apply everything that was written before this call."""
         while True:
             while self._moving is not None:  # Another move may begin before this task resumes.
-                if (failure := await asyncio.shield(self._moving)) is not None:
+                if (failure := await shielded(self._moving)) is not None:
                     raise failure
             if self._closed:
                 raise self._closed_error()

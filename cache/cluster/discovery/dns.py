@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
-from cache.asyncio_cleanup import mark_retrieved
+from cache.asyncio_cleanup import mark_retrieved, shielded
 from cache.cluster.config.checks import check_address, require
 from cache.cluster.discovery.base import Discovery, Presence
 from cache.cluster.ids import Address, format_address, parse_address
@@ -128,7 +128,7 @@ class System(Lookup):
         if asking is None:
             asking = self._asking[name] = in_thread(_addresses, name, pool="names")
             asking.add_done_callback(partial(self._asked, name))
-        return await asyncio.shield(asking)
+        return await shielded(asking)
 
     def _asked(self, name: str, asking: asyncio.Future[Sequence[str]]) -> None:
         self._asking.pop(name, None)

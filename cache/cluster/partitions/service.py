@@ -14,6 +14,7 @@ import logging
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Final, TypeVar
 
+from cache.asyncio_cleanup import shielded
 from cache.cluster.config import ClusterConfig
 from cache.cluster.ids import VISITOR_TAG, MemberId
 from cache.cluster.membership.members import Member, MemberState, quorum_count
@@ -346,7 +347,7 @@ class PartitionService:
     async def refresh(self) -> None:
         """Fetch the coordinator's table. Concurrent callers share one request."""
         if self._refreshing is not None:
-            await asyncio.shield(self._refreshing)
+            await shielded(self._refreshing)
             return
         done = self._refreshing = asyncio.get_running_loop().create_future()
         try:

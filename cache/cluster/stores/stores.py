@@ -21,6 +21,7 @@ from itertools import accumulate
 from traceback import format_exception_only
 from typing import Any, Final, NamedTuple
 
+from cache.asyncio_cleanup import shielded
 from cache.cluster.config.cluster import OPERATION_TIMEOUT_MAX
 from cache.cluster.config.maps import QUEUE
 from cache.cluster.config.stores import BEHIND, THROUGH, StoreConfig, overrides
@@ -229,7 +230,7 @@ class Store:
         running = asyncio.gather(call(), return_exceptions=True)
         try:
             async with asyncio.timeout(self.config.timeout) as limit:
-                (result,) = await asyncio.shield(running)
+                (result,) = await shielded(running)
         except TimeoutError as error:
             result = error
             await self._cancel(running, what)
