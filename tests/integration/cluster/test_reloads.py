@@ -89,7 +89,7 @@ def test_two_hosts_with_every_partition_wait_for_the_last_write_of_the_third(
 
 
 def test_a_full_stop_keeps_the_writes_that_a_backup_still_lacks(tmp_path: Path) -> None:
-    """The slow backup leaves last and starts first. As the last owner, it waits for no other dump."""
+    """The slow backup starts first. If it had left last, as the owner, it would wait for no other dump."""
 
     async def scenario(cluster: TestCluster) -> None:
         await add_hosts(cluster, tmp_path, 2)
@@ -104,7 +104,11 @@ def test_a_full_stop_keeps_the_writes_that_a_backup_still_lacks(tmp_path: Path) 
 
         await asyncio.gather(*map(cluster.remove_member, range(2)))
 
-        assert 2 == await (await cluster.restart(backup)).map("shop").incr("n")
+        async def count(index: int, delay: float) -> int:
+            await cluster.sleep(delay)
+            return int(await (await cluster.restart(index)).map("shop").incr("n"))
+
+        assert [2, 3] == sorted(await asyncio.gather(count(backup, 0.0), count(owner, 2.0)))
 
     run_cluster(scenario, size=0, partition_count=1, write_quorum=1)
 
