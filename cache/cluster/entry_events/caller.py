@@ -7,7 +7,8 @@ follow the old owner's. So when a member reports that it starts serving a partit
 2. It delivers the events in version order, up to the first partition start that it learned of in this round.
 3. If there was such a start, it runs another round.
 
-A start names the old owner. If the reader has never seen that member serve, it reports a gap.
+A start names the old owner. If the reader has never seen that member serve, or lost the end of its log, it
+reports a gap there. An earlier report is not enough, because older events of other members may follow it.
 """
 
 from __future__ import annotations
@@ -124,7 +125,9 @@ class EntryEvents:
         self._sources = {} if after is None else _parse(after)
         self._resumes = after is not None
         self._former: dict[MemberId, bool] = {}
-        """`has_served` of members that left or died. If one returns, the reader does not replay its log."""
+        """Members that left or died, and whether the reader saw each one serve and then hand over everything.
+        If one returns, the reader does not replay its log.
+        """
         self._queue: deque[tuple[_Source | None, int, EntryEvent | EventsMissed]] = deque()
         self._held_back: list[_HeldBack] = []
         self._beginnings: dict[tuple[int, MemberId], int] = {}
@@ -205,7 +208,7 @@ class EntryEvents:
                     # The gap follows this member's events, which may still be held back.
                     orders = [held.order for held in self._held_back if held.source is source]
                     self._missed(source, None, order=max(orders, default=0))
-                self._former[member] = source.has_served
+                self._former[member] = source.has_served and not source.owned
                 if len(self._former) > FORMER_MAX:
                     del self._former[next(iter(self._former))]
         for member in addresses:
