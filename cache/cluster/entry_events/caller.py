@@ -36,6 +36,8 @@ from cache.keys import Key
 EventKind = Literal["created", "updated", "removed", "expired", "evicted", "invalidated"]
 KINDS: Final[tuple[EventKind, ...]] = get_args(EventKind)
 
+UNKNOWN_GAP: Final = EventsMissed(None)
+
 WAIT: Final = 10.0
 """Seconds that a member may delay its response to a poll."""
 
@@ -316,14 +318,16 @@ class EntryEvents:
         # The old owners of the earlier starts have been polled since, if they are still members.
         heard = self._former | {member: one.has_served for member, one in self._sources.items()}
         earlier = [start for start in self._beginnings if start not in new]
-        if unheard := [stamp for stamp, owner in earlier if owner and not heard.get(owner)]:
-            self._held_back.append(_HeldBack(min(unheard), None, EventsMissed(None)))
+        unheard = [stamp for stamp, owner in earlier if owner and not heard.get(owner)]
+        self._held_back += [_HeldBack(stamp, None, UNKNOWN_GAP) for stamp in unheard]
         self._beginnings = new
         until = min((stamp for stamp, _ in new), default=math.inf)
         self._held_back.sort(key=lambda held: held.order)
         given = [held for held in self._held_back if held.order < until or not new]
         self._held_back = self._held_back[len(given) :]
-        self._queue.extend((None, 0, held.event) for held in given)
+        for held in given:
+            if not (self._queue and self._queue[-1][2] == held.event == UNKNOWN_GAP):
+                self._queue.append((None, 0, held.event))
         if new:
             self._begin_round()
         else:
