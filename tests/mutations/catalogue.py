@@ -49,7 +49,7 @@ NEAR_COPIES: Final = "tests/unit/cluster/near/test_copies.py"
 LOCK_TESTS: Final = "tests/integration/structures/test_locks.py"
 INDEX_TESTS: Final = "tests/unit/cluster/queries/test_index.py"
 RELIABLE: Final = "tests/integration/structures/test_reliable_topics.py"
-ENTRY_EVENTS: Final = "tests/integration/structures/test_entry_events.py"
+ENTRY_EVENTS: Final = "tests/unit/cluster/entry_events/test_caller.py"
 STORES_TEST: Final = "tests/integration/structures/test_stores.py"
 CHECKER: Final = "tests/unit/testing/test_linearizability.py"
 LAG: Final = "tests/unit/cluster/membership/test_lag.py"
@@ -350,7 +350,7 @@ MUTATIONS: Final = (
         "say nothing when an owner died with events",
         "EntryEvents._follow_members",
         never("owned"),
-        f"{ENTRY_EVENTS}::test_an_owner_that_dies_leaves_a_reported_gap",
+        f"{ENTRY_EVENTS}::test_a_member_that_leaves_before_its_log_is_read_leaves_a_gap",
     ),
     Mutation(
         "keep a branch that nobody else follows",
