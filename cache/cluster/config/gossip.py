@@ -33,8 +33,8 @@ class GossipConfig:
     """Seconds between two full state exchanges with a random member; repairs what gossip missed."""
 
     suspicion_multiplier: int = 3
-    """Suspicion lasts at least this many probe intervals (times log10 n). 3, not memberlist's 4: with
-    `retransmit_multiplier` 6 it detects faster and has fewer false deaths."""
+    """Suspicion lasts at least this many probe intervals (times log10 n), and at least 1.5 s. 3, not
+    memberlist's 4: with `retransmit_multiplier` 6 it detects faster and has fewer false deaths."""
 
     suspicion_max_multiplier: int = 6
     """An unconfirmed suspicion lasts this many times the minimum (Lifeguard)."""

@@ -7,13 +7,20 @@ Detection, DSN 2018.
 from __future__ import annotations
 
 import math
+from typing import Final
 
 from cache.cluster.ids import MemberId
+
+SUSPICION_MIN: Final = 1.5
+"""Seconds that a suspicion lasts at least, whatever the settings. A stalled owner's entries are read for
+another `STALL_LIMIT`, so its backups must not be promoted before that has passed.
+"""
 
 
 def suspicion_timeout(multiplier: int, member_count: int, probe_interval: float) -> float:
     """Return the minimum suspicion timeout in seconds."""
-    return multiplier * max(1.0, math.log10(max(1, member_count))) * probe_interval
+    scale = max(1.0, math.log10(max(1, member_count)))
+    return max(SUSPICION_MIN, multiplier * scale * probe_interval)
 
 
 def remaining_suspicion(

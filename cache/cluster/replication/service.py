@@ -49,7 +49,8 @@ from cache.metrics import Metrics
 
 STALL_LIMIT: Final = 1.0
 """Seconds that the event loop may stall before the member must check its ownership again.
-This is less than the shortest time in which others can declare it dead and promote its backups.
+This is less than `SUSPICION_MIN`, the shortest time in which others can declare it dead and promote its
+backups.
 """
 
 

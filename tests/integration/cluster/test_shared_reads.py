@@ -10,7 +10,7 @@ from typing import Any, Final
 import pytest
 
 from cache import cached
-from cache.cluster import LimitsConfig, MapPolicy, NearCache, StoreConfig
+from cache.cluster import GossipConfig, LimitsConfig, MapPolicy, NearCache, StoreConfig
 from cache.cluster.ids import MemberId
 from cache.cluster.maps.caller import DistributedMap
 from cache.cluster.membership.members import MemberState
@@ -296,6 +296,18 @@ async def test_a_reader_skips_a_suspect_and_follows_the_table(team: Siblings) ->
     await cluster.wait_for_convergence()
     owners = team.node.partition_table().owners
     assert [one != team.node.id for one in owners] == [one is not None for one in cells]
+
+
+@among_siblings(gossip=GossipConfig(probe_interval=0.1, probe_timeout=0.04))
+async def test_quick_probes_replace_no_owner_before_its_lease_ends(team: Siblings) -> None:
+    """A reader with a blocked event loop misses the suspicion, and relies on the lease alone."""
+    await team.share()
+    cell, owner = team.cell(), node_of(team.cluster, team.owner)._services.replication
+    await team.cluster.pause(team.owner)
+
+    await team.writer.set(KEY, 2)
+
+    assert (None, True) == (cell(), owner.clock.monotonic() > owner.validity.until)
 
 
 @among_siblings()

@@ -45,8 +45,9 @@ from tests.unit.cluster.membership.support import (
 
 A, B, C, D, E, F = (a_member(name) for name in "abcdef")
 DOGPILE = GossipConfig(
-    probe_interval=0.1, probe_timeout=0.05, suspicion_multiplier=5, suspicion_max_multiplier=2
+    probe_interval=1.0, probe_timeout=0.5, suspicion_multiplier=5, suspicion_max_multiplier=2
 )
+"""Ten times the durations of memberlist's test, which are below `SUSPICION_MIN`."""
 
 
 # -- suspicion -----------------------------------------------------------------------------------
@@ -64,7 +65,7 @@ def test_a_suspicion_that_ran_out_buries_once() -> None:
     assert ([], None) == (view.outputs, view.next_suspicion())
 
 
-@pytest.mark.parametrize(("members", "seconds"), [(2, 0.5), (4, 0.5), (5, 1.0), (6, 1.0)])
+@pytest.mark.parametrize(("members", "seconds"), [(2, 5.0), (4, 5.0), (5, 10.0), (6, 10.0)])
 def test_a_lone_accuser_waits_for_others_only_where_there_are_enough(
     members: int, seconds: float
 ) -> None:
@@ -77,7 +78,7 @@ def test_a_lone_accuser_waits_for_others_only_where_there_are_enough(
 
 
 def test_each_confirmation_brings_the_death_closer_by_less() -> None:
-    """C34: 0.75, 0.604 and 0.5 s with one, two and three confirmations; a fourth changes nothing."""
+    """C34: 7.5, 6.038 and 5 s with one, two and three confirmations; a fourth changes nothing."""
     view = a_view(B, C, D, E, F, a_member("g"), gossip=DOGPILE)
     view.suspect(B, A.id, 0.0)
 
@@ -86,7 +87,7 @@ def test_each_confirmation_brings_the_death_closer_by_less() -> None:
         view.receive(an_update(replace(B, state=SUSPECT), accuser), 0.0)
         deadlines.append(view.next_suspicion())
 
-    assert pytest.approx([0.75, 0.604, 0.5, 0.5], abs=0.001) == deadlines
+    assert pytest.approx([7.5, 6.038, 5.0, 5.0], abs=0.001) == deadlines
 
 
 def test_whoever_doubts_itself_hears_a_suspect_before_a_burst_of_accusers_buries_it() -> None:
