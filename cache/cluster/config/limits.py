@@ -68,7 +68,7 @@ class LimitsConfig:
     shared_bytes_max: int = 8 * MIB
     """Shared memory in which this member publishes the entries that its siblings read, up to 1 GiB. The
     default holds approximately 45,000 values of 100 bytes, and none above a 64th of it. An index takes up to
-    as much private memory. When it is full, all are discarded. 1 turns shared reads off.
+    twice as much private memory. When it is full, all are discarded. 1 turns shared reads off.
     """
 
     pending_writes_max: int = 65_536
