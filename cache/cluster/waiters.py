@@ -1,9 +1,18 @@
-"""Tasks that wait for a change, each on its own future. A handler without a task uses `LongPoll`."""
+"""Tasks that wait for a change until a timeout. A handler without a task uses `LongPoll`."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable
+
+
+async def wait_for_event(event: asyncio.Event, timeout: float | None) -> bool:
+    """Wait until `event` is set; return False after `timeout` seconds."""
+    try:
+        async with asyncio.timeout(timeout):
+            return await event.wait()
+    except TimeoutError:
+        return False
 
 
 class TopicWaiters:

@@ -13,7 +13,6 @@ import asyncio
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Mapping, Sequence
-from contextlib import suppress
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -21,6 +20,7 @@ from msgspec.structs import replace
 from cache.clock import Clock
 from cache.cluster.ids import Address
 from cache.cluster.scope import Scope
+from cache.cluster.waiters import wait_for_event
 from cache.durable.errors import FencedError
 from cache.durable.grants import NOBODY, Claim, Grant, plan
 from cache.durable.placement import Offer, Rank
@@ -169,9 +169,7 @@ class ClaimingStore(ABC):
     async def _poll(self) -> None:
         while True:
             await asyncio.sleep(POLL_INTERVAL_MIN)
-            with suppress(TimeoutError):
-                async with asyncio.timeout(self._interval - POLL_INTERVAL_MIN):
-                    await self._hurried.wait()
+            await wait_for_event(self._hurried, self._interval - POLL_INTERVAL_MIN)
             self._hurried.clear()
             try:
                 await self._look()

@@ -16,13 +16,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection
-from contextlib import suppress
 from contextvars import Context
 from functools import partial
 from typing import Final
 
 from msgspec.structs import replace
 
+from cache.cluster.waiters import wait_for_event
 from cache.durable.catalog import TaskSpec
 from cache.durable.config import HOLDS_PER_LEASE
 from cache.durable.frames import Stepless
@@ -106,9 +106,7 @@ class Computations:
                 reservation.is_cancelled = reservation.task.cancel()
         may_wait = isinstance(request, Compute) or request.may_wait
         if may_wait and reservation.stage in (Stage.QUEUED, Stage.RUNNING):
-            with suppress(TimeoutError):
-                async with asyncio.timeout(reservation.lease_seconds / HOLDS_PER_LEASE):
-                    await reservation.changed.wait()
+            await wait_for_event(reservation.changed, reservation.lease_seconds / HOLDS_PER_LEASE)
         return reservation.progress
 
     def drop_owners(self, owners: Collection[str]) -> None:

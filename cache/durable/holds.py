@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from random import Random
 from weakref import WeakValueDictionary
 
 from cache.cluster.ids import Address
+from cache.cluster.waiters import wait_for_event
 from cache.durable.owner.gates import Gate, Slot
 
 
@@ -28,9 +29,8 @@ class Holds:
         slot.request()
         try:
             if not granted.is_set():
-                with suppress(TimeoutError):  # Without jitter, many calls would poll at once.
-                    async with asyncio.timeout(wait * self._rng.uniform(0.5, 1.0)):
-                        await granted.wait()
+                # Without jitter, many calls would poll at once.
+                await wait_for_event(granted, wait * self._rng.uniform(0.5, 1.0))
                 slot.withdraw()
             yield granted.is_set()
         finally:

@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import asdict, replace
 from typing import Final
 
@@ -30,6 +29,7 @@ from cache.cluster.ids import MemberId, member_name
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.scope import Scope
 from cache.cluster.transport.rpc import Peer
+from cache.cluster.waiters import wait_for_event
 from cache.errors import OverloadedError
 from cache.retries import BACKGROUND
 
@@ -155,9 +155,8 @@ class Approvals:
         """Record arrivals and this member's name, and expire requests."""
         while True:
             ends = [one.expires - self._clock.wall() for one in self._admissions.requests]
-            with suppress(TimeoutError):
-                async with asyncio.timeout(max(min(ends), EXPIRY_INTERVAL_MIN) if ends else None):
-                    await self._wake.wait()
+            timeout = max(min(ends), EXPIRY_INTERVAL_MIN) if ends else None
+            await wait_for_event(self._wake, timeout)
             await BACKGROUND.run(self._record)
 
     async def _record(self) -> None:

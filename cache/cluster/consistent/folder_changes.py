@@ -12,6 +12,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from cache.cluster.waiters import wait_for_event
+
 IN_MODIFY: Final = 0x2
 IN_CLOSE_WRITE: Final = 0x8
 IN_CREATE: Final = 0x100
@@ -48,9 +50,7 @@ class FolderChanges:
 
         The result contains the names of the files that changed.
         """
-        with suppress(TimeoutError):
-            async with asyncio.timeout(timeout):
-                await self._changed.wait()
+        await wait_for_event(self._changed, timeout)
         self._changed.clear()
         events, self._events = self._events, b""
         return events

@@ -36,6 +36,7 @@ from cache.cluster.partitions.messages import (
 from cache.cluster.partitions.table import Table, TableVersion
 from cache.cluster.scope import Scope
 from cache.cluster.transport.rpc import Peer, RpcEndpoint
+from cache.cluster.waiters import wait_for_event
 from cache.cluster.wire.messages import Done
 from cache.cluster.wire.registry import Reply
 from cache.errors import CacheError
@@ -157,10 +158,7 @@ class PartitionService:
         now = asyncio.get_running_loop().time
         while self._me not in self.table.addresses:
             self._adopted.clear()
-            try:
-                async with asyncio.timeout(RETRY_INTERVAL):
-                    await self._adopted.wait()
-            except TimeoutError:
+            if not await wait_for_event(self._adopted, RETRY_INTERVAL):
                 count = quorum_count(self._membership.members())
                 if count < quorum and VISITOR_TAG in self._config.tags:
                     return  # It uses no map, and may have come to examine the outage.

@@ -12,7 +12,7 @@ import logging
 import math
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from random import Random
 from typing import TYPE_CHECKING, Final
 
@@ -55,6 +55,7 @@ from cache.cluster.raft.outputs import Persisted
 from cache.cluster.raft.status import bootstrap
 from cache.cluster.scope import Scope
 from cache.cluster.transport.rpc import Peer, RpcEndpoint
+from cache.cluster.waiters import wait_for_event
 from cache.cluster.wire.registry import Reply as WireReply
 from cache.errors import ClosedError, CorruptStorageError, RemoteProtocolError, StorageMismatchError
 from cache.metrics import Metrics
@@ -487,12 +488,7 @@ class RaftHost:
             except Exception:
                 logger.exception("raft.step_failed group=%s", name)
                 pause = self.directory.timeout
-            if pause == math.inf:
-                await wake.wait()
-                continue
-            with suppress(TimeoutError):
-                async with asyncio.timeout(pause):
-                    await wake.wait()
+            await wait_for_event(wake, None if pause == math.inf else pause)
 
     async def _step(self, group: HostedGroup) -> float:
         """Run one maintenance step for `group`; return the seconds until the next one."""

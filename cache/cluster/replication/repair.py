@@ -52,6 +52,7 @@ from cache.cluster.replication.sending import CONFIRM_TIMEOUT, FRAME_RESERVE_BYT
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.replication.transit import TRANSIT_MAX, is_expiring
 from cache.cluster.transport.rpc import Peer
+from cache.cluster.waiters import wait_for_event
 from cache.cluster.wire.registry import Reply
 from cache.errors import CacheError, UnavailableError
 from cache.metrics import Metrics
@@ -171,7 +172,7 @@ class Repair:
                     await self._complete(holder, fresh[start : start + DIGEST_BATCH])
                 await self._report(holder)
                 interval = REPORT_INTERVAL if self._all_joined(holder) else RETRY_INTERVAL
-                await _event_or_timeout(self._table_changed, interval)
+                await wait_for_event(self._table_changed, interval)
         finally:
             self._bringing_up.pop(holder, None)
 
@@ -467,7 +468,7 @@ class Repair:
             pause = self._config.anti_entropy_interval * self._rng.uniform(0.75, 1.25)
             if self._replication.needs_repair:
                 pause = min(pause, NEEDS_REPAIR_INTERVAL)
-            await _event_or_timeout(self._unsettled, pause)
+            await wait_for_event(self._unsettled, pause)
 
     async def _compare_with_replicas(self) -> None:
         by_holder: dict[MemberId, list[Ownership]] = {}
@@ -526,7 +527,7 @@ class Repair:
         while True:
             # A new table is the usual cause of orphans. Check periodically, too, because a write that was
             # in flight can arrive after the table that removed this member.
-            await _event_or_timeout(self._offers_due, OFFER_INTERVAL)
+            await wait_for_event(self._offers_due, OFFER_INTERVAL)
             self._offers_due.clear()
             if orphans := self.orphans():
                 queue = iter(orphans)
@@ -627,12 +628,3 @@ class _Unequal(NamedTuple):
     ownership: Ownership
     is_empty: bool
     """Whether the replica was empty. If so, all that it has received since came from this owner."""
-
-
-async def _event_or_timeout(event: asyncio.Event, seconds: float) -> None:
-    """Return when the event is set, or after `seconds`."""
-    try:
-        async with asyncio.timeout(seconds):
-            await event.wait()
-    except TimeoutError:
-        pass

@@ -12,13 +12,13 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Collection
-from contextlib import suppress
 from random import Random
 from typing import Final
 
 from cache.cluster.ids import Address, parse_address
 from cache.cluster.transport.connection import ConnectionContext
 from cache.cluster.transport.link import CONNECT_TIMEOUT, Link
+from cache.cluster.waiters import wait_for_event
 from cache.errors import ClosedError
 
 logger = logging.getLogger(__name__)
@@ -144,7 +144,5 @@ async def _first_open(links: list[Link], timeout: float) -> Link | None:
     opened = asyncio.Event()
     for link in links:
         link.on_open = opened.set
-    with suppress(TimeoutError):
-        async with asyncio.timeout(timeout):
-            await opened.wait()
+    await wait_for_event(opened, timeout)
     return next((link for link in links if link.is_open), None)
