@@ -1,6 +1,6 @@
-"""The retry loop of durable work, admission and consistent structures, and two common policies.
+"""The pauses between attempts, a retry loop for idempotent attempts, and two common policies.
 
-A policy says which errors repeat, and how long the pauses are. Each attempt must be idempotent.
+Callers that must prove whether a write was applied have their own loop around a `Backoff`.
 """
 
 from __future__ import annotations
@@ -16,11 +16,28 @@ from cache.errors import CacheError, IndeterminateError, RejectedError
 logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
+Sleep = Callable[[float], Awaitable[object]]
 
 
-def doubled(first: float, failures: int, *, longest: float) -> float:
-    """Return the seconds before a retry: `first`, doubled for each further failure, up to `longest`."""
-    return min(first * 2.0 ** min(failures - 1, 30), longest)
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Backoff:
+    """The pauses between attempts, which double from `first` to `longest` seconds."""
+
+    first: float
+    longest: float
+
+    def pause(self, failures: int) -> float:
+        """Return the seconds before the retry that follows `failures` failed attempts."""
+        return min(self.first * 2.0 ** min(failures - 1, 30), self.longest)
+
+    async def wait(
+        self, failures: int, now: float, *, deadline: float, sleep: Sleep = asyncio.sleep
+    ) -> bool:
+        """Pause before a retry. Return False at once if the pause would reach `deadline`."""
+        pause = self.pause(failures)
+        if has_time := now + pause < deadline:
+            await sleep(pause)
+        return has_time
 
 
 def _log(error: Exception) -> None:
@@ -31,12 +48,10 @@ def _log(error: Exception) -> None:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class RetryPolicy:
-    """Repeats an attempt that raises one of `errors`. The pause doubles from `first` to `longest` seconds."""
+class RetryPolicy(Backoff):
+    """Repeats an idempotent attempt that raises one of `errors`."""
 
     errors: tuple[type[Exception], ...]
-    first: float
-    longest: float
 
     async def run(
         self,
@@ -44,7 +59,7 @@ class RetryPolicy:
         *,
         on_error: Callable[[Exception], None] = _log,
         may_repeat: Callable[[], bool] = lambda: True,
-        sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
+        sleep: Sleep = asyncio.sleep,
     ) -> T:
         """Return the result of the first attempt that succeeds.
 
@@ -61,7 +76,7 @@ class RetryPolicy:
             except self.errors as error:
                 failures += 1
                 on_error(error)
-                await sleep(doubled(self.first, failures, longest=self.longest))
+                await sleep(self.pause(failures))
                 if not may_repeat():
                     raise
 

@@ -28,15 +28,14 @@ from cache.errors import (
     RemoteProtocolError,
     UnavailableError,
 )
+from cache.retries import Backoff
 
 logger = logging.getLogger(__name__)
 
 Call = tuple[int, Command]
 """A bucket and a command for it."""
 
-PAUSE_MIN: Final = 0.01
-"""Initial seconds before a rejected command is retried. The pause doubles each time."""
-PAUSE_MAX: Final = 0.5
+BACKOFF: Final = Backoff(first=0.01, longest=0.5)
 LEARN_PATIENCE: Final = 4
 """Number of unresponsive servers that use up the timeout for discovering the owners."""
 
@@ -95,7 +94,7 @@ class Router:
     async def _repeated(
         self, bucket: int, command: Command, *, is_read: bool, deadline: float
     ) -> Reply:
-        pause = PAUSE_MIN
+        failures = 0
         asked: Server | None = None
         has_learned = self._slots is None
         while True:
@@ -129,9 +128,8 @@ class Router:
                 await self._learn(version, deadline)
             elif kind == "ASK" and is_read:
                 asked = self.server(_target(reply, server.place))
-            elif kind in TRANSIENT | {"ASK"} and self._loop.time() + pause < deadline:
-                await asyncio.sleep(pause)
-                pause = min(2 * pause, PAUSE_MAX)
+            elif kind in TRANSIENT | {"ASK"} and await self._pause(failures + 1, deadline):
+                failures += 1
                 if kind == "CLUSTERDOWN" and self._slots is not None:
                     await self._learn(version, deadline)
             else:
@@ -189,17 +187,16 @@ class Router:
     # -- owners ----------------------------------------------------------------------------------
 
     async def _owner(self, bucket: int, deadline: float) -> Server:
-        pause = PAUSE_MIN
-        while True:
-            server = self._owners[bucket]
-            if server is not None:
-                return server
+        failures = 0
+        while (server := self._owners[bucket]) is None:
+            failures += 1
             await self._learn(self._version, deadline)
-            if self._owners[bucket] is None:
-                if self._loop.time() + pause >= deadline:
-                    raise UnavailableError("no server of the cluster serves this hash slot")
-                await asyncio.sleep(pause)
-                pause = min(2 * pause, PAUSE_MAX)
+            if self._owners[bucket] is None and not await self._pause(failures, deadline):
+                raise UnavailableError("no server of the cluster serves this hash slot")
+        return server
+
+    async def _pause(self, failures: int, deadline: float) -> bool:
+        return await BACKOFF.wait(failures, self._loop.time(), deadline=deadline)
 
     async def primaries(self) -> list[Server]:
         """Return the owners of all buckets, each once.

@@ -20,7 +20,7 @@ from cronsim import CronSim
 
 from cache.durable.placement import Workers
 from cache.durable.values import PLAIN, Codec, Signature, UnknownFields, check_size, digest_of
-from cache.retries import doubled
+from cache.retries import Backoff
 
 # Any: the application's functions and values, in this whole module.
 
@@ -44,7 +44,8 @@ class Tick:
 
 def backoff(first: float, failures: int, rng: Random) -> float:
     """Return the seconds before a retry: `first`, doubled for each further failure, plus up to a quarter."""
-    return doubled(first, failures, longest=max(first, BACKOFF_MAX / 1.25)) * rng.uniform(1.0, 1.25)
+    longest = max(first, BACKOFF_MAX / 1.25)
+    return Backoff(first=first, longest=longest).pause(failures) * rng.uniform(1.0, 1.25)
 
 
 def source_digest(function: Callable[..., Any]) -> int:

@@ -44,7 +44,7 @@ from cache.errors import (
     RejectedError,
     RemoteProtocolError,
 )
-from cache.retries import doubled
+from cache.retries import Backoff
 
 logger = logging.getLogger(__name__)
 
@@ -57,10 +57,7 @@ A command shares a window with fewer than twice as many others, so its session c
 ASKED_MAX: Final = 8
 """Number of members that one search for the leader queries."""
 
-PAUSE: Final = 0.02
-"""Seconds before the first retry. The pause doubles up to `PAUSE_MAX` and is jittered."""
-
-PAUSE_MAX: Final = 0.5
+BACKOFF: Final = Backoff(first=0.02, longest=0.5)
 
 HOLD_MIN: Final = 2.0
 """Minimum time limit of one long poll, in seconds. A network split is noticed only after that limit."""
@@ -89,7 +86,7 @@ class GroupCaller(SessionKeeper):
         super().__init__(
             name,
             ttl=config.consistent.session_ttl,
-            retry_interval=PAUSE_MAX,
+            retry_interval=BACKOFF.longest,
             clock=clock,
             scope=scope,
         )
@@ -330,9 +327,9 @@ class GroupCaller(SessionKeeper):
     async def _pause(self, call: GroupCall) -> None:
         """Back off before the next attempt; return early when a leader of a later term becomes known."""
         call.count += 1
-        longest = doubled(PAUSE, call.count, longest=PAUSE_MAX)
+        pause = BACKOFF.pause(call.count) * self._rng.uniform(0.5, 1.0)
         left = max(0.0, call.deadline - self._clock.monotonic())
-        await self._group.await_leader(min(left, longest * self._rng.uniform(0.5, 1.0)))
+        await self._group.await_leader(min(left, pause))
 
     async def _acquire(self, acquiring: Awaitable[bool], call: GroupCall) -> None:
         try:

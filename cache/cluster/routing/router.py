@@ -42,12 +42,11 @@ from cache.errors import (
     UnavailableError,
 )
 from cache.metrics import Metrics
+from cache.retries import Backoff
 
 T = TypeVar("T")
 
-BACKOFF_FIRST: Final = 0.002
-BACKOFF_MAX: Final = 0.1
-"""Seconds between attempts. The pause doubles from `BACKOFF_FIRST` up to this limit."""
+BACKOFF: Final = Backoff(first=0.002, longest=0.1)
 
 ATTEMPT_MIN: Final = 0.001
 """Minimum timeout of an attempt, in seconds."""
@@ -482,8 +481,7 @@ class Router:
     ) -> T:
         """Retry `ask` until it returns. `failed` is the error of an attempt that the caller already made."""
         unknown: IndeterminateError | None = None
-        backoff = BACKOFF_FIRST
-        last = failed
+        last, failures = failed, 0
         remaining = deadline - self.clock.monotonic()
         if last is None and remaining <= 0 and not is_read:  # A batch made the first attempt.
             last = UnavailableError("no time was left to send the request")
@@ -502,10 +500,9 @@ class Router:
             if isinstance(last, IndeterminateError) and not is_read:
                 unknown = last
             self._retries.add()
-            if self.clock.monotonic() + backoff >= deadline:
+            failures, now = failures + 1, self.clock.monotonic()
+            if not await BACKOFF.wait(failures, now, deadline=deadline, sleep=self._wait_for_table):
                 break
-            await self._wait_for_table(backoff)
-            backoff = min(2 * backoff, BACKOFF_MAX)
             # A member is notified when an owner dies, but a client has to ask.
             if isinstance(last, NotOwnerError) or not self.site.member:
                 await self._refresh(deadline)

@@ -21,7 +21,7 @@ from cache.cluster.shared_reads.cells import CellReader
 from cache.cluster.shared_reads.messages import TOKEN_BYTES, ShareMemory
 from cache.errors import CacheError
 from cache.metrics import Metrics
-from cache.retries import doubled
+from cache.retries import Backoff
 
 logger = logging.getLogger(__name__)
 
@@ -29,9 +29,8 @@ ATTACH_INTERVAL: Final = 0.1
 """Seconds between two checks whether a read has missed the memory of its owner."""
 
 ATTACH_TIMEOUT: Final = 1.0
-RETRY_FIRST: Final = 0.5
-RETRY_MAX: Final = 60.0
-"""Seconds before a sibling is asked again for its memory. The pause doubles up to this limit."""
+BACKOFF: Final = Backoff(first=0.5, longest=60.0)
+"""The pauses before a sibling is asked again for its memory."""
 
 
 class SharedReader:
@@ -134,7 +133,7 @@ class SharedReader:
             failures = self._retries.get(sibling.id, (0.0, 0))[1] + 1
             if failures == 1:
                 logger.info("shared.unavailable member=%s: %s", sibling.id, error)
-            pause = doubled(RETRY_FIRST, failures, longest=RETRY_MAX)
+            pause = BACKOFF.pause(failures)
             self._retries[sibling.id] = (replication.clock.monotonic() + pause, failures)
             return
         if self.is_on:
