@@ -25,6 +25,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterable
 from contextlib import suppress
 from functools import partial
 
+from cache.cluster.waiters import wait_for_event
 from cache.durable.catalog import TaskSpec, backoff
 from cache.durable.errors import Fatal, KeyConflictError, UnknownRunError
 from cache.durable.messages import Answer, Cancel, Send, Submit, Watch
@@ -211,17 +212,15 @@ class Runs:
     async def watch(self, request: Watch) -> RunRecord:
         """Return a copy of a run's record, once it has ended or `request.wait` seconds have passed."""
         run = self._find(request.target)
-        if request.wait and not run.record.state.has_ended:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(request.wait):
-                    await self.wait_for_end(request.target)
+        if request.wait:
+            await self.wait_for_end(request.target, request.wait)
         return copy.copy(run.record)
 
-    async def wait_for_end(self, run_id: str) -> None:
-        """Return when a run has ended or is unknown, or the shard is lost."""
+    async def wait_for_end(self, run_id: str, timeout: float | None = None) -> None:
+        """Return when a run has ended or is unknown, the shard is lost, or `timeout` seconds have passed."""
         if (run := self._runs.get(run_id)) is not None and not run.record.state.has_ended:
             run.ended = run.ended or asyncio.Event()
-            await run.ended.wait()
+            await wait_for_event(run.ended, timeout)
 
     def send(self, request: Send) -> bool:
         """Store a signal; return False if the run can no longer receive it."""
