@@ -11,7 +11,7 @@ from typing import Final
 
 from cache.cluster.entry_events.log import EVENT_BEGINS, EventLog, LoggedChange, changes_of
 from cache.cluster.entry_events.messages import EntryChanges, WatchEntries
-from cache.cluster.owner.answers import Answer, Handler
+from cache.cluster.owner.answers import Handler, Verdict
 from cache.cluster.owner.changes import ChangeFeed
 from cache.cluster.owner.long_poll import LongPoll
 from cache.cluster.replication.entries import Entry
@@ -156,7 +156,7 @@ class EventOwner:
 
     # -- polls -------------------------------------------------------------------------------------
 
-    def _on_watch(self, message: WatchEntries, peer: Peer | None) -> Answer:
+    def _on_watch(self, message: WatchEntries, peer: Peer | None) -> Verdict:
         self._replication.check_current()
         watched = self._open(message.map)
         found = self._found(watched, message)

@@ -38,7 +38,7 @@ from cache.cluster.locks.messages import (
     RenewLock,
 )
 from cache.cluster.locks.queues import PLACE_SECONDS, LockKey, LockQueues, Waiter
-from cache.cluster.owner.answers import Answer, Handler
+from cache.cluster.owner.answers import Handler, Verdict
 from cache.cluster.owner.long_poll import LongPoll
 from cache.cluster.partitions.table import Table
 from cache.cluster.replication.commits import Commits
@@ -62,8 +62,6 @@ DRIFT_MAX: Final = 0.001
 BUSY: Final = LockTurn(LOCK_BUSY, 0, 0.0)
 LOST: Final = LockTurn(LOCK_LOST, 0, 0.0)
 FREE: Final = LockTurn(LOCK_FREE, 0, 0.0)
-
-_Verdict = Reply | asyncio.Future[Reply]
 
 
 class LockService:
@@ -97,7 +95,7 @@ class LockService:
 
     # -- requests ----------------------------------------------------------------------------
 
-    def _on_acquire(self, message: AcquireLock, peer: Peer | None) -> Answer:
+    def _on_acquire(self, message: AcquireLock, peer: Peer | None) -> Verdict:
         self._replication.check_size(message.key, b"")
         ownership = self._replication.admit(message.partition)
         lock, now = _lock_of(message), self._clock.monotonic()
@@ -128,7 +126,7 @@ class LockService:
         self._advance(lock)
         return poll.future
 
-    def _on_renew(self, message: RenewLock, peer: Peer | None) -> Answer:
+    def _on_renew(self, message: RenewLock, peer: Peer | None) -> Verdict:
         ownership = self._replication.admit(message.partition, frees=True)
         lock, now = _lock_of(message), self._clock.monotonic()
         held = self._held(ownership, lock)
@@ -136,14 +134,14 @@ class LockService:
             return LOST
         entry = self._replication.stamper(lock[1]).live(message.attempt, now + _kept(message.lease))
 
-        def verdict() -> _Verdict:
+        def verdict() -> Verdict:
             after = self._held(ownership, lock)
             is_ours = after is not None and after.value == message.attempt
             return LockTurn(LOCK_HELD, 0, 0.0) if is_ours else LOST
 
         return self._commit(ownership, (lock[1], lock[2], entry), [], verdict)
 
-    def _on_release(self, message: ReleaseLock, peer: Peer | None) -> Answer:
+    def _on_release(self, message: ReleaseLock, peer: Peer | None) -> Verdict:
         ownership = self._replication.admit(message.partition, frees=True)
         lock = _lock_of(message)
         held = self._held(ownership, lock)
@@ -160,7 +158,7 @@ class LockService:
         self._advance(lock)
         return answer
 
-    def _on_check(self, message: CheckLock, peer: Peer | None) -> Answer:
+    def _on_check(self, message: CheckLock, peer: Peer | None) -> Verdict:
         ownership = self._replication.serve(message.partition)
         held = self._held(ownership, _lock_of(message))
         return FREE if held is None else LockTurn(LOCK_HELD, 0, 0.0)
@@ -169,12 +167,12 @@ class LockService:
 
     def _grant(
         self, ownership: Ownership, lock: LockKey, attempt: bytes, lease: float, arrived_at: float
-    ) -> _Verdict:
+    ) -> Verdict:
         """Grant `attempt` a lock that is free, or that it holds already."""
         now = self._clock.monotonic()
         given = self._replication.stamper(lock[1]).live(attempt, now + _kept(lease))
 
-        def verdict() -> _Verdict:
+        def verdict() -> Verdict:
             held = ownership.replica.entry(lock[1], lock[2])
             if held is not None and held.version == given.version and held.value == given.value:
                 self._given.add()
@@ -196,8 +194,8 @@ class LockService:
         ownership: Ownership,
         change: Change,
         operations: list[OperationRecord],
-        verdict: Callable[[], _Verdict],
-    ) -> _Verdict:
+        verdict: Callable[[], Verdict],
+    ) -> Verdict:
         """Write an entry. Once the replicas have it, `verdict` responds according to the winning version.
 
         A later version on a replica is not overwritten, because it may be another caller's lock.
@@ -258,7 +256,7 @@ class LockService:
 
 
 def _decided(
-    confirmed: asyncio.Future[None], verdict: Callable[[], _Verdict]
+    confirmed: asyncio.Future[None], verdict: Callable[[], Verdict]
 ) -> asyncio.Future[Reply]:
     """Return a future of the result of `verdict`, which runs once `confirmed` has resolved."""
     answer: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()

@@ -36,7 +36,15 @@ from cache.cluster.maps.messages import (
     is_touch,
 )
 from cache.cluster.near.owner import NearOwner
-from cache.cluster.owner.answers import Answer, Handler, after_each, outcome, outcomes, settle_each
+from cache.cluster.owner.answers import (
+    Answer,
+    Handler,
+    Verdict,
+    after_each,
+    outcome,
+    outcomes,
+    settle_each,
+)
 from cache.cluster.owner.changes import ChangeFeed
 from cache.cluster.owner.committed import once_committed, read_committed
 from cache.cluster.owner.operations import Outcome, modify, pack_reply, unpack_reply
@@ -312,7 +320,7 @@ class MapOwner:
             return self._execute_together(message)
         return self._write(message, partial(self._decide, self._execution))
 
-    def _execute_together(self, message: Execute) -> Answer:
+    def _execute_together(self, message: Execute) -> Verdict:
         """Run a processor on several keys. One commit carries all changes, so a replica has all or none."""
         name, keys = message.map, (message.key, *message.others)
         if name in self._config.stores:
@@ -354,7 +362,7 @@ class MapOwner:
             self._leases.outdate((message.partition, message.map, message.key))
         return result
 
-    def _repeated(self, message: Set | Modify | Execute, ownership: Ownership) -> Answer | None:
+    def _repeated(self, message: Set | Modify | Execute, ownership: Ownership) -> Verdict | None:
         """Return the response to an operation that was already applied, or None for a new one.
 
         The response waits until the replicas have the effect of the first attempt.
@@ -461,7 +469,7 @@ class MapOwner:
                 answers.append(UnavailableError("an earlier operation on the key failed"))
                 continue
             answer = self._try(self._in_pipelines[type(request)], request, peer)
-            if asyncio.iscoroutine(answer):
+            if asyncio.iscoroutine(answer):  # Without a verdict, the next part would overtake it.
                 answer = await outcome(answer, None)
                 is_overdue = self._now() > deadline
                 if isinstance(answer, IndeterminateError):  # The store may not have the write yet.

@@ -17,18 +17,17 @@ from cache.cluster.wire.messages import Failure
 from cache.cluster.wire.registry import Reply
 from cache.errors import CacheError, OperationTimeoutError
 
-Answer = Reply | Awaitable[Reply]
-"""The result of a handler: the reply, a future or a coroutine.
+Verdict = Reply | asyncio.Future[Reply]
+"""The result of a handler that has done its work: the reply, or a future that waits for replicas or news."""
 
-A future means that the request is decided and waits for replicas. A coroutine has yet to decide it, so a
-later request may overtake it.
-"""
+Answer = Reply | Awaitable[Reply]
+"""A `Verdict`, or a coroutine of a handler that has yet to do its work. `confirmed` gives the reply."""
 
 Handler = Callable[[Any, Peer | None], Answer]  # Any: the request type that it is registered for
 """Handles one type of request on the owner. The peer is None for this member's own requests."""
 
 
-def after_each(written: Written) -> Reply | asyncio.Future[Reply]:
+def after_each(written: Written) -> Verdict:
     """Return the `Outcomes` of many writes, or a future that gives them once all have ended."""
     alone = [
         one for one in written.alone.values() if isinstance(one, PendingWrite) and not one.is_over

@@ -15,7 +15,7 @@ from typing import get_args
 
 from cache.cluster.loads.messages import BeginLoad
 from cache.cluster.maps.messages import Execute, Get, GetEntry, GetMany, Modify, TimeToLive
-from cache.cluster.owner.answers import Answer, Handler
+from cache.cluster.owner.answers import Answer, Handler, Verdict
 from cache.cluster.replication.ownership import Unconfirmed, after
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.transport.rpc import Peer
@@ -47,7 +47,7 @@ def read_committed(
     return handlers | {kind: wrap(handlers[kind]) for kind in get_args(Reading)}
 
 
-def once_committed(replication: ReplicationService, request: Reading, reply: Reply) -> Answer:
+def once_committed(replication: ReplicationService, request: Reading, reply: Reply) -> Verdict:
     """Return `reply`, or a future of it if a key of `request` has an unconfirmed write."""
     writes = _unconfirmed(replication, request)
     return after(reply, *writes) if writes else reply

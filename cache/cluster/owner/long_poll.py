@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
+from cache.cluster.owner.answers import Verdict
 from cache.cluster.wire.registry import Reply
 from cache.errors import CacheError
 
@@ -59,7 +60,7 @@ class LongPoll:
         if self._end():
             self.future.set_exception(error)
 
-    def follow(self, answer: Reply | asyncio.Future[Reply]) -> None:
+    def follow(self, answer: Verdict) -> None:
         """Cancel the timeout, and pass on the outcome of `answer` as soon as it has one."""
         self._timer.cancel()
         if isinstance(answer, asyncio.Future):

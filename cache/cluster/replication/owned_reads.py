@@ -18,6 +18,12 @@ if TYPE_CHECKING:
 V = TypeVar("V")
 D = TypeVar("D")
 
+Hit = Entry | bytes
+"""A value found without a request: an owned entry, or encoded bytes from a sibling or the near cache."""
+
+KeyPlace = tuple[int, bytes]
+"""The partition and the encoding of a key that must be fetched."""
+
 
 class Validity:
     """The instant until which local reads are allowed. A stalled member may have been replaced as owner."""
@@ -49,17 +55,15 @@ class ReadSource(Protocol):
     now: Callable[[], float]
     decode: Callable[[bytes], object]
 
-    def look_up(self, key: Key) -> Entry | bytes | tuple[int, bytes] | None:
-        """Return a served entry, a sibling's encoded value, None if absent, or the place to `fetch`."""
+    def look_up(self, key: Key) -> Hit | KeyPlace | None:
+        """Return the value if it is here, None if the key is absent, or else the place to `fetch`."""
         ...
 
-    def fetch(
-        self, place: tuple[int, bytes], max_staleness: float | None
-    ) -> Awaitable[bytes | None]:
+    def fetch(self, place: KeyPlace, max_staleness: float | None) -> Awaitable[bytes | None]:
         """Read the encoded value of a key that `look_up` could not read, None if it is absent."""
         ...
 
-    def read_here(self, key: Key) -> Entry | bytes | None:
+    def read_here(self, key: Key) -> Hit | None:
         """Return the live entry of a locally served key, the bytes of a near cache entry, or None."""
         ...
 
@@ -148,7 +152,7 @@ class OwnedReads(Generic[V]):
         self._counts.hits += 1
         return value
 
-    def _value_of(self, key: object, found: Entry | bytes) -> object:
+    def _value_of(self, key: object, found: Hit) -> object:
         """Decode an owned entry and cache its value, or decode the bytes of a near cache entry."""
         raw = found.value if isinstance(found, Entry) else found
         assert raw is not None, "an entry that was found lives"

@@ -12,6 +12,7 @@ from cache.cluster.owner.operations import wire_ttl
 from cache.cluster.partitions.table import key_hasher, map_seed, partition_of
 from cache.cluster.replication.entries import Entry, remaining
 from cache.cluster.replication.operations import OperationIds
+from cache.cluster.replication.owned_reads import Hit, KeyPlace
 from cache.cluster.replication.recent import OVERHEAD_BYTES, VALUE_BYTES_MAX
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.routing.columns import Columns, Fetched
@@ -207,12 +208,8 @@ class MapAccess:
             return None  # A fetch would load the row.
         return await near.fetch(partition, encoded, deadline)
 
-    def look_up(self, key: Key) -> Entry | bytes | tuple[int, bytes] | None:
-        """Return the live entry of a key from local memory, or None if the key is absent.
-
-        A sibling's entry is returned as its encoded value. If local memory cannot decide, return (partition,
-        encoded key) for `fetch`.
-        """
+    def look_up(self, key: Key) -> Hit | KeyPlace | None:
+        """Return the value if it is here, None if the key is absent, or else the place to `fetch`."""
         try:  # Inlines `locate`, because this is the hot path.
             encoded = b"s" + key.encode() if type(key) is str else encode_key(key)
         except UnicodeEncodeError:
@@ -282,9 +279,9 @@ class MapAccess:
         return values
 
     def fetch(
-        self, place: tuple[int, bytes], max_staleness: float | None, deadline: float | None = None
+        self, place: KeyPlace, max_staleness: float | None, deadline: float | None = None
     ) -> Awaitable[bytes | None]:
-        """Read the encoded value at (partition, encoded key) from the near cache or the owner."""
+        """Read the encoded value at `place` from the near cache or the owner."""
         partition, encoded = place
         if max_staleness is None and self.near is None and not self.is_loaded:
             return self.requests.read(self.name, partition, encoded, deadline)
@@ -348,7 +345,7 @@ class MapAccess:
         other.recent, other.recent_bytes_max = {}, -1
         return other
 
-    def read_here(self, key: Key) -> Entry | bytes | None:
+    def read_here(self, key: Key) -> Hit | None:
         """Return the live entry of an owned key, or the encoded value from the near cache or shared memory.
 
         Another thread may read without a lock while the event loop changes the replica:
