@@ -207,7 +207,7 @@ MUTATIONS: Final = (
     Mutation(
         "look for stray data only after a new table",
         "Repair._offer_orphans",
-        instead("event_or_timeout", "await self._offers_due.wait()"),
+        instead("wait_for_event", "await self._offers_due.wait()"),
         f"{SAFEGUARDS}::test_a_write_that_reached_a_former_copy_late_is_offered_to_the_owner[simulated]",
     ),
     Mutation(
