@@ -51,7 +51,7 @@ class DrainReceipt:
     seconds: float
     """The duration of the drain."""
     remaining: int
-    """Partitions with data that could not be migrated (0 when complete)."""
+    """Partitions with data that could not be migrated or replicated (0 when complete)."""
     queued: int = 0
     """Queued writes that reached neither their store nor another member; lost unless `dumped` has them."""
     voting: int = 0
@@ -115,7 +115,7 @@ class Leaving:
         await self._consensus.close_sessions(FAREWELL_TIMEOUT)
         # Successors now accept writes without notifying this member, whose table stays as it is.
         self._replication.retire()
-        await self._until_replicated(deadline)
+        remaining = max(remaining, await self._until_replicated(deadline))
         await self._finder.withdraw()
         await self._membership.leave()
         return DrainReceipt(
@@ -175,17 +175,23 @@ class Leaving:
                     return
             await asyncio.sleep(DRAIN_POLL_INTERVAL)
 
-    async def _until_replicated(self, deadline: float) -> None:
+    async def _until_replicated(self, deadline: float) -> int:
         """Wait until the backups have the writes that a lower write quorum has acknowledged without them.
 
         A backup is promoted when this member leaves. It serves and dumps its replica as the latest one.
+
+        Returns:
+            The number of partitions with a write that still waited at `deadline`, or at its own deadline.
         """
-        replication = self._replication
-        while replication.has_lower_quorum and replication.clock.monotonic() < deadline:
-            owned = replication.owned.values()
-            if not any(write.waiting for ownership in owned for write in ownership.pending):
-                return
+        now, owned = self._replication.clock.monotonic, self._replication.owned.values()
+        late: set[int] = set()
+        while self._replication.has_lower_quorum:
+            writes = [(one, write) for one in owned for write in one.pending if write.waiting]
+            if not writes or now() >= deadline:
+                return len(late.union(one.partition for one, _ in writes))
             await asyncio.sleep(DRAIN_POLL_INTERVAL)
+            late.update(one.partition for one, write in writes if now() >= write.deadline)
+        return 0
 
     async def _dump(self) -> int | None:
         """Dump the entries that no member took; return their number, or None if they were not saved."""

@@ -102,7 +102,8 @@ def test_a_full_stop_keeps_the_writes_that_a_backup_still_lacks(tmp_path: Path) 
         assert 1 == await shop.incr("n")
         assert not await cluster.member(backup).holds("shop", "large")
 
-        await asyncio.gather(*map(cluster.remove_member, range(2)))
+        receipts = await asyncio.gather(*map(cluster.remove_member, range(2)))
+        assert receipts[owner]["complete"]
 
         async def count(index: int, delay: float) -> int:
             await cluster.sleep(delay)
@@ -111,6 +112,29 @@ def test_a_full_stop_keeps_the_writes_that_a_backup_still_lacks(tmp_path: Path) 
         assert [2, 3] == sorted(await asyncio.gather(count(backup, 0.0), count(owner, 2.0)))
 
     run_cluster(scenario, size=0, partition_count=1, write_quorum=1)
+
+
+@pytest.mark.parametrize("timeout", ["leave_timeout", "operation_timeout"])
+def test_a_leave_is_incomplete_if_a_backup_lacks_a_write_after_a_timeout(
+    timeout: str, tmp_path: Path
+) -> None:
+    """Both stop, and the backup is slower. It is promoted without the write that the owner has dumped."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await add_hosts(cluster, tmp_path, 2)
+        owner = await cluster.owner_of(0)
+        cluster.link(owner, 1 - owner, bandwidth=200_000)
+        await cluster.member(owner).map("shop").set("large", bytes(1_000_000))
+
+        backup = node_of(cluster, 1 - owner)._services.membership
+        await run_on(cluster, 1 - owner, backup.announce_leaving)
+        await cluster.sleep(0.1)
+        receipt = await cluster.remove_member(owner)
+
+        assert (False, 1, 1) == (receipt["complete"], receipt["remaining"], receipt["dumped"])
+
+    settings: dict[str, Any] = {timeout: 0.5}
+    run_cluster(scenario, size=0, partition_count=1, write_quorum=1, **settings)
 
 
 def test_a_leaving_member_does_not_serve_a_partition_that_went_to_a_dump(tmp_path: Path) -> None:
