@@ -347,24 +347,31 @@ class Stores:
         Raises:
             RemoteProtocolError: an intent is damaged.
         """
-        replication, replica, name = self._replication, ownership.replica, intents_of(map_name)
+        replica, name = ownership.replica, intents_of(map_name)
         if map_name not in self.behind or not _waiting_bytes(name, ownership):
             return False
-        now = replication.clock.monotonic()
-        keys = list(replica.keys(name, now))
+        keys = list(replica.keys(name, self._replication.clock.monotonic()))
         for key in keys:
             intent = replica.entry(name, key)
             assert intent is not None, "a listed key has an entry"
             entry, operations = decided(intent)
-            done = finished(map_name, key, replication.stamp(), replication.origin, now)
-            held = (replica.entry(*place) for place in self.keys(map_name, key))
-            if any(one is not None and one.version >= entry.version for one in held):
-                self._commits.commit(ownership, [done])
-            else:
-                changes = [*self.changes(map_name, key, entry), done]
+            if not self.discard_stale(map_name, ownership, key, intent):
+                changes = [*self.changes(map_name, key, entry), self.finished(map_name, key)]
                 self._commits.commit(ownership, changes, operations)
                 self._leases.outdate((ownership.partition, map_name, key))
         return bool(keys)
+
+    def discard_stale(self, map_name: str, ownership: Ownership, key: bytes, intent: Entry) -> bool:
+        """Remove an intent if the map or its queue has that write or a later one; return whether it did."""
+        held = (ownership.replica.entry(*place) for place in self.keys(map_name, key))
+        if is_stale := any(one is not None and one.version >= intent.version for one in held):
+            self._commits.commit(ownership, [self.finished(map_name, key)])
+        return is_stale
+
+    def finished(self, map_name: str, key: bytes) -> Change:
+        """Return the change that removes the intent of a key."""
+        stamp, origin = self._replication.stamp(), self._replication.origin
+        return finished(map_name, key, stamp, origin, self._replication.clock.monotonic())
 
     def check_memory(self, map_name: str, ownership: Ownership, key: bytes, entry: Entry) -> None:
         """Raise `OverloadedError` if the map's queue or intents have no room for a decided write.

@@ -26,7 +26,7 @@ from cache.cluster.replication.entries import Entry, is_loaded
 from cache.cluster.replication.messages import OperationRecord
 from cache.cluster.replication.ownership import Change, Ownership, PendingWrite, after
 from cache.cluster.replication.service import ReplicationService
-from cache.cluster.stores.intents import decided, finished, intended, intents_of
+from cache.cluster.stores.intents import decided, intended, intents_of
 from cache.cluster.stores.retries import Place
 from cache.cluster.stores.stores import Stores, queue_of, storing
 from cache.cluster.wire.messages import Done
@@ -214,7 +214,7 @@ class WriteThrough:
             raise
         except Exception:
             await self._replicate(
-                (one.ownership, self._finished(map_name, one.key)) for one in writes
+                (one.ownership, self._stores.finished(map_name, one.key)) for one in writes
             )
             raise
         return [self._commit(map_name, one) for one in writes]
@@ -248,7 +248,7 @@ class WriteThrough:
         ownership, key, entry, reply, operations = self._above_held(map_name, write)
         if not self._serves(ownership):
             return IndeterminateError(MOVED)
-        changes = [(map_name, key, entry), self._finished(map_name, key)]
+        changes = [(map_name, key, entry), self._stores.finished(map_name, key)]
         waiting = ownership.replica.entry(queue_of(map_name), key)
         if waiting is not None and waiting.value is not None and waiting.version < entry.version:
             ends_at = self._now() + self._replication.config.tombstone_lifetime
@@ -264,10 +264,6 @@ class WriteThrough:
             return write
         stamp, origin = self._replication.stamp(), self._replication.origin
         return write._replace(entry=Entry(entry.value, stamp, origin, entry.expires_at))
-
-    def _finished(self, map_name: str, key: bytes) -> Change:
-        stamp, origin = self._replication.stamp(), self._replication.origin
-        return finished(map_name, key, stamp, origin, self._now())
 
     # -- unfinished writes -------------------------------------------------------------------
 
@@ -317,10 +313,7 @@ class WriteThrough:
             intent = ownership.replica.entry(intents_of(map_name), key)
             if intent is None or intent.value is None or self._now() >= intent.expires_at:
                 continue
-            held = ownership.replica.entry(map_name, key)
-            if held is not None and held.version >= intent.version:  # The intent is stale.
-                self._commits.commit(ownership, [self._finished(map_name, key)])
-            else:
+            if not self._stores.discard_stale(map_name, ownership, key, intent):
                 entry, operations = decided(intent)
                 begun.append(Decided(ownership, key, entry, Done(), operations))
         return begun
