@@ -209,7 +209,7 @@ class EntryEvents:
                 if source.owned:
                     # The gap follows this member's events, which may still be held back.
                     orders = [held.order for held in self._held_back if held.source is source]
-                    self._missed(source, None, order=max(orders, default=0))
+                    self._missed(source, UNKNOWN_GAP, order=max(orders, default=0))
                 self._former[member] = source.has_served and not source.owned
                 if len(self._former) > FORMER_MAX:
                     del self._former[next(iter(self._former))]
@@ -257,8 +257,8 @@ class EntryEvents:
         if not self._in_round and (EVENT_BEGINS in reply.kinds or reply.missed < 0):
             self._begin_round()
         if reply.missed:
-            count = reply.missed if reply.missed > 0 else None
-            self._missed(source, count, order=min(reply.stamps, default=math.inf))
+            gap = EventsMissed(reply.missed) if reply.missed > 0 else UNKNOWN_GAP
+            self._missed(source, gap, order=min(reply.stamps, default=math.inf))
         source.owned = max(reply.owned, int(reply.sequence < reply.latest))
         source.has_served |= reply.owned > 0 or EVENT_BEGINS in reply.kinds
         source.journal, source.sequence = reply.journal, reply.sequence
@@ -278,12 +278,12 @@ class EntryEvents:
         decoded = None if value is None else self._access.decode(value)
         return EntryEvent(KINDS[kind - 1], decode_key(key), decoded)
 
-    def _missed(self, source: _Source, count: int | None, *, order: float) -> None:
+    def _missed(self, source: _Source | None, gap: EventsMissed, *, order: float) -> None:
         """Report a gap. A round sorts the report by `order`, so that no older event follows it."""
         if self._in_round:
-            self._held_back.append(_HeldBack(order, source, EventsMissed(count)))
+            self._held_back.append(_HeldBack(order, source, gap))
         else:
-            self._queue.append((None, 0, EventsMissed(count)))
+            self._queue.append((None, 0, gap))
 
     # -- rounds ------------------------------------------------------------------------------------
 
@@ -317,9 +317,9 @@ class EntryEvents:
         new = {start: n for start, n in self._beginnings.items() if n == self._round}
         # The old owners of the earlier starts have been polled since, if they are still members.
         heard = self._former | {member: one.has_served for member, one in self._sources.items()}
-        earlier = [start for start in self._beginnings if start not in new]
-        unheard = [stamp for stamp, owner in earlier if owner and not heard.get(owner)]
-        self._held_back += [_HeldBack(stamp, None, UNKNOWN_GAP) for stamp in unheard]
+        for stamp, owner in self._beginnings:
+            if (stamp, owner) not in new and owner and not heard.get(owner):
+                self._missed(None, UNKNOWN_GAP, order=stamp)
         self._beginnings = new
         until = min((stamp for stamp, _ in new), default=math.inf)
         self._held_back.sort(key=lambda held: held.order)
