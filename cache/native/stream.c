@@ -8,7 +8,7 @@
 #define TAG_BYTES BLAKE_DIGEST_BYTES
 #define RECORD_HEADER_BYTES (LENGTH_BYTES + TAG_BYTES)
 #define PAYLOAD_BYTES_MAX (128 * 1024)
-#define LARGE_BYTES 2048
+#define LARGE_PAYLOAD_BYTES 2048
 #define ENVELOPE_BYTES 9
 #define FRAME_HEADER_BYTES (LENGTH_BYTES + ENVELOPE_BYTES)
 
@@ -100,7 +100,7 @@ hash_record(Side *self, Bytes length, Bytes payload, unsigned char *tag)
 {
     Py_ssize_t size = read_uint32(length);
     PyObject *digest = NULL;
-    if (size >= LARGE_BYTES) {
+    if (size >= LARGE_PAYLOAD_BYTES) {
         CoreState *state = PyType_GetModuleState(Py_TYPE(self));
         PyObject *view = PyMemoryView_FromMemory((char *)payload, size, PyBUF_READ);
         PyObject *hasher = view == NULL ? NULL : PyObject_CallOneArg(state->blake3_type, view);

@@ -41,7 +41,7 @@ MESSAGES_MIN: Final = 16
 Numbers = Sequence[tuple[int, Sequence[int]]]
 """Operation numbers of a sequence of writes: for each request, its first number and the rising offsets."""
 
-LARGE_BYTES: Final = 2 * RECORD_BYTES
+LARGE_RESULT_BYTES: Final = 2 * RECORD_BYTES
 """Memory of a result that is worth dropping."""
 
 DROPPED: Final = b"\x01"
@@ -358,7 +358,7 @@ def fitted(
 
 
 def _without_large_result(operation: OperationRecord) -> OperationRecord:
-    if operation.result is None or _size(operation) <= LARGE_BYTES:
+    if operation.result is None or _size(operation) <= LARGE_RESULT_BYTES:
         return operation
     return msgspec.structs.replace(operation, result=DROPPED)
 

@@ -24,7 +24,7 @@ LINE_BYTES_MAX: Final = 64 * 1024
 ARGUMENT_OVERHEAD: Final = 64
 """Approximate bytes that Python needs for an argument in addition to its content."""
 
-LARGE_BYTES: Final = 32 * 1024
+LARGE_BULK_BYTES: Final = 32 * 1024
 """Size above which an incomplete bulk string gets its own buffer, to avoid copying it at every read."""
 
 TLS_HANDSHAKE: Final = b"\x16"
@@ -260,7 +260,7 @@ class RequestParser:
             argument, ending = self._data[self._at : end], self._data[end : end + 2]
             self._at = end + 2
         else:
-            if self._length > LARGE_BYTES:
+            if self._length > LARGE_BULK_BYTES:
                 self._large = bytearray(self._data[self._at :])
                 self._data, self._at = b"", 0
             return None

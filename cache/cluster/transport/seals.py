@@ -33,7 +33,7 @@ HEADER_BYTES: Final = LENGTH_BYTES + TAG_BYTES
 PAYLOAD_BYTES_MAX: Final = 128 * 1024
 """Largest payload of a record. The receiver must buffer a whole payload before it can verify it."""
 
-LARGE_BYTES: Final = 2048
+LARGE_PAYLOAD_BYTES: Final = 2048
 """Smallest payload that enters the tag as a digest. From this size on, BLAKE3 is faster than BLAKE2b."""
 
 CREDENTIALS: Final = struct.Struct("3i")
@@ -58,7 +58,8 @@ def _hash_record(running: hashlib.blake2b, length: bytes, payload: bytes | memor
 
     The length comes first, so that a digest cannot pass for a small payload.
     """
-    running.update(length + (payload if len(payload) < LARGE_BYTES else blake3(payload).digest()))
+    hashed = payload if len(payload) < LARGE_PAYLOAD_BYTES else blake3(payload).digest()
+    running.update(length + hashed)
     return running.digest()
 
 

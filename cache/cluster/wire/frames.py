@@ -41,7 +41,7 @@ ENVELOPE_BYTES: Final = HEADER_BYTES - LENGTH_BYTES
 GREETING_BYTES_MAX: Final = 4096
 """Largest length accepted before the handshake is complete."""
 
-LARGE_BYTES: Final = 64 * 1024
+LARGE_BODY_BYTES: Final = 64 * 1024
 """Size from which a body that arrives in pieces is assembled in its final buffer."""
 
 ROOM_FIRST: Final = 2 * 1024 * 1024
@@ -190,7 +190,7 @@ class FrameParser:
                     f"frame length {length} is outside {ENVELOPE_BYTES}..{self.limit}"
                 )
             self._needed = HEADER_BYTES if len(rest) < HEADER_BYTES else LENGTH_BYTES + length
-            if len(rest) >= HEADER_BYTES and length >= LARGE_BYTES:
+            if len(rest) >= HEADER_BYTES and length >= LARGE_BODY_BYTES:
                 _, kind, request_id = HEADER.unpack_from(rest)
                 self.body = Body(kind, request_id, length - ENVELOPE_BYTES)
                 self.body.fill(rest[HEADER_BYTES:])

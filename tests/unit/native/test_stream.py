@@ -13,7 +13,7 @@ from blake3 import blake3
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cache.cluster.transport.seals import HEADER_BYTES, LARGE_BYTES, PAYLOAD_BYTES_MAX
+from cache.cluster.transport.seals import HEADER_BYTES, LARGE_PAYLOAD_BYTES, PAYLOAD_BYTES_MAX
 from cache.cluster.wire.frames import Frame, encode_frame
 from cache.errors import RemoteProtocolError
 from tests.twins import PYTHON, Side, assert_no_leak, compiled
@@ -21,7 +21,7 @@ from tests.twins import PYTHON, Side, assert_no_leak, compiled
 KEY: Final = b"k" * 32
 KEYS: Final = st.binary(max_size=64)
 SIZES: Final = st.sampled_from(
-    [1, 123, 124, 125, 127, 128, 129, 256, LARGE_BYTES - 1, LARGE_BYTES]
+    [1, 123, 124, 125, 127, 128, 129, 256, LARGE_PAYLOAD_BYTES - 1, LARGE_PAYLOAD_BYTES]
 ) | st.integers(1, 400)
 """BLAKE2b has blocks of 128 bytes."""
 PAYLOADS: Final = st.lists(SIZES.map(lambda size: Random(size).randbytes(size)), max_size=5)
@@ -90,16 +90,16 @@ def test_no_changed_bit_of_a_record_passes(side: Side) -> None:
         assert result == b"" or isinstance(result, str)  # A longer record is still incomplete.
 
 
-@pytest.mark.parametrize("place", [0, LARGE_BYTES // 2, LARGE_BYTES - 1])
+@pytest.mark.parametrize("place", [0, LARGE_PAYLOAD_BYTES // 2, LARGE_PAYLOAD_BYTES - 1])
 def test_a_changed_byte_of_a_large_record_is_refused(side: Side, place: int) -> None:
-    record = damaged(sealed(side, KEY, [bytes(LARGE_BYTES)]), [(HEADER_BYTES + place, 1)])
+    record = damaged(sealed(side, KEY, [bytes(LARGE_PAYLOAD_BYTES)]), [(HEADER_BYTES + place, 1)])
 
     assert ["a record failed authentication"] == opened(side, KEY, record)
 
 
 def test_the_digest_of_a_large_payload_does_not_pass_for_it(side: Side) -> None:
     """Anybody who reads the stream can compute that digest, and has the tag."""
-    payload = bytes(LARGE_BYTES)
+    payload = bytes(LARGE_PAYLOAD_BYTES)
     tag, digest = side.Sealer(KEY).seal(payload)[4:], blake3(payload).digest()
 
     forged = len(digest).to_bytes(4, "big") + tag + digest
@@ -165,7 +165,7 @@ def test_the_compiled_side_refuses_wrong_arguments(misuse: Callable[[Side], obje
 
 def test_seals_and_frames_leak_nothing() -> None:
     core, frames = compiled(), encode_frame(2, 2**40, b"body") * 2
-    large = bytes(LARGE_BYTES)
+    large = bytes(LARGE_PAYLOAD_BYTES)
     stream, outer = sealed(core, KEY, [frames, large, frames]), core.Sealer(KEY)
 
     def use() -> None:

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from cache.cluster.replication.messages import EntryRecord, OperationRecord
 from cache.cluster.replication.operations import (
     DROPPED,
-    LARGE_BYTES,
+    LARGE_RESULT_BYTES,
     MESSAGES_MIN,
     SPAN_BITS,
     Callers,
@@ -118,7 +118,7 @@ def test_an_operation_outlasts_one_generation_and_not_two() -> None:
 def test_a_large_result_is_dropped_and_its_operation_stays_done() -> None:
     """Entries need the memory; a small result is not worth it."""
     usage = Usage()
-    small, large = done(1), done(2, result=bytes(LARGE_BYTES))
+    small, large = done(1), done(2, result=bytes(LARGE_RESULT_BYTES))
     plain = done(3, map_name="", result=None)
     operations = operations_of(small, large, plain, usage=usage)
     before = usage.result_bytes
@@ -126,7 +126,7 @@ def test_a_large_result_is_dropped_and_its_operation_stays_done() -> None:
     operations.drop_results()
 
     assert [small, replace(large, result=DROPPED), plain] == operations.all()
-    assert before - LARGE_BYTES + len(DROPPED) == usage.result_bytes
+    assert before - LARGE_RESULT_BYTES + len(DROPPED) == usage.result_bytes
 
 
 def test_the_results_of_a_copy_that_is_given_up_do_not_count() -> None:

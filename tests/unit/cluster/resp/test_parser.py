@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from cache.cluster.resp.parser import (
-    LARGE_BYTES,
+    LARGE_BULK_BYTES,
     ProtocolError,
     RequestLimits,
     RequestParser,
@@ -50,7 +50,7 @@ def test_nothing_and_null_are_skipped() -> None:
     assert commands(b"\r\n\n*0\r\n*-1\r\n  \r\nPING\n") == [[b"PING"]]
 
 
-@pytest.mark.parametrize("step", [0, 1000, LARGE_BYTES])
+@pytest.mark.parametrize("step", [0, 1000, LARGE_BULK_BYTES])
 def test_large_strings_are_gathered_in_place(step: int) -> None:
     """The string may arrive in pieces of any size, followed by further commands."""
     value = bytes(range(256)) * 256

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from cache.cluster.wire import frames
 from cache.cluster.wire.frames import (
     HEADER_BYTES,
-    LARGE_BYTES,
+    LARGE_BODY_BYTES,
     ROOM_FIRST,
     FrameParser,
     encode_frame,
@@ -129,8 +129,8 @@ def _receive_in_place(parser: FrameParser, data: bytes, piece: int) -> None:
         data = data[count:]
 
 
-@pytest.mark.parametrize("size", [LARGE_BYTES, ROOM_FIRST, ROOM_FIRST + 1, 5 * ROOM_FIRST])
-@pytest.mark.parametrize("begun", [0, 1, LARGE_BYTES - 100])
+@pytest.mark.parametrize("size", [LARGE_BODY_BYTES, ROOM_FIRST, ROOM_FIRST + 1, 5 * ROOM_FIRST])
+@pytest.mark.parametrize("begun", [0, 1, LARGE_BODY_BYTES - 100])
 def test_large_body_received_in_place_is_whole(size: int, begun: int) -> None:
     """However large, and however much of it came with its header; what follows is cut as ever."""
     body = bytes(range(251)) * (size // 251) + b"x" * (size % 251)
@@ -146,7 +146,8 @@ def test_large_body_received_in_place_is_whole(size: int, begun: int) -> None:
 
 @given(
     sizes=st.lists(
-        st.sampled_from([0, 10, LARGE_BYTES - 9, LARGE_BYTES, LARGE_BYTES + 5000]), max_size=6
+        st.sampled_from([0, 10, LARGE_BODY_BYTES - 9, LARGE_BODY_BYTES, LARGE_BODY_BYTES + 5000]),
+        max_size=6,
     ),
     cuts=st.lists(st.tuples(st.booleans(), st.integers(1, 90_000)), max_size=12),
 )
@@ -176,8 +177,8 @@ def test_frames_survive_any_mixture_of_pieces_and_places(
 def test_large_body_received_in_place_is_not_copied() -> None:
     """The memory that was received into is what is handed out."""
     parser = FrameParser(1 << 20)
-    parser.feed(encode_header(frames.DETACHED, 0, LARGE_BYTES))
-    _receive_in_place(parser, b"v" * LARGE_BYTES, piece=10_000)
+    parser.feed(encode_header(frames.DETACHED, 0, LARGE_BODY_BYTES))
+    _receive_in_place(parser, b"v" * LARGE_BODY_BYTES, piece=10_000)
     body = parser.body
     assert body is not None
 
@@ -204,6 +205,6 @@ def test_body_is_large_only_within_the_limit() -> None:
     parser = FrameParser(frames.GREETING_BYTES_MAX)
 
     with pytest.raises(RemoteProtocolError, match="outside"):
-        parser.feed(encode_header(frames.DETACHED, 0, LARGE_BYTES))
+        parser.feed(encode_header(frames.DETACHED, 0, LARGE_BODY_BYTES))
 
     assert parser.held_bytes == 0
