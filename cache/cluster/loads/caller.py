@@ -155,7 +155,7 @@ class OwnerAttempt(Attempt):
         encoded, self._partition = access.locate(key)
         self._access = access
         self._router = access.router
-        self._token = access.operations.token()
+        self._token = access.router.operations.token()
         self._lease = (access.name, self._partition, encoded, self._token)
         self._ttl = ttl
         self._until = until

@@ -167,7 +167,7 @@ class DistributedLock:
                 "make another handle with map.lock"
             )
         self._acquiring = True
-        attempt = self._access.operations.token()
+        attempt = self._access.router.operations.token()
         try:
             hold = await self._wait_for(attempt, wait)
         except BaseException:

@@ -23,7 +23,6 @@ from cache.cluster.maps.messages import (
     TimeToLive,
     Value,
 )
-from cache.cluster.replication.operations import OperationIds
 from cache.cluster.routing.access import MapAccess
 from cache.cluster.routing.delivery import Delivery, KeyCall
 from cache.cluster.routing.outcomes import BATCH_SHARE, raise_failed
@@ -78,26 +77,6 @@ class _Request:
     def __await__(self) -> Generator[_Request, Reply, Reply]:
         reply = yield self
         return reply
-
-
-class _NoIds(OperationIds):
-    """Leaves the requests of a pipeline without ids until they are sent.
-
-    An id in progress makes the owners keep the results of all later operations of this process. A pipeline's
-    block may stay open for minutes.
-    """
-
-    def __init__(self) -> None:
-        """Keep no state."""
-
-    def begin(self, count: int = 1) -> int:
-        return 0
-
-    def end(self, first: int) -> None:
-        pass
-
-    def lowest(self) -> int:
-        return 0
 
 
 class Recorder:
@@ -172,7 +151,7 @@ class Pipeline(Generic[V]):
 
     def __init__(self, access: MapAccess, state: MapState) -> None:
         self._router = access.router
-        self._map: KeyOperations[V] = KeyOperations(access.recording(Recorder(), _NoIds()), state)
+        self._map: KeyOperations[V] = KeyOperations(access.recording(Recorder()), state)
         self._operations: list[_Operation] = []
 
     async def __aenter__(self) -> Self:

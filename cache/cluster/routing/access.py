@@ -90,7 +90,10 @@ class MapAccess:
         self.name = name
         self.router = router
         self.requests: KeyRequests = router
-        self.operations = router.operations
+        self.operations: OperationIds | None = router.operations
+        """Issues the ids of writes. None in a pipeline, whose block may stay open for minutes: an id in
+        progress makes the owners keep the results of all later operations of this process.
+        """
         self.near = near
         self.partition_count = router.config.partition_count
         codec = ValueCodec(serializer, name)
@@ -336,10 +339,10 @@ class MapAccess:
                 raise outcome
         return {key: raw for key, raw in found.items() if not isinstance(raw, CacheError)}
 
-    def recording(self, recorder: KeyRequests, operations: OperationIds) -> MapAccess:
+    def recording(self, recorder: KeyRequests) -> MapAccess:
         """Return a copy of this object that passes its requests to `recorder`, for a pipeline."""
         other = copy(self)
-        other.requests, other.operations = recorder, operations
+        other.requests, other.operations = recorder, None
         other.near = other.shared = None
         other._reads_here = other.is_loaded = False  # A read may follow a write in the pipeline.
         other.recent, other.recent_bytes_max = {}, -1
@@ -388,10 +391,9 @@ class MapAccess:
     ) -> bytes | None:
         """Run a modification on the key's owner; return its result."""
         encoded, partition = self.locate(key)
-        seconds = self.seconds(ttl)
-        operation = self.operations.begin()
+        seconds, ids = self.seconds(ttl), self.operations
+        operation, finished_below = (ids.begin(), ids.lowest()) if ids else (0, 0)
         try:
-            finished_below = self.operations.lowest()
             request = Modify(
                 self.name,
                 partition,
@@ -405,6 +407,7 @@ class MapAccess:
             )
             reply = await self.requests.call_owner(partition, request)
         finally:
-            self.operations.end(operation)
+            if ids:
+                ids.end(operation)
         assert isinstance(reply, Value)
         return reply.value

@@ -50,9 +50,9 @@ class Updates:
         encoded, partition = access.locate(key)
         packed = encode_value(list(arguments))
         more = tuple(access.locate(other)[0] for other in others) if others else ()
-        operation = access.operations.begin()
+        ids = access.operations
+        operation, finished_below = (ids.begin(), ids.lowest()) if ids else (0, 0)
         try:
-            finished_below = access.operations.lowest()
             request = Execute(
                 access.name,
                 partition,
@@ -66,7 +66,8 @@ class Updates:
             )
             reply = await access.requests.call_owner(partition, request)
         finally:
-            access.operations.end(operation)
+            if ids:
+                ids.end(operation)
         if isinstance(reply, Raised):
             raise unpack_error(reply.error, ProcessorError, f"processor {function!r}")
         assert isinstance(reply, Value)
