@@ -291,7 +291,7 @@ async def test_an_owner_that_gets_every_second_operation_discards_their_records(
 
     async def alternate(node: Node) -> None:
         users = node.map("users")
-        if users._access.operations.last % 2:
+        if users._access.router.operations.last % 2:
             await users.incr(here)
         for number in range(rounds):
             await users.set(there, number)
