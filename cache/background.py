@@ -13,7 +13,6 @@ import concurrent.futures
 import contextlib
 import functools
 import logging
-import os
 import sys
 import threading
 import traceback
@@ -27,6 +26,7 @@ from cache.errors import ClosedError, ConfigError, IndeterminateError, WrongLoop
 from cache.exits import call_at_child_exit, call_before_pools_stop, is_child_exiting
 from cache.forks import watch
 from cache.threads import late_lock, running_loop, thread_library
+from cache.uwsgi_workers import check_thread_can_run, running_uwsgi
 
 logger = logging.getLogger(__name__)
 
@@ -203,7 +203,8 @@ class LoopThread:
 
 def _runner() -> AbstractContextManager[asyncio.Runner]:
     """Return the runner that suits this process. It creates its loop when a thread enters it."""
-    _check_uwsgi()
+    if uwsgi := running_uwsgi():
+        check_thread_can_run(uwsgi)
     if thread_library() == "eventlet":
         raise ConfigError(
             "eventlet has patched `threading`, which this cache does not support; use gevent, threads or"
@@ -219,22 +220,6 @@ def _runner() -> AbstractContextManager[asyncio.Runner]:
     except ImportError:
         return asyncio.Runner()
     return asyncio.Runner(loop_factory=uvloop.new_event_loop)
-
-
-def _check_uwsgi() -> None:
-    """Refuse to start a thread that uWSGI would stall or lose, because calls would wait without end."""
-    uwsgi = sys.modules.get("uwsgi")
-    if uwsgi is None or not hasattr(uwsgi, "has_threads"):  # An application may have this name.
-        return
-    if not uwsgi.has_threads:
-        raise ConfigError("uWSGI runs no background thread between requests; set `enable-threads`")
-    master = uwsgi.masterpid()
-    if master == os.getpid() or (not master and not uwsgi.worker_id() and uwsgi.numproc > 1):
-        # uWSGI skips Python's fork hooks, so a worker would not notice that it lacks the thread.
-        raise ConfigError(
-            "uWSGI has not forked its workers yet, and they cannot inherit a running cache; set"
-            " `lazy-apps`, or make the first call in a worker"
-        )
 
 
 async def _close_all(caches: list[Closable]) -> None:

@@ -18,6 +18,7 @@ from typing import Final
 
 from cache.forks import watch
 from cache.threads import thread_library
+from cache.uwsgi_workers import call_at_worker_stop, running_uwsgi
 
 HANDLER_PATIENCE: Final = 2.0
 """Seconds for which the SIGTERM handler blocks the main thread. The thread then continues, because it may
@@ -90,7 +91,13 @@ def call_at_sigterm(leave: Callable[[], None]) -> bool:
 
     Returns:
         False if SIGTERM will kill the process at once, because only the main thread can set a handler.
+
+    Raises:
+        ConfigError: uWSGI runs this process with settings that prevent a graceful leave.
     """
+    if (uwsgi := running_uwsgi()) and not child_utilities():
+        call_at_worker_stop(uwsgi, leave)
+        return True
     handler = signal.getsignal(signal.SIGTERM)
     server = getattr(handler, "__self__", None)
     if server is not None and hasattr(server, "_captured_signals"):

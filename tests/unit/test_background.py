@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from cache import SyncCache
 from cache.background import LoopThread
 from cache.errors import ConfigError
 
@@ -64,6 +65,28 @@ def test_the_loop_starts_where_uwsgi_forks_no_more(
     thread.stop()
 
     assert loop.is_closed()
+
+
+@pytest.mark.parametrize(
+    ("options", "cores", "version", "named"),
+    [
+        ({"skip-atexit-teardown": True}, 1, (2, 0, 31, 0, b""), "`skip-atexit-teardown`"),
+        ({"gevent": b"100"}, 100, (2, 0, 31, 0, b""), "`gevent`"),
+        ({"threads": b"4"}, 4, (2, 0, 24, 0, b""), "before 2.0.25"),
+    ],
+)
+def test_a_member_rejects_settings_with_which_uwsgi_skips_atexit(
+    options: dict[str, object],
+    cores: int,
+    version: tuple[object, ...],
+    named: str,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    module = SimpleNamespace(has_threads=1, opt=options, cores=cores, version_info=version)
+    monkeypatch.setitem(sys.modules, "uwsgi", module)
+
+    with pytest.raises(ConfigError, match=named):
+        SyncCache.open("cluster://siblings/shop")
 
 
 @pytest.mark.parametrize("package", ["uvloop", "asyncio"])

@@ -1,0 +1,161 @@
+"""Lets a member run in a worker of uWSGI, and leave gracefully when uWSGI stops that worker.
+
+uWSGI handles signals in C. At SIGINT and SIGTERM it exits at once, and skips `atexit` if a request is under
+way. A second signal interrupts an `atexit` that has begun. A member would then lose its entries.
+"""
+
+from __future__ import annotations
+
+import faulthandler
+import functools
+import os
+import select
+import signal
+import sys
+import threading
+import time
+from collections.abc import Callable
+from types import ModuleType
+from typing import Final
+
+from cache.errors import ConfigError
+from cache.forks import watch
+
+REQUEST_TIMEOUT: Final = 2.0
+"""Seconds for which requests may continue after SIGINT or SIGTERM, before the member leaves."""
+
+IMPORT_CHECK_INTERVAL: Final = 0.01
+"""Seconds between checks whether the worker has imported the application and set its signal handlers."""
+
+OPTIONS_WITHOUT_ATEXIT: Final = (
+    *("skip-atexit", "skip-atexit-teardown"),
+    *("async", "asyncio", "gevent", "tornado"),
+)
+FIRST_VERSION_FOR_THREADS: Final = (2, 0, 25)
+"""Earlier versions cancel their threads at a reload, and then skip `atexit`."""
+
+EXIT_CODE: Final = 30
+"""The status by which a worker tells uWSGI's master that it was asked to stop."""
+
+
+def running_uwsgi() -> ModuleType | None:
+    """Return the module that uWSGI adds to its processes, or None in any other process."""
+    uwsgi = sys.modules.get("uwsgi")
+    return uwsgi if hasattr(uwsgi, "has_threads") else None  # An application may have this name.
+
+
+def check_thread_can_run(uwsgi: ModuleType) -> None:
+    """Raise `ConfigError` if uWSGI would stall or lose a thread, because calls would wait without end."""
+    if not uwsgi.has_threads:
+        raise ConfigError("uWSGI runs no background thread between requests; set `enable-threads`")
+    if _will_fork(uwsgi):
+        # uWSGI skips Python's fork hooks, so a worker would not notice that it lacks the thread.
+        raise ConfigError(
+            "uWSGI has not forked its workers yet, and they cannot inherit a running cache; set"
+            " `lazy-apps`, or make the first call in a worker"
+        )
+
+
+def call_at_worker_stop(uwsgi: ModuleType, leave: Callable[[], None]) -> None:
+    """Make sure that `atexit` runs or `leave` is called before a signal ends this worker.
+
+    Raises:
+        ConfigError: uWSGI's settings make it skip `atexit` at a reload.
+    """
+    for option in OPTIONS_WITHOUT_ATEXIT:
+        if option in uwsgi.opt:
+            raise ConfigError(
+                f"with `{option}`, uWSGI ends its workers without `atexit`, so a reload would lose the"
+                " entries; remove that option, or connect as a client"
+            )
+    if uwsgi.cores > 1 and uwsgi.version_info[:3] < FIRST_VERSION_FOR_THREADS:
+        raise ConfigError(
+            "with `threads` above 1, uWSGI before 2.0.25 ends busy workers without `atexit`, so a reload"
+            " would lose the entries; upgrade uWSGI, use more `processes` instead, or connect as a client"
+        )
+    serves_requests = uwsgi.worker_id() or not uwsgi.masterpid()  # Mules always run `atexit`.
+    if serves_requests and uwsgi.has_threads and not _will_fork(uwsgi):
+        _worker_stop(uwsgi, leave)
+
+
+def _will_fork(uwsgi: ModuleType) -> bool:
+    master = uwsgi.masterpid()
+    return bool(master == os.getpid() or not (master or uwsgi.worker_id() or uwsgi.numproc == 1))
+
+
+class _WorkerStop:
+    """Catches the signals that stop a worker, and turns them into one graceful stop.
+
+    A handler in Python would never run, because an idle worker waits in C. `faulthandler` sets one in C, from
+    any thread. It writes a traceback to a pipe, which wakes a thread of this class.
+    """
+
+    def __init__(self, uwsgi: ModuleType, leave: Callable[[], None]) -> None:
+        import ctypes  # noqa: PLC0415  # Only workers of uWSGI need it.
+
+        self._uwsgi, self._leave = uwsgi, leave
+        library, address = ctypes.PyDLL(None), ctypes.c_void_p
+        self._handler_of = ctypes.PYFUNCTYPE(address, ctypes.c_int)(("PyOS_getsig", library))
+        self._set_handler = ctypes.PYFUNCTYPE(address, ctypes.c_int, address)(
+            ("PyOS_setsig", library)
+        )
+        self._exit_at_once = ctypes.cast(library.end_me, address).value
+        self._exit_after_requests = ctypes.cast(library.gracefully_kill, address).value
+        (self._reloaded, reload), (self._stopped, stop) = os.pipe(), os.pipe()
+        self._pipes = {signal.SIGHUP: reload, signal.SIGINT: stop, signal.SIGTERM: stop}
+        is_serving = self._is_serving()
+        self._catch_signals()
+        watch(self, _WorkerStop._in_child)
+        threading.Thread(
+            target=self._run, args=[is_serving], name="cache.exit", daemon=True
+        ).start()
+
+    def _is_serving(self) -> bool:
+        return self._handler_of(signal.SIGTERM) == self._exit_at_once or self._is_busy()
+
+    def _is_busy(self) -> bool:
+        return bool(self._uwsgi.workers()[self._uwsgi.worker_id() - 1]["status"] == b"busy")
+
+    def _catch_signals(self) -> None:
+        for number, pipe in self._pipes.items():
+            os.set_blocking(pipe, False)
+            faulthandler.unregister(number)
+            faulthandler.register(number, pipe, all_threads=False)
+
+    def _in_child(self) -> None:
+        for number in self._pipes:  # A signal to the child must not stop its parent.
+            if faulthandler.unregister(number):
+                signal.signal(number, signal.SIG_DFL)
+
+    def _run(self, was_serving: bool) -> None:
+        if not was_serving:
+            while not self._is_serving():
+                if _is_readable(self._stopped, timeout=IMPORT_CHECK_INTERVAL):
+                    self._leave_and_exit()
+            self._catch_signals()  # uWSGI has replaced the handlers after the import.
+        _is_readable(self._reloaded, self._stopped)
+        if not threading._SHUTTING_DOWN:  # type: ignore[attr-defined]  # It is private.
+            # A spare signal runs uWSGI's handler, so that repeats of the others stay without effect.
+            self._set_handler(signal.SIGUSR1, self._exit_after_requests)
+            os.kill(os.getpid(), signal.SIGUSR1)
+        _is_readable(self._stopped)
+        time.sleep(REQUEST_TIMEOUT)
+        if self._is_busy():
+            self._leave_and_exit()
+
+    def _leave_and_exit(self) -> None:
+        try:
+            self._leave()
+        finally:
+            os._exit(EXIT_CODE)
+
+
+_worker_stop = functools.cache(_WorkerStop)
+
+
+def _is_readable(*pipes: int, timeout: float | None = None) -> bool:
+    """Wait until one of the pipes has data, for at most `timeout` seconds, and return whether one has."""
+    poll = select.poll()
+    for pipe in pipes:
+        poll.register(pipe, select.POLLIN)
+    return bool(poll.poll(None if timeout is None else 1000 * timeout))

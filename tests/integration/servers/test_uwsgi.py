@@ -1,0 +1,210 @@
+"""The entries survive every way in which a real uWSGI stops its workers, also during requests."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import socket
+import sys
+import tempfile
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+import aiohttp
+import pytest
+
+from cache import SyncCache
+from tests.integration.waiting import eventually
+
+pytestmark = pytest.mark.processes
+
+RUN_UWSGI: Final = "import os, sys; sys.setdlopenflags(os.RTLD_NOW | os.RTLD_GLOBAL); import pyuwsgi; pyuwsgi.run()"
+URL: Final = "cluster://siblings/shop?partitions=16"
+APPLICATION: Final = f"""
+import ctypes, multiprocessing, os, pathlib, time, cache
+
+shop = cache.SyncCache.open({URL!r}, directory=os.path.abspath("members"))
+
+def hold():
+    shop.incr("n")
+    library, address = ctypes.PyDLL(None), ctypes.c_void_p
+    library.PyOS_getsig.restype = address
+    while library.PyOS_getsig(15) == ctypes.cast(library.end_me, address).value:
+        time.sleep(0.02)  # For a moment after the import, the handlers are uWSGI's.
+    pathlib.Path(f"held-{{os.getpid()}}").touch()
+    while not os.path.exists("released"):
+        time.sleep(0.02)
+    return shop.incr("n")
+
+def stop_a_child():
+    child = multiprocessing.get_context("fork").Process(target=hold_child)
+    child.start()
+    while not os.path.exists("forked"):
+        time.sleep(0.02)
+    child.terminate()
+    child.join()
+    return child.exitcode
+
+def hold_child():
+    pathlib.Path("forked").touch()
+    time.sleep(90)
+
+if os.environ["AT_IMPORT"]:
+    {{"start": shop.start, "hold": hold}}[os.environ["AT_IMPORT"]]()
+
+def application(request, start_response):
+    actions = {{"/hold": hold, "/incr": lambda: shop.incr("n"), "/fork": stop_a_child}}
+    answer = actions[request["PATH_INFO"]]()
+    start_response("200 OK", [])
+    return [str(answer).encode()]
+"""
+
+
+@pytest.fixture
+def folder() -> Iterator[Path]:
+    """A folder with the application. Its path is short enough for Unix sockets."""
+    with tempfile.TemporaryDirectory(prefix="uw") as made:
+        Path(made, "app.py").write_text(APPLICATION)
+        yield Path(made)
+
+
+@dataclass(frozen=True)
+class Server:
+    """A running uWSGI and its client."""
+
+    process: asyncio.subprocess.Process
+    session: aiohttp.ClientSession
+    folder: Path
+
+    async def get(self, path: str) -> int | None:
+        """Return the answer, or None if the server dropped the request."""
+        with suppress(aiohttp.ClientError):
+            async with self.session.post(path) as response:
+                return int(await response.text())
+        return None
+
+    def held_workers(self) -> list[int]:
+        return [int(path.name.removeprefix("held-")) for path in self.folder.glob("held-*")]
+
+    async def until_held(self, workers: int) -> None:
+        async def are_held() -> bool:
+            assert self.process.returncode is None
+            return len(self.held_workers()) == workers
+
+        await eventually(are_held, within=90, what=f"{workers} busy workers")
+
+    async def until_logged(self, text: str) -> None:
+        async def is_logged() -> bool:
+            return text in (self.folder / "log").read_text()
+
+        await eventually(is_logged, within=90, what=f"{text!r} in the log")
+
+    async def count_after_exit(self) -> int | None:
+        """Wait until the server has ended, and return the counter as the next member finds it."""
+
+        def read() -> int | None:
+            with SyncCache.open(URL, directory=str(self.folder / "members")) as shop:
+                count: int | None = shop.get("n")
+                return count
+
+        await asyncio.wait_for(self.process.wait(), 50)
+        return await asyncio.to_thread(read)
+
+
+@asynccontextmanager
+async def serving(folder: Path, options: str, *, at_import: str = "") -> AsyncIterator[Server]:
+    with socket.create_server(("127.0.0.1", 0)) as listener, (folder / "log").open("wb") as log:
+        base = f"http://127.0.0.1:{listener.getsockname()[1]}"
+        process = await asyncio.create_subprocess_exec(
+            *(sys.executable, "-c", RUN_UWSGI, "--module", "app", "--need-app", *options.split()),
+            *("--http-socket", f"fd://{listener.fileno()}"),
+            cwd=folder,
+            env={**os.environ, "AT_IMPORT": at_import},
+            pass_fds=[listener.fileno()],
+            stdin=asyncio.subprocess.DEVNULL,
+            stdout=log,
+            stderr=log,
+            start_new_session=True,
+        )
+    try:
+        connector = aiohttp.TCPConnector(force_close=True)
+        async with aiohttp.ClientSession(base, connector=connector) as session:
+            yield Server(process, session, folder)
+    finally:
+        with suppress(ProcessLookupError):
+            os.killpg(process.pid, signal.SIGKILL)
+        await process.wait()
+        sys.stdout.write((folder / "log").read_text())  # pytest shows it after a failure.
+
+
+@pytest.mark.parametrize(
+    ("options", "at_import", "workers", "number"),
+    [
+        ("--master --processes 2 --die-on-term", "", 2, signal.SIGTERM),
+        ("--master --threads 4 --lazy-apps", "start", 1, signal.SIGINT),
+        ("", "start", 1, signal.SIGINT),
+    ],
+    ids=["processes", "threads", "no master"],
+)
+async def test_a_stop_during_endless_requests_keeps_the_entries(
+    options: str, at_import: str, workers: int, number: int, folder: Path
+) -> None:
+    async with serving(folder, options, at_import=at_import) as server:
+        requests = []
+        for held in range(1, workers + 1):
+            requests.append(asyncio.create_task(server.get("/hold")))
+            await server.until_held(held)
+
+        server.process.send_signal(number)
+
+        assert workers == await server.count_after_exit()
+        assert [None] * workers == await asyncio.gather(*requests)
+
+
+async def test_repeated_signals_do_not_interrupt_the_dump(folder: Path) -> None:
+    """Ctrl-C and systemd signal all processes, and the master then signals its workers again."""
+    async with serving(folder, "--master --die-on-term") as server:
+        await server.get("/incr")
+
+        async def has_ended() -> bool:
+            with suppress(ProcessLookupError):
+                for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
+                    os.killpg(server.process.pid, number)
+            return server.process.returncode is not None
+
+        await eventually(has_ended, within=50, what="the exit", interval=0.002)
+
+        assert await server.count_after_exit() == 1
+
+
+async def test_a_stop_during_the_import_keeps_the_entries(folder: Path) -> None:
+    async with serving(folder, "--master --lazy-apps", at_import="hold") as server:
+        await server.until_held(1)
+
+        server.process.send_signal(signal.SIGINT)
+
+        assert await server.count_after_exit() == 1
+
+
+async def test_a_reload_lets_a_request_finish_and_keeps_the_entries(folder: Path) -> None:
+    async with serving(folder, "--master --lazy-apps") as server:
+        request = asyncio.create_task(server.get("/hold"))
+        await server.until_held(1)
+
+        os.kill(server.held_workers()[0], signal.SIGHUP)  # The master does this at a reload.
+        await server.until_logged("Gracefully killing worker")
+        (folder / "released").touch()
+
+        assert (await request, await server.get("/incr")) == (2, 3)
+
+
+async def test_sigterm_ends_a_forked_child_and_not_its_worker(folder: Path) -> None:
+    async with serving(folder, "--master") as server:
+        await server.get("/incr")
+
+        assert (await server.get("/fork"), await server.get("/incr")) == (-signal.SIGTERM, 2)
+        assert "Gracefully killing worker" not in (folder / "log").read_text()
