@@ -166,10 +166,13 @@ def split_url(url: str) -> SplitResult:
     Raises:
         ConfigError: the URL is malformed or has no scheme.
     """
+    # Since CVE-2025-0938, `urlsplit` rejects a list of hosts with an IPv6 address. So it gets one at a time.
+    hosts = re.split("[/?#]", url.partition("://")[2])[0]
     try:
-        parts = urlsplit(url)
-        for place in parts.netloc.split(","):
-            _ = urlsplit(f"//{place}").port  # Raises if the port is invalid.
+        places = [urlsplit(f"//{place}") for place in hosts.split(",")]
+        _ = [place.port for place in places]  # Raises if a port is invalid.
+        parts = urlsplit(url.replace(f"://{hosts}", "://host", 1))
+        parts = parts._replace(netloc=",".join(place.netloc for place in places))
     except ValueError as error:
         # `from None`, because the original error may contain credentials.
         reason = "its port is not a number from 0 to 65535" if "ort" in str(error) else "bad host"
