@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import Collection
 from typing import Any, Final, TypeVar
 
@@ -44,3 +45,34 @@ async def shielded(future: asyncio.Future[T]) -> T:
         if future.done():
             mark_retrieved(future)
     return future.result()
+
+
+if sys.version_info >= (3, 11, 3):
+    time_limit, time_limit_at = asyncio.timeout, asyncio.timeout_at  # noqa: TID251
+else:
+
+    class _Timeout(asyncio.Timeout):  # type: ignore[misc]  # It is final, but these versions are too.
+        """A timeout that also raises `TimeoutError` in a task that was cancelled before the block.
+
+        asyncio's own raises `CancelledError` there before Python 3.11.3 (gh-102780). Debian 12 has 3.11.2.
+        """
+
+        async def __aenter__(self) -> asyncio.Timeout:
+            task = asyncio.current_task()
+            assert task is not None
+            self._requests, self._requests_before = task.cancelling, task.cancelling()
+            return await super().__aenter__()
+
+        async def __aexit__(self, *raised: Any) -> None:  # noqa: PYI036  # They are passed on.
+            await super().__aexit__(*raised)
+            is_interrupted = self.expired() and raised[0] is asyncio.CancelledError
+            if is_interrupted and self._requests() <= self._requests_before:
+                raise TimeoutError from raised[1]
+
+    def time_limit(delay: float | None) -> asyncio.Timeout:
+        """Return an `asyncio.timeout` that also works in a cancelled task."""
+        return _Timeout(None if delay is None else asyncio.get_running_loop().time() + delay)
+
+    def time_limit_at(when: float | None) -> asyncio.Timeout:
+        """Return an `asyncio.timeout_at` that also works in a cancelled task."""
+        return _Timeout(when)

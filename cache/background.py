@@ -22,6 +22,7 @@ from contextvars import ContextVar
 from typing import Any, Final, Protocol, TypeVar
 from weakref import WeakSet
 
+from cache.asyncio_cleanup import time_limit
 from cache.errors import ClosedError, ConfigError, IndeterminateError, WrongLoopError
 from cache.exits import call_at_child_exit, call_before_pools_stop, is_child_exiting
 from cache.forks import watch
@@ -224,7 +225,7 @@ def _runner() -> AbstractContextManager[asyncio.Runner]:
 
 async def _close_all(caches: list[Closable]) -> None:
     try:
-        async with asyncio.timeout(EXIT_TIMEOUT), asyncio.TaskGroup() as group:
+        async with time_limit(EXIT_TIMEOUT), asyncio.TaskGroup() as group:
             for cache in caches:
                 group.create_task(_close(cache))
     except TimeoutError:

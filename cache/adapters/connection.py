@@ -20,7 +20,7 @@ from typing import Any, Final, cast
 from hiredis import ProtocolError, Reader, ReplyError, pack_command
 
 from cache.adapters.failures import failure_of
-from cache.asyncio_cleanup import shielded
+from cache.asyncio_cleanup import shielded, time_limit_at
 from cache.errors import (
     ClosedError,
     ConnectionLostError,
@@ -184,7 +184,7 @@ class Connection(asyncio.Protocol):
         """
         while self._writable is not None:
             try:
-                async with asyncio.timeout_at(deadline):
+                async with time_limit_at(deadline):
                     await shielded(self._writable)
             except TimeoutError:
                 raise UnavailableError(
@@ -262,7 +262,7 @@ class Server:
         """
         if self._in_flight.locked():
             try:
-                async with asyncio.timeout_at(deadline):
+                async with time_limit_at(deadline):
                     await self._in_flight.acquire()
             except TimeoutError:
                 limit = self._access.in_flight_max
@@ -303,7 +303,7 @@ class Server:
 
     async def _another(self, deadline: float) -> Connection:
         try:
-            async with asyncio.timeout_at(deadline), self._opening:
+            async with time_limit_at(deadline), self._opening:
                 return self._found() or await self._connect(deadline)
         except TimeoutError:
             raise UnavailableError(f"{self.place}: no connection in time; nothing sent") from None

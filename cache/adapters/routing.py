@@ -20,6 +20,7 @@ from hiredis import ReplyError
 from cache.adapters.connection import Access, Command, Place, Reply, Server
 from cache.adapters.failures import NO_SCRIPT, REDIRECTIONS, TRANSIENT, failure_of, kind_of
 from cache.adapters.scripts import TEXTS
+from cache.asyncio_cleanup import time_limit, time_limit_at
 from cache.errors import (
     CacheError,
     ConfigError,
@@ -245,7 +246,7 @@ class Router:
         """
         assert self._slots is not None, "one server owns everything"
         try:
-            async with asyncio.timeout_at(deadline), self._learning:
+            async with time_limit_at(deadline), self._learning:
                 if self._version != version:
                     return
                 await self._learn_now(self._slots, deadline)
@@ -256,7 +257,7 @@ class Router:
         failure: Exception | None = None
         for place in dict.fromkeys((*self._servers, *self._seeds)):
             try:
-                async with asyncio.timeout(self._timeout / LEARN_PATIENCE):
+                async with time_limit(self._timeout / LEARN_PATIENCE):
                     reply = (await self.server(place).call((("CLUSTER", "SLOTS"),), deadline))[0]
             except (RejectedError, IndeterminateError, TimeoutError) as error:
                 failure = error

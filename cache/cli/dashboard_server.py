@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AsyncExitStack, suppress
 from typing import Any, Final
 
+from cache.asyncio_cleanup import time_limit
 from cache.cli.members import Members
 from cache.cli.options import Target
 from cache.cli.outcome import NO_CONNECTION, fail, say
@@ -100,7 +101,7 @@ async def metrics(observer: Observer, work: VisitedWork | None) -> str:
 
     async def or_nothing(read: Callable[[], Awaitable[str]]) -> str:
         with suppress(CacheError, TimeoutError):
-            async with asyncio.timeout(SCRAPE_TIMEOUT):
+            async with time_limit(SCRAPE_TIMEOUT):
                 return await read()
         return ""
 

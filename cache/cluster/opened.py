@@ -23,7 +23,7 @@ from weakref import WeakKeyDictionary, WeakSet
 
 import msgpack
 
-from cache.asyncio_cleanup import mark_retrieved, shielded
+from cache.asyncio_cleanup import mark_retrieved, shielded, time_limit
 from cache.cluster.client.messages import Inspect, Inspected
 from cache.cluster.config import ClusterConfig
 from cache.cluster.discovery.hosts import settings_of_door
@@ -500,7 +500,7 @@ class ClusterCache(OpenedCache[V, Node]):
         )
         await self._start_node(node)
         try:
-            async with asyncio.timeout(config.join_timeout):
+            async with time_limit(config.join_timeout):
                 while all(member.address != taken for member in node.members()):  # noqa: ASYNC110
                     await asyncio.sleep(MEET_INTERVAL)
         except BaseException as reason:

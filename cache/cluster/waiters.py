@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable
 
+from cache.asyncio_cleanup import time_limit
+
 
 async def wait_for_event(event: asyncio.Event, timeout: float | None) -> bool:
     """Wait until `event` is set; return False after `timeout` seconds."""
     try:
-        async with asyncio.timeout(timeout):
+        async with time_limit(timeout):
             return await event.wait()
     except TimeoutError:
         return False

@@ -6,12 +6,12 @@ first suspends, which a local hit never does.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Coroutine, Generator
 from functools import partial
 from types import coroutine
 from typing import Any, TypeVar
 
+from cache.asyncio_cleanup import time_limit
 from cache.errors import UnavailableError
 
 T = TypeVar("T")
@@ -36,7 +36,7 @@ async def within(
     if seconds is None:
         return await _resume(work, paused_on)
     try:
-        async with asyncio.timeout(seconds) as timeout:
+        async with time_limit(seconds) as timeout:
             return await _resume(work, paused_on)
     except TimeoutError as error:
         if not timeout.expired():

@@ -11,6 +11,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
+from cache.asyncio_cleanup import time_limit
+
 START_TIMEOUT: Final = 60.0
 """Seconds until a started process must be ready; generous, for slow and shared machines."""
 
@@ -62,7 +64,7 @@ class NodeProcess:
             ProcessError: the process did not exit within `EXIT_TIMEOUT`.
         """
         try:
-            async with asyncio.timeout(EXIT_TIMEOUT):
+            async with time_limit(EXIT_TIMEOUT):
                 return await self._process.wait()
         except TimeoutError as error:
             raise ProcessError(f"{self.name} (pid {self.pid}) did not exit") from error
@@ -76,7 +78,7 @@ class NodeProcess:
     async def _read_event(self, kind: str, within: float) -> dict[str, Any]:  # Any: JSON values
         assert self._process.stdout is not None, "started with a pipe"
         try:
-            async with asyncio.timeout(within):
+            async with time_limit(within):
                 line = await self._process.stdout.readline()
         except TimeoutError as error:
             raise ProcessError(

@@ -14,6 +14,7 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
+from cache.asyncio_cleanup import time_limit, time_limit_at
 from cache.cluster.client.messages import Called
 from cache.cluster.ids import Address
 from cache.cluster.scope import Scope
@@ -172,7 +173,7 @@ class Member:
         for owner in self._owners.values():
             owner.schedules.stop()
         with suppress(TimeoutError):
-            async with asyncio.timeout(self.config.leave_timeout):
+            async with time_limit(self.config.leave_timeout):
                 while not self._is_idle():
                     self._idle.clear()
                     self._workplace.attention.set()
@@ -180,7 +181,7 @@ class Member:
         for owner in self._owners.values():
             owner.runs.suspend()
         with suppress(TimeoutError):
-            async with asyncio.timeout(FAREWELL_TIMEOUT), self._moving:
+            async with time_limit(FAREWELL_TIMEOUT), self._moving:
                 await self._retire(list(self._owners))
 
     def _is_idle(self) -> bool:
@@ -397,7 +398,7 @@ class Member:
                 self._problem or str(self.store.problem or f"shard {number} is moving")
             )
         try:
-            async with asyncio.timeout_at(deadline):
+            async with time_limit_at(deadline):
                 return await owner.serve(request)
         except TimeoutError:
             raise OperationTimeoutError("the store is slow or full, or an entity is busy") from None

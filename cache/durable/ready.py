@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from io import FileIO
 from typing import Any, Final
 
+from cache.asyncio_cleanup import time_limit
 from cache.durable.config import Duration, seconds
 from cache.durable.errors import Fatal, RetryLaterError, TooLargeError, UsageError
 from cache.durable.frames import own_call_id
@@ -111,7 +112,7 @@ async def shell(
             start_new_session=True,
         )
         try:
-            async with asyncio.timeout(limit):
+            async with time_limit(limit):
                 code = await process.wait()
         except TimeoutError:
             raise TimeoutError(f"the command took over timeout={limit:g} s") from None

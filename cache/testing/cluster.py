@@ -13,13 +13,13 @@ world cannot inject skips the test. Every wait raises on timeout and reports wha
 
 from __future__ import annotations
 
-import asyncio
 import itertools
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from types import TracebackType
 from typing import Any, Final, Self
 
+from cache.asyncio_cleanup import time_limit
 from cache.cluster.client.client import ClusterClient
 from cache.cluster.config import ClusterConfig
 from cache.cluster.environment import Environment
@@ -361,7 +361,7 @@ class TestCluster:
         if member is None:
             return False
         with suppress(TimeoutError):
-            async with asyncio.timeout(ANSWER_TIMEOUT):
+            async with time_limit(ANSWER_TIMEOUT):
                 return await _ask(member, "status") is not None
         return False
 

@@ -1,12 +1,15 @@
-"""Callers that share a future may be cancelled one by one."""
+"""Callers that share a future may be cancelled one by one, and a clean-up may time out."""
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
+from contextlib import suppress
 
 import pytest
 
-from cache.asyncio_cleanup import shielded
+from cache.asyncio_cleanup import shielded, time_limit, time_limit_at
+from cache.durable.owner.stacks import time_left
 
 
 async def test_a_failure_that_another_caller_gets_is_not_logged(
@@ -25,3 +28,37 @@ async def test_a_failure_that_another_caller_gets_is_not_logged(
         await staying
     assert leaving.cancelled()
     assert [] == caplog.records
+
+
+@pytest.mark.parametrize("limit", [time_limit, time_limit_at], ids=["delay", "deadline"])
+@pytest.mark.parametrize("is_cancelled_again", [False, True])
+async def test_a_clean_up_times_out_unless_it_is_cancelled_again(
+    limit: Callable[[float], asyncio.Timeout], is_cancelled_again: bool
+) -> None:
+    """`asyncio.timeout` fails this test before Python 3.11.3 (gh-102780)."""
+
+    async def clean_up() -> None:
+        task.cancel()
+        with suppress(asyncio.CancelledError):
+            await asyncio.Event().wait()
+        with pytest.raises(asyncio.CancelledError if is_cancelled_again else TimeoutError):  # noqa: PT012
+            async with limit(0):
+                if is_cancelled_again:
+                    asyncio.get_running_loop().call_soon(task.cancel)
+                await asyncio.Event().wait()
+
+    task: asyncio.Task[None] = asyncio.ensure_future(clean_up())
+
+    await task
+
+
+async def test_a_durable_run_sees_a_time_limit_as_it_sees_a_timeout_of_asyncio() -> None:
+    """Before Python 3.11.3, the two have different classes."""
+    task = asyncio.current_task()
+    assert task is not None
+
+    async with time_limit(60):
+        seconds, may_be_hidden = await time_left([task])
+
+    assert seconds <= 60
+    assert not may_be_hidden

@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable
 from random import Random
 from typing import Final
 
+from cache.asyncio_cleanup import time_limit
 from cache.clock import Clock
 from cache.cluster.config import ClusterConfig
 from cache.cluster.consistent.group import EVERY_SESSION
@@ -333,7 +334,7 @@ class GroupCaller(SessionKeeper):
 
     async def _acquire(self, acquiring: Awaitable[bool], call: GroupCall) -> None:
         try:
-            async with asyncio.timeout(max(0.0, call.deadline - self._clock.monotonic())):
+            async with time_limit(max(0.0, call.deadline - self._clock.monotonic())):
                 await acquiring
         except TimeoutError:
             raise self._timeout_error(call) from None

@@ -15,6 +15,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import ClassVar, Final
 
+from cache.asyncio_cleanup import time_limit
 from cache.clock import Clock
 from cache.cluster.raft.calls import Outcome
 from cache.cluster.raft.messages import GroupAnswer, Kind
@@ -225,7 +226,7 @@ class SessionKeeper(ABC):
                 await asyncio.sleep(due_at - now)
                 continue
             with suppress(TimeoutError):
-                async with asyncio.timeout(self._ends_at(session) - now):
+                async with time_limit(self._ends_at(session) - now):
                     await self._renew(session, now)
 
     async def _renew(self, session: Session, now: float) -> None:

@@ -19,6 +19,7 @@ from typing import Final, TypeVar
 
 from xxhash import xxh3_64_intdigest
 
+from cache.asyncio_cleanup import time_limit
 from cache.clock import Clock
 from cache.cluster.consistent.folder_changes import FolderChanges
 from cache.cluster.consistent.lives import SUFFIX, Lives
@@ -117,7 +118,7 @@ class SharedGroup(SessionKeeper):
         """Return the result of `work`; raise `error` if it still runs `wait` seconds after the deadline."""
         left = self._timeout if deadline is None else deadline - self._clock.monotonic()
         with suppress(TimeoutError):
-            async with asyncio.timeout(left + wait):
+            async with time_limit(left + wait):
                 return await work
         raise error(f"group {self.name}: the log in {self._folder} was busy until the deadline")
 
@@ -166,7 +167,7 @@ class SharedGroup(SessionKeeper):
         session = self._session
         try:
             with suppress(TimeoutError, OSError, CacheError):
-                async with asyncio.timeout(timeout):
+                async with time_limit(timeout):
                     if session is not None:
                         self._lose(session)
                         await self._replica.enter(

@@ -7,7 +7,6 @@ etcd is down, members use the addresses that they know. The first successful rou
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import re
 from collections.abc import Mapping, Sequence
@@ -16,6 +15,7 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
 
+from cache.asyncio_cleanup import time_limit
 from cache.cluster.config import ClusterConfig
 from cache.cluster.config.checks import check_address, make_absolute, require
 from cache.cluster.discovery.base import Discovery, Presence
@@ -159,7 +159,7 @@ class EtcdPresence(Presence):
         """Remove this node's key. If etcd does not respond, the key expires with its lease."""
         self._own = None
         if self._folder is not None:
-            async with asyncio.timeout(WITHDRAW_TIMEOUT), self._gateway.session() as ask:
+            async with time_limit(WITHDRAW_TIMEOUT), self._gateway.session() as ask:
                 await self._folder.withdraw(ask)
 
 

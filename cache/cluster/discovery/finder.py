@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from cache.asyncio_cleanup import time_limit
 from cache.cluster.config import ClusterConfig
 from cache.cluster.discovery.base import Discovery, Presence
 from cache.cluster.discovery.standbys import Standbys
@@ -117,7 +117,7 @@ class Finder:
 
     async def _ask(self) -> None:
         try:
-            async with asyncio.timeout(FIND_TIMEOUT):
+            async with time_limit(FIND_TIMEOUT):
                 self._found = tuple(await self._presence.find())[:PEERS_MAX]
             self._is_failing = False
         except Exception as error:  # An application's own class may raise anything.

@@ -17,6 +17,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
+from cache.asyncio_cleanup import time_limit
 from cache.cluster.config import ClusterConfig, ConsistentConfig
 from cache.cluster.config.checks import is_loopback, port_choices
 from cache.cluster.ids import VISITOR_TAG, Address, format_address, parse_address
@@ -257,7 +258,7 @@ async def _resolve_all(peers: Sequence[Address]) -> dict[Address, list[str]]:
         found[peer] = await _resolve(parse_address(peer)[0])
 
     with suppress(TimeoutError):  # Continue with the names resolved so far.
-        async with asyncio.timeout(RESOLVE_TIMEOUT), asyncio.TaskGroup() as tasks:
+        async with time_limit(RESOLVE_TIMEOUT), asyncio.TaskGroup() as tasks:
             for peer in peers:
                 tasks.create_task(look_up(peer))
     return found

@@ -32,6 +32,7 @@ from typing import BinaryIO, Final
 
 import msgspec
 
+from cache.asyncio_cleanup import time_limit
 from cache.clock import Clock
 from cache.cluster.config import ClusterConfig
 from cache.cluster.config.maps import INTENTS, QUEUE
@@ -598,7 +599,7 @@ class Dumps:
                 )
             self._members_changed.clear()
             with suppress(TimeoutError):
-                async with asyncio.timeout(PROGRESS_INTERVAL):
+                async with time_limit(PROGRESS_INTERVAL):
                     await self._members_changed.wait()
         return self._begin_start(start.known)
 

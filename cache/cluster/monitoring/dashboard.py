@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
@@ -11,6 +10,7 @@ from dataclasses import asdict
 from functools import partial
 from typing import Any, Final, Literal
 
+from cache.asyncio_cleanup import time_limit
 from cache.cluster.admission.requests import JoinRequest
 from cache.cluster.monitoring.observer import Observer
 from cache.cluster.monitoring.port import Endpoint
@@ -79,7 +79,7 @@ class Dashboard:
             "joins_error": None,
         }
         with suppress(CacheError, TimeoutError):  # Durable work needs no cluster.
-            async with asyncio.timeout(JOINS_TIMEOUT):
+            async with time_limit(JOINS_TIMEOUT):
                 view = await self._observer.view()
             head.update(cluster=view["cluster"], seen_by=view["seen_by"], version=view["version"])
             if view["admit"] == "ask":
@@ -102,7 +102,7 @@ class Dashboard:
 
     async def _joins(self) -> dict[str, object]:
         try:
-            async with asyncio.timeout(JOINS_TIMEOUT):
+            async with time_limit(JOINS_TIMEOUT):
                 joins = validated(await self._review("pending", ""), list[JoinRequest])
         except (CacheError, TimeoutError) as error:
             return {"joins_error": str(error) or "no answer in time"}

@@ -19,6 +19,7 @@ from typing import Any, Final
 from aiohttp import web
 from aiohttp.http import HttpProcessingError
 
+from cache.asyncio_cleanup import time_limit
 from cache.cluster.config.checks import is_loopback
 from cache.cluster.ids import Address
 from cache.cluster.monitoring.prometheus import CONTENT_TYPE
@@ -183,7 +184,7 @@ class HttpPort:
         if not 0 < (length := request.content_length or 0) <= BODY_BYTES_MAX:
             raise ConfigError(f"the body needs a Content-Length of 1 to {BODY_BYTES_MAX} bytes")
         try:
-            async with asyncio.timeout(BODY_TIMEOUT):
+            async with time_limit(BODY_TIMEOUT):
                 body = json.loads(await request.content.readexactly(length))
         except ValueError as error:
             raise ConfigError(f"the body is not JSON: {error}") from None

@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
+from cache.asyncio_cleanup import time_limit
 from cache.cluster.maps.messages import Outcomes, Value
 from cache.cluster.replication.commits import Written
 from cache.cluster.replication.ownership import PendingWrite
@@ -97,7 +98,7 @@ async def confirmed(answer: Answer, remaining: float | None) -> Reply:
     if remaining is None:
         return await answer
     try:
-        async with asyncio.timeout(remaining):
+        async with time_limit(remaining):
             return await answer
     except TimeoutError as error:
         raise OperationTimeoutError(

@@ -14,7 +14,7 @@ import logging
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Final, TypeVar
 
-from cache.asyncio_cleanup import shielded
+from cache.asyncio_cleanup import shielded, time_limit
 from cache.cluster.config import ClusterConfig
 from cache.cluster.ids import VISITOR_TAG, MemberId
 from cache.cluster.membership.members import Member, MemberState, quorum_count
@@ -373,7 +373,7 @@ class PartitionService:
         if member is None or member.id == self._me:
             return member is not None and self.table.id.coordinator == self._me
         try:
-            async with asyncio.timeout(timeout):
+            async with time_limit(timeout):
                 question = CheckTable(id=self._table_id())
                 answer = await self._rpc.call(member.address, question, timeout=timeout)
                 assert isinstance(answer, TableAnswer)

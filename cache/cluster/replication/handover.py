@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
+from cache.asyncio_cleanup import time_limit
 from cache.cluster.partitions.table import Table
 from cache.cluster.replication.ownership import Ownership
 from cache.cluster.replication.service import ReplicationService
@@ -80,7 +81,7 @@ class Handover:
         holders = dict.fromkeys(holder for owned in frozen for holder in owned.holders)
         slowest = max(round_trips.to(table.addresses.get(holder)) for holder in holders)
         with suppress(TimeoutError):
-            async with asyncio.timeout(DRAIN_TIMEOUT + slowest):
+            async with time_limit(DRAIN_TIMEOUT + slowest):
                 await asyncio.wait([write.future for write in writes])
                 # A lower `write_quorum` ends a write earlier, and no event reports the other holders.
                 while self._is_current(table) and any(write.waiting for write in writes):  # noqa: ASYNC110

@@ -14,7 +14,7 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from cache.asyncio_cleanup import mark_retrieved
+from cache.asyncio_cleanup import mark_retrieved, time_limit
 from cache.clock import Clock
 from cache.cluster.config import ClusterConfig
 from cache.cluster.config.maps import Policies
@@ -522,7 +522,7 @@ class Router:
     async def _refresh(self, deadline: float) -> None:
         """Fetch the table, but stop waiting for the coordinator at `deadline`."""
         with suppress(TimeoutError, ClosedError):  # The next attempt reports a close.
-            async with asyncio.timeout(max(0.0, deadline - self.clock.monotonic())):
+            async with time_limit(max(0.0, deadline - self.clock.monotonic())):
                 await self._tables.refresh()
 
     async def _wait_for_table(self, seconds: float) -> None:

@@ -19,6 +19,7 @@ from itertools import islice
 from random import Random
 from typing import Final
 
+from cache.asyncio_cleanup import time_limit
 from cache.cluster.replication.commits import Commits
 from cache.cluster.replication.entries import Entry
 from cache.cluster.replication.ownership import Change, Ownership
@@ -160,7 +161,7 @@ class WriteBehind:
         clock, retries = self._replication.clock, self._retries[store.map]
         while any(self._queues(store.map)) and clock.monotonic() < deadline:
             try:
-                async with asyncio.timeout(deadline - clock.monotonic()):
+                async with time_limit(deadline - clock.monotonic()):
                     is_idle = not await self._flush(store, math.inf)
             except (CacheError, TimeoutError):
                 is_idle = True

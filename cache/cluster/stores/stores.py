@@ -21,7 +21,7 @@ from itertools import accumulate
 from traceback import format_exception_only
 from typing import Any, Final, NamedTuple
 
-from cache.asyncio_cleanup import shielded
+from cache.asyncio_cleanup import shielded, time_limit
 from cache.cluster.config.cluster import OPERATION_TIMEOUT_MAX
 from cache.cluster.config.maps import QUEUE
 from cache.cluster.config.stores import BEHIND, THROUGH, StoreConfig, overrides
@@ -229,7 +229,7 @@ class Store:
         # `gather` gives the store a task of its own, so that its cancellation differs from this task's.
         running = asyncio.gather(call(), return_exceptions=True)
         try:
-            async with asyncio.timeout(self.config.timeout) as limit:
+            async with time_limit(self.config.timeout) as limit:
                 (result,) = await shielded(running)
         except TimeoutError as error:
             result = error
@@ -315,7 +315,7 @@ class Stores:
         """Limit a wait. It must not contain a write, whose outcome would become unknown."""
         self.check_deadline(map_name, deadline)
         try:
-            async with asyncio.timeout(deadline - self._replication.clock.monotonic()):
+            async with time_limit(deadline - self._replication.clock.monotonic()):
                 yield
         except TimeoutError:
             raise overdue(map_name) from None

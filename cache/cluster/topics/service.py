@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
+from cache.asyncio_cleanup import time_limit
 from cache.cluster.ids import MemberId
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.scope import Scope
@@ -239,7 +240,7 @@ class TopicService:
         group[subscription] = None
         self._changed(name, len(group))
         with suppress(TimeoutError):
-            async with asyncio.timeout(ANNOUNCE_TIMEOUT):
+            async with time_limit(ANNOUNCE_TIMEOUT):
                 for other in list(self._others.values()):
                     await other.announced.wait()
 

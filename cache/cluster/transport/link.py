@@ -16,6 +16,7 @@ import math
 from collections.abc import Callable
 from typing import Final, NoReturn
 
+from cache.asyncio_cleanup import time_limit
 from cache.cluster.ids import Address
 from cache.cluster.transport.base import Transport, reset_stream
 from cache.cluster.transport.connection import Connection, ConnectionContext, Ending
@@ -142,8 +143,8 @@ class Link(Connection):
         self._opened = asyncio.get_running_loop().create_future()
         ending = Ending("closed while connecting")
         try:
-            async with asyncio.timeout(self.context.limits.handshake_timeout):
-                async with asyncio.timeout(CONNECT_TIMEOUT):
+            async with time_limit(self.context.limits.handshake_timeout):
+                async with time_limit(CONNECT_TIMEOUT):
                     await transport.connect(self.relay or self.address, self._on_accepted)
                 self._round_trip = self.context.clock.monotonic() - self._started_at
                 await self._opened

@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 from typing import Final, cast
 
+from cache.asyncio_cleanup import time_limit
 from cache.cluster.ids import Address
 from cache.cluster.transport.base import Transport, reset_stream
 from cache.cluster.transport.connection import Connection
@@ -85,7 +86,7 @@ async def relay(
     near.other, far.other = far, near
     near.stream, onward = caller.stream, None
     try:
-        async with asyncio.timeout(CONNECT_TIMEOUT):
+        async with time_limit(CONNECT_TIMEOUT):
             onward = await transport.connect(to, lambda: far)
         if not near.stream.is_closing() and not onward.is_closing():
             onward.write(frames.encode_frame(frames.RELAYED, 0, b""))

@@ -13,6 +13,7 @@ from typing import Any, Final, NoReturn, TypeVar
 
 from xxhash import xxh3_128_hexdigest
 
+from cache.asyncio_cleanup import time_limit
 from cache.durable.catalog import TaskSpec, backoff
 from cache.durable.errors import TooLargeError, UsageError
 from cache.durable.frames import CURRENT, Frame, Stepless
@@ -564,7 +565,7 @@ async def attempt_task(
         if spec.timeout is None:
             result = await call_function(spec, args, kwargs, workplace.threads)
         else:
-            async with asyncio.timeout(spec.timeout) as limit:
+            async with time_limit(spec.timeout) as limit:
                 with nullcontext() if track is None else track(limit, spec.timeout):
                     result = await call_function(spec, args, kwargs, workplace.threads)
     except (TimeoutError, asyncio.CancelledError) as error:

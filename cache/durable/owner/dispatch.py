@@ -26,6 +26,7 @@ from weakref import WeakValueDictionary
 
 from msgspec.structs import replace
 
+from cache.asyncio_cleanup import time_limit
 from cache.cluster.ids import Address
 from cache.durable.holds import Holds
 from cache.durable.messages import Compute, Progress, Release, Reserve, Stage, WorkerRequest
@@ -244,7 +245,7 @@ class Dispatcher:
         request = replace(lane.template, id=remote.id, worker=remote.worker, priority=priority)
         wait = self._workplace.config.reservation_hold
         try:
-            async with asyncio.timeout(None) as timeout:
+            async with time_limit(None) as timeout:
                 lane.requests[timeout] = priority
                 async with self._holds.enter(remote.offer.address, wait) as may_wait:
                     return (await self._ask(remote, replace(request, may_wait=may_wait))).stage
@@ -263,7 +264,7 @@ class Dispatcher:
             return await self._send(remote.offer.address, request, lease)
 
         try:
-            async with asyncio.timeout(lease) as remote.timeout:
+            async with time_limit(lease) as remote.timeout:
                 return await BACKGROUND.run(attempt)
         except TimeoutError:
             return Progress(Stage.GONE)

@@ -26,6 +26,7 @@ from typing import Any, Final, Protocol, TypeVar
 
 from msgspec.structs import replace
 
+from cache.asyncio_cleanup import time_limit_at
 from cache.durable.catalog import TaskSpec
 from cache.durable.owner.gates import Slot
 from cache.durable.owner.stacks import awaits_lock
@@ -323,7 +324,7 @@ class Execution:
 
     async def _arrival(self, name: str, ends_at: float) -> bool:
         with suppress(TimeoutError):
-            async with asyncio.timeout_at(None if ends_at == math.inf else ends_at):
+            async with time_limit_at(None if ends_at == math.inf else ends_at):
                 while not self.run.has_signal(name):
                     self._signalled = self._signalled or asyncio.Event()
                     await self._signalled.wait()

@@ -22,7 +22,7 @@ from types import (
     GeneratorType,
     MethodType,
 )
-from typing import Final
+from typing import Final, TypeGuard
 
 from cache.durable.owner.threads import Threads
 
@@ -75,7 +75,7 @@ async def time_left(tasks: Iterable[asyncio.Task[object]]) -> tuple[float, bool]
     """
     found = await _references(tasks)
     managers = (one.__self__ if type(one) is MethodType else one for one in found)
-    ends = (one.when() for one in managers if type(one) is asyncio.Timeout)
+    ends = (one.when() for one in managers if _is_timeout(one))
     first = min((end for end in ends if end is not None), default=math.inf)
     return first - asyncio.get_running_loop().time(), any(map(_is_unknown_exit, found))
 
@@ -83,7 +83,7 @@ async def time_left(tasks: Iterable[asyncio.Task[object]]) -> tuple[float, bool]
 async def is_timing_out(tasks: Iterable[asyncio.Task[object]]) -> bool:
     """Return whether one of these tasks is inside an expired `asyncio.timeout`, before Python 3.14."""
     managers = (one.__self__ for one in await _references(tasks) if type(one) is MethodType)
-    return any(type(one) is asyncio.Timeout and one.expired() for one in managers)
+    return any(_is_timeout(one) and one.expired() for one in managers)
 
 
 async def _references(tasks: Iterable[asyncio.Task[object]]) -> list[object]:
@@ -94,6 +94,10 @@ async def _references(tasks: Iterable[asyncio.Task[object]]) -> list[object]:
     asyncio.get_running_loop().call_soon(found.extend, references)
     await asyncio.sleep(0)
     return found
+
+
+def _is_timeout(one: object) -> TypeGuard[asyncio.Timeout]:
+    return issubclass(type(one), asyncio.Timeout)
 
 
 def _is_unknown_exit(one: object) -> bool:
@@ -107,7 +111,8 @@ def _is_unknown_exit(one: object) -> bool:
     # From Python 3.14 on, the frame keeps the function and its object separately.
     elif type(one) is not FunctionType or one.__name__ not in ("__aexit__", "__exit__"):
         return False
-    return one is not suppress.__exit__ and not str(one.__module__).startswith("asyncio.")
+    known = ("asyncio.", "cache.asyncio_cleanup")
+    return one is not suppress.__exit__ and not str(one.__module__).startswith(known)
 
 
 def _stack(awaited: object) -> Iterator[object]:

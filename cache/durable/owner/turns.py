@@ -8,6 +8,7 @@ from weakref import WeakValueDictionary
 
 from msgspec.structs import replace
 
+from cache.asyncio_cleanup import time_limit
 from cache.durable.catalog import EntitySpec
 from cache.durable.errors import KeyConflictError
 from cache.durable.frames import CURRENT, Turn
@@ -81,7 +82,7 @@ class Turns:
         """
         lock = self._locks.setdefault(entity, asyncio.Lock())
         try:
-            async with asyncio.timeout(self._shard.workplace.config.operation_timeout / 2):
+            async with time_limit(self._shard.workplace.config.operation_timeout / 2):
                 await lock.acquire()
         except TimeoutError:
             raise OverloadedError(f"{entity} is busy with other calls; call it later") from None
@@ -111,7 +112,7 @@ class Turns:
         """Return the new state and the reply."""
         config, signature = self._shard.workplace.config, spec.methods[request.method]
         CURRENT.set(turn)
-        limit, size = asyncio.timeout(config.operation_timeout / 2), config.payload_bytes_max
+        limit, size = time_limit(config.operation_timeout / 2), config.payload_bytes_max
         try:
             before, unknown = self._states.get(request.target), UnknownFields()
             try:

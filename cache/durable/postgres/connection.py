@@ -20,6 +20,7 @@ from psycopg.conninfo import (
 )
 from psycopg.pq import TransactionStatus
 
+from cache.asyncio_cleanup import time_limit
 from cache.cluster.transport.inherited import let_go
 from cache.errors import ConfigError, StorageFailedError, StorageFullError
 from cache.forks import watch
@@ -136,15 +137,13 @@ class Database:
         # A standby can return old records, and then catch up before the token is checked.
         parts = {"target_session_attrs": "read-write", **conninfo_to_dict(self._url)}
         # psycopg would resolve the names in the default executor, which the application may fill.
-        async with asyncio.timeout(self._timeout):
+        async with time_limit(self._timeout):
             attempts = await in_thread(conninfo_attempts, parts, pool="names")
         # Otherwise a dead host would use up the whole timeout, and the next one would never be tried.
         if spare_count := len(attempts) - 1:
             attempts = [{"connect_timeout": HOST_TIMEOUT, **attempt} for attempt in attempts]
         failures = []
-        async with asyncio.timeout(
-            self._timeout + spare_count * timeout_from_conninfo(attempts[0])
-        ):
+        async with time_limit(self._timeout + spare_count * timeout_from_conninfo(attempts[0])):
             for attempt in attempts:
                 try:
                     return await psycopg.AsyncConnection.connect(

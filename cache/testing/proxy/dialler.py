@@ -11,6 +11,7 @@ import asyncio
 import json
 from typing import Any, Final, Protocol
 
+from cache.asyncio_cleanup import time_limit
 from cache.cluster.ids import Address, parse_address
 from cache.cluster.scope import Scope
 from cache.cluster.transport.base import PacketHandler, ProtocolFactory, Transport
@@ -118,7 +119,7 @@ class RemoteGuide:
 
     async def _ask(self, **question: object) -> dict[str, Any]:  # Any: JSON
         line = json.dumps({"index": self._index, **question}).encode() + b"\n"
-        async with asyncio.timeout(ANSWER_TIMEOUT):
+        async with time_limit(ANSWER_TIMEOUT):
             reader, writer = await asyncio.open_connection(*parse_address(self._server))
             try:
                 writer.write(line)

@@ -13,6 +13,7 @@ from contextlib import suppress
 from random import Random
 from typing import Final, Protocol, cast
 
+from cache.asyncio_cleanup import time_limit
 from cache.cluster.transport.base import reset_stream
 from cache.testing.proxy.shaping import End, Item, Pipe
 from cache.testing.proxy.toxics import STREAMS, Stream, Toxic
@@ -177,7 +178,7 @@ class Connection:
         """Open the stream to the upstream, or close the accepted one."""
         loop = asyncio.get_running_loop()
         try:
-            async with asyncio.timeout(CONNECT_TIMEOUT):
+            async with time_limit(CONNECT_TIMEOUT):
                 await loop.create_connection(lambda: _Side(self, self.down, self.up), host, port)
         except OSError as error:  # TimeoutError among them
             logger.debug("proxy.no_upstream address=%s:%s error=%s", host, port, error)
