@@ -9,6 +9,7 @@ from typing import Final
 
 from cache.cluster.replication.commits import Commits
 from cache.cluster.replication.operations import KEPT_SECONDS
+from cache.cluster.replication.owned_reads import Validity
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.service import STALL_LIMIT, ReplicationService
 from cache.metrics import Metrics
@@ -48,14 +49,31 @@ class Upkeep:
         self._replication.scope.spawn(self._stay_valid(), name="stay_valid")
 
     async def _stay_valid(self) -> None:
-        """Extend the validity while the event loop runs. After a stall, check the table first."""
+        """Extend the validity while the event loop runs. After a stall, check the table first.
+
+        A check counts only if the loop did not stall during it, because its responses could be outdated:
+
+        1. The member stalls briefly and asks for the table. The response still lists it as owner.
+        2. It stalls again before it reads the response, and the others replace it.
+        """
         replication = self._replication
         while True:
-            if replication.clock.monotonic() > replication.validity.until:
-                self._stalls.add()
-                await replication.partitions.revalidate()
-            replication.validity.until = replication.clock.monotonic() + STALL_LIMIT
-            self.on_valid(replication.validity.until)
+            await self._extend(replication.validity, self.on_valid)
+            self._stalls.add()
+            awake = Validity(replication.clock.monotonic() + STALL_LIMIT)
+            watch = replication.scope.spawn(self._extend(awake), name="stay_awake")
+            await replication.partitions.revalidate()
+            watch.cancel()
+            replication.validity.until = awake.until
+
+    async def _extend(
+        self, validity: Validity, on_valid: Callable[[float], None] = lambda until: None
+    ) -> None:
+        """Keep extending `validity`, and return when a stall has let it end."""
+        # One reading serves both the check and the extension, so that no stall fits between them.
+        while (now := self._replication.clock.monotonic()) <= validity.until:
+            validity.until = now + STALL_LIMIT
+            on_valid(validity.until)
             await asyncio.sleep(VALID_INTERVAL)
 
     async def _sweep(self) -> None:

@@ -288,6 +288,36 @@ async def test_a_resumed_owner_reads_nothing_old(cluster: TestCluster) -> None:
     assert clock.monotonic() - before < 5
 
 
+@cluster_test("simulated", size=2, partition_count=8, operation_timeout=20.0)
+async def test_an_owner_that_stalls_during_its_check_reads_nothing_old(
+    cluster: TestCluster,
+) -> None:
+    """The response to the check waits through the second stall, in which the owner is replaced."""
+    _, owner, holder = await _placed(cluster)
+    node = node_of(cluster, owner)
+    users = node.map("users")
+    cluster.link(holder, owner, latency=0.1)
+    await cluster.pause(owner)
+    await cluster.sleep(1.1)
+    await cluster.resume(owner)
+    await cluster.sleep(0.05)
+    assert (1, None) == (node.stats().readings["replication.stalls"], users.read_here(KEY, None))
+    await cluster.pause(owner)
+    await cluster.member(holder).map("users").set(KEY, 2)
+
+    async def read_in_each_iteration() -> set[object]:
+        seen = set()
+        for _ in range(30):
+            seen.add(users.read_here(KEY, None))
+            await asyncio.sleep(0)
+        return seen
+
+    await cluster.resume(owner)
+
+    assert 1 not in await run_on(cluster, owner, read_in_each_iteration)
+    assert 2 == await cluster.member(owner).map("users").get(KEY)
+
+
 @cluster_test("simulated", size=3, partition_count=8, operation_timeout=20.0)
 async def test_a_resumed_owner_waits_for_a_slow_answer(cluster: TestCluster) -> None:
     _, owner, holder = await _placed(cluster)
