@@ -94,10 +94,12 @@ class _WorkerStop:
         import ctypes  # noqa: PLC0415  # Only workers of uWSGI need it.
 
         self._uwsgi, self._leave = uwsgi, leave
-        library, address = ctypes.PyDLL(None), ctypes.c_void_p
-        self._handler_of = ctypes.PYFUNCTYPE(address, ctypes.c_int)(("PyOS_getsig", library))
+        python, address = ctypes.pythonapi, ctypes.c_void_p
+        # The package `pyuwsgi` is an extension module, whose symbols are not global.
+        library = ctypes.PyDLL(getattr(sys.modules.get("pyuwsgi"), "__file__", None))
+        self._handler_of = ctypes.PYFUNCTYPE(address, ctypes.c_int)(("PyOS_getsig", python))
         self._set_handler = ctypes.PYFUNCTYPE(address, ctypes.c_int, address)(
-            ("PyOS_setsig", library)
+            ("PyOS_setsig", python)
         )
         self._exit_at_once = ctypes.cast(library.end_me, address).value
         self._exit_after_requests = ctypes.cast(library.gracefully_kill, address).value

@@ -22,18 +22,18 @@ from tests.integration.waiting import eventually
 
 pytestmark = pytest.mark.processes
 
-RUN_UWSGI: Final = "import os, sys; sys.setdlopenflags(os.RTLD_NOW | os.RTLD_GLOBAL); import pyuwsgi; pyuwsgi.run()"
+RUN_UWSGI: Final = "import pyuwsgi; pyuwsgi.run()"
 URL: Final = "cluster://siblings/shop?partitions=16"
 APPLICATION: Final = f"""
-import ctypes, multiprocessing, os, pathlib, time, cache
+import ctypes, multiprocessing, os, pathlib, signal, time, cache, pyuwsgi, uwsgi
 
 shop = cache.SyncCache.open({URL!r}, directory=os.path.abspath("members"))
 
 def hold():
     shop.incr("n")
-    library, address = ctypes.PyDLL(None), ctypes.c_void_p
-    library.PyOS_getsig.restype = address
-    while library.PyOS_getsig(15) == ctypes.cast(library.end_me, address).value:
+    library, address = ctypes.PyDLL(pyuwsgi.__file__), ctypes.c_void_p
+    ctypes.pythonapi.PyOS_getsig.restype = address
+    while ctypes.pythonapi.PyOS_getsig(15) == ctypes.cast(library.end_me, address).value:
         time.sleep(0.02)  # For a moment after the import, the handlers are uWSGI's.
     pathlib.Path(f"held-{{os.getpid()}}").touch()
     while not os.path.exists("released"):
