@@ -137,13 +137,20 @@ class _WorkerStop:
             self._catch_signals()  # uWSGI has replaced the handlers after the import.
         _is_readable(self._reloaded, self._stopped)
         if not threading._SHUTTING_DOWN:  # type: ignore[attr-defined]  # It is private.
-            # A spare signal runs uWSGI's handler, so that repeats of the others stay without effect.
-            self._set_handler(signal.SIGUSR1, self._exit_after_requests)
-            os.kill(os.getpid(), signal.SIGUSR1)
+            self._stop_after_requests()
         _is_readable(self._stopped)
         time.sleep(REQUEST_TIMEOUT)
         if self._is_busy():
             self._leave_and_exit()
+
+    def _stop_after_requests(self) -> None:
+        # A spare signal runs uWSGI's handler, so that repeats of the others stay without effect.
+        self._set_handler(signal.SIGUSR1, self._exit_after_requests)
+        if self._uwsgi.cores > 1:  # The handler only tells the threads to stop.
+            os.kill(os.getpid(), signal.SIGUSR1)
+            return
+        # The handler calls `exit`. In another thread, the main thread's own `exit` would cut it short.
+        signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGUSR1)
 
     def _leave_and_exit(self) -> None:
         try:

@@ -53,11 +53,19 @@ def hold_child():
     pathlib.Path("forked").touch()
     time.sleep(90)
 
+def block():
+    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
+    os.kill(os.getpid(), signal.SIGHUP)
+    while not (signal.sigpending() or "Gracefully" in pathlib.Path("log").read_text()):
+        time.sleep(0.02)
+    return len(signal.sigpending())
+
 if os.environ["AT_IMPORT"]:
     {{"start": shop.start, "hold": hold}}[os.environ["AT_IMPORT"]]()
 
 def application(request, start_response):
     actions = {{"/hold": hold, "/incr": lambda: shop.incr("n"), "/fork": stop_a_child}}
+    actions["/block"] = block
     answer = actions[request["PATH_INFO"]]()
     start_response("200 OK", [])
     return [str(answer).encode()]
@@ -208,3 +216,11 @@ async def test_sigterm_ends_a_forked_child_and_not_its_worker(folder: Path) -> N
 
         assert (await server.get("/fork"), await server.get("/incr")) == (-signal.SIGTERM, 2)
         assert "Gracefully killing worker" not in (folder / "log").read_text()
+
+
+async def test_only_the_main_thread_ends_a_worker(folder: Path) -> None:
+    """The kernel picks another thread while the main one has a signal pending, as under systemd."""
+    async with serving(folder, "--master") as server:
+        await server.get("/incr")
+
+        assert await server.get("/block") == 1
