@@ -73,8 +73,10 @@ def call_at_worker_stop(uwsgi: ModuleType, leave: Callable[[], None]) -> None:
             "with `threads` above 1, uWSGI before 2.0.25 ends busy workers without `atexit`, so a reload"
             " would lose the entries; upgrade uWSGI, use more `processes` instead, or connect as a client"
         )
-    serves_requests = uwsgi.worker_id() or not uwsgi.masterpid()  # Mules always run `atexit`.
-    if serves_requests and uwsgi.has_threads and not _will_fork(uwsgi):
+    is_spooler = uwsgi.masterpid() and not (
+        uwsgi.worker_id() or uwsgi.mule_id()
+    )  # It gets SIGKILL.
+    if not is_spooler and uwsgi.has_threads and not _will_fork(uwsgi):
         _worker_stop(uwsgi, leave)
 
 
@@ -102,9 +104,11 @@ class _WorkerStop:
             ("PyOS_setsig", python)
         )
         self._exit_at_once = ctypes.cast(library.end_me, address).value
-        self._exit_after_requests = ctypes.cast(library.gracefully_kill, address).value
+        stop_handler = library.end_me if uwsgi.mule_id() else library.gracefully_kill
+        self._exit_after_requests = ctypes.cast(stop_handler, address).value
         (self._reloaded, reload), (self._stopped, stop) = os.pipe(), os.pipe()
-        self._pipes = {signal.SIGHUP: reload, signal.SIGINT: stop, signal.SIGTERM: stop}
+        self._pipes = dict.fromkeys([signal.SIGINT, signal.SIGQUIT, signal.SIGTERM], stop)
+        self._pipes[signal.SIGHUP] = reload
         is_serving = self._is_serving()
         self._catch_signals()
         watch(self, _WorkerStop._in_child)
@@ -116,7 +120,12 @@ class _WorkerStop:
         return self._handler_of(signal.SIGTERM) == self._exit_at_once or self._is_busy()
 
     def _is_busy(self) -> bool:
-        return bool(self._uwsgi.workers()[self._uwsgi.worker_id() - 1]["status"] == b"busy")
+        return self._status() == b"busy"
+
+    def _status(self) -> bytes:
+        if self._uwsgi.mule_id():  # A mule runs `atexit` whatever it does.
+            return b"idle"
+        return bytes(self._uwsgi.workers()[self._uwsgi.worker_id() - 1]["status"])
 
     def _catch_signals(self) -> None:
         for number, pipe in self._pipes.items():
@@ -146,7 +155,9 @@ class _WorkerStop:
     def _stop_after_requests(self) -> None:
         # A spare signal runs uWSGI's handler, so that repeats of the others stay without effect.
         self._set_handler(signal.SIGUSR1, self._exit_after_requests)
-        if self._uwsgi.cores > 1:  # The handler only tells the threads to stop.
+        if (
+            self._uwsgi.cores > 1 and not self._uwsgi.mule_id()
+        ):  # The handler only tells the threads to stop.
             os.kill(os.getpid(), signal.SIGUSR1)
             return
         # The handler calls `exit`. In another thread, the main thread's own `exit` would cut it short.

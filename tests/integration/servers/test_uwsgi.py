@@ -173,14 +173,17 @@ async def test_a_stop_during_endless_requests_keeps_the_entries(
         assert [None] * workers == await asyncio.gather(*requests)
 
 
-async def test_repeated_signals_do_not_interrupt_the_dump(folder: Path) -> None:
+@pytest.mark.parametrize("member", ["worker", "mule"])
+async def test_repeated_signals_do_not_interrupt_the_dump(member: str, folder: Path) -> None:
     """Ctrl-C and systemd signal all processes, and the master then signals its workers again."""
-    async with serving(folder, "--master --die-on-term") as server:
-        await server.get("/incr")
+    (folder / "mule.py").write_text("import app; app.hold()")
+    mule = "--mule=mule.py" if member == "mule" else ""
+    async with serving(folder, f"--master --die-on-term {mule}") as server:
+        await (server.until_held(1) if mule else server.get("/incr"))
 
         async def has_ended() -> bool:
             with suppress(ProcessLookupError):
-                for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
+                for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT):
                     os.killpg(server.process.pid, number)
             return server.process.returncode is not None
 
