@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import faulthandler
 import functools
+import math
 import os
 import select
 import signal
@@ -24,8 +25,8 @@ from cache.forks import watch
 REQUEST_TIMEOUT: Final = 2.0
 """Seconds for which requests may continue after SIGINT or SIGTERM, before the member leaves."""
 
-IMPORT_CHECK_INTERVAL: Final = 0.01
-"""Seconds between checks whether the worker has imported the application and set its signal handlers."""
+CHECK_INTERVAL: Final = 0.01
+"""Seconds between checks whether the worker has imported the application, or has finished a timer's job."""
 
 OPTIONS_WITHOUT_ATEXIT: Final = (
     *("skip-atexit", "skip-atexit-teardown"),
@@ -120,7 +121,7 @@ class _WorkerStop:
         return self._handler_of(signal.SIGTERM) == self._exit_at_once or self._is_busy()
 
     def _is_busy(self) -> bool:
-        return self._status() == b"busy"
+        return self._status().startswith((b"busy", b"sig"))
 
     def _status(self) -> bytes:
         if self._uwsgi.mule_id():  # A mule runs `atexit` whatever it does.
@@ -141,7 +142,7 @@ class _WorkerStop:
     def _run(self, was_serving: bool) -> None:
         if not was_serving:
             while not self._is_serving():
-                if _is_readable(self._stopped, timeout=IMPORT_CHECK_INTERVAL):
+                if _is_readable(self._stopped, timeout=CHECK_INTERVAL):
                     self._leave_and_exit()
             self._catch_signals()  # uWSGI has replaced the handlers after the import.
         _is_readable(self._reloaded, self._stopped)
@@ -160,6 +161,14 @@ class _WorkerStop:
         ):  # The handler only tells the threads to stop.
             os.kill(os.getpid(), signal.SIGUSR1)
             return
+        # The handler would exit within a timer or cron job, and uWSGI would skip `atexit`.
+        deadline = math.inf
+        while self._status().startswith(b"sig"):
+            if _is_readable(self._stopped, timeout=0):
+                deadline = min(deadline, time.monotonic() + REQUEST_TIMEOUT)
+            if time.monotonic() >= deadline:
+                self._leave_and_exit()
+            time.sleep(CHECK_INTERVAL)
         # The handler calls `exit`. In another thread, the main thread's own `exit` would cut it short.
         signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGUSR1)
 

@@ -60,12 +60,18 @@ def block():
         time.sleep(0.02)
     return len(signal.sigpending())
 
+def job():
+    uwsgi.register_signal(17, "worker", lambda _: hold())
+    uwsgi.signal(17)
+    return 0
+
 if os.environ["AT_IMPORT"]:
     {{"start": shop.start, "hold": hold}}[os.environ["AT_IMPORT"]]()
 
 def application(request, start_response):
     actions = {{"/hold": hold, "/incr": lambda: shop.incr("n"), "/fork": stop_a_child}}
     actions["/block"] = block
+    actions["/job"] = job
     answer = actions[request["PATH_INFO"]]()
     start_response("200 OK", [])
     return [str(answer).encode()]
@@ -227,3 +233,13 @@ async def test_only_the_main_thread_ends_a_worker(folder: Path) -> None:
         await server.get("/incr")
 
         assert await server.get("/block") == 1
+
+
+async def test_a_stop_during_the_job_of_a_timer_keeps_the_entries(folder: Path) -> None:
+    async with serving(folder, "--master") as server:
+        await server.get("/job")
+        await server.until_held(1)
+
+        server.process.send_signal(signal.SIGINT)
+
+        assert await server.count_after_exit() == 1
