@@ -98,6 +98,15 @@ class _WorkerStop:
 
         self._uwsgi, self._leave = uwsgi, leave
         python, address = ctypes.pythonapi, ctypes.c_void_p
+        current, main = (
+            ctypes.PYFUNCTYPE(address)((f"PyInterpreterState_{name}", python))()
+            for name in ("Get", "Main")
+        )
+        if current != main:
+            raise ConfigError(
+                "uWSGI runs this application in a subinterpreter without `atexit`, so a reload would lose"
+                " the entries; set `single-interpreter`, or connect as a client"
+            )
         # The package `pyuwsgi` is an extension module, whose symbols are not global.
         library = ctypes.PyDLL(getattr(sys.modules.get("pyuwsgi"), "__file__", None))
         self._handler_of = ctypes.PYFUNCTYPE(address, ctypes.c_int)(("PyOS_getsig", python))

@@ -243,3 +243,10 @@ async def test_a_stop_during_the_job_of_a_timer_keeps_the_entries(folder: Path) 
         server.process.send_signal(signal.SIGINT)
 
         assert await server.count_after_exit() == 1
+
+
+async def test_a_member_rejects_a_subinterpreter(folder: Path) -> None:
+    """uWSGI gives each further application one, and never runs its `atexit`."""
+    (folder / "second.py").write_text(f"import cache; cache.SyncCache.open({URL!r})")
+    async with serving(folder, "--master --lazy-apps --mount /second=second.py") as server:
+        await server.until_logged("set `single-interpreter`")
