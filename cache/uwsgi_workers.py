@@ -119,7 +119,13 @@ class _WorkerStop:
         (self._reloaded, reload), (self._stopped, stop) = os.pipe(), os.pipe()
         self._pipes = dict.fromkeys([signal.SIGINT, signal.SIGQUIT, signal.SIGTERM], stop)
         self._pipes[signal.SIGHUP] = reload
-        is_serving = self._is_serving()
+        for number in list(self._pipes) if uwsgi.mule_id() else ():
+            if (
+                callable(signal.getsignal(number))
+                and self._handler_of(number) != self._exit_at_once
+            ):
+                del self._pipes[number]  # A mule's script can run handlers of its own.
+        is_serving = uwsgi.mule_id() or self._is_serving()
         self._catch_signals()
         watch(self, _WorkerStop._in_child)
         threading.Thread(

@@ -250,3 +250,14 @@ async def test_a_member_rejects_a_subinterpreter(folder: Path) -> None:
     (folder / "second.py").write_text(f"import cache; cache.SyncCache.open({URL!r})")
     async with serving(folder, "--master --lazy-apps --mount /second=second.py") as server:
         await server.until_logged("set `single-interpreter`")
+
+
+async def test_a_mule_keeps_its_own_signal_handler(folder: Path) -> None:
+    script = "import signal; signal.signal(15, lambda *_: print('mine', flush=True)); import app; app.hold()"
+    (folder / "mule.py").write_text(script)
+    async with serving(folder, "--master --mule=mule.py") as server:
+        await server.until_held(1)
+
+        os.kill(server.held_workers()[0], signal.SIGTERM)
+
+        await server.until_logged("mine\n")
