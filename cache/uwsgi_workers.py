@@ -114,8 +114,7 @@ class _WorkerStop:
             ("PyOS_setsig", python)
         )
         self._exit_at_once = ctypes.cast(library.end_me, address).value
-        stop_handler = library.end_me if uwsgi.mule_id() else library.gracefully_kill
-        self._exit_after_requests = ctypes.cast(stop_handler, address).value
+        self._exit_after_requests = ctypes.cast(library.gracefully_kill, address).value
         (self._reloaded, reload), (self._stopped, stop) = os.pipe(), os.pipe()
         self._pipes = dict.fromkeys([signal.SIGINT, signal.SIGQUIT, signal.SIGTERM], stop)
         self._pipes[signal.SIGHUP] = reload
@@ -139,8 +138,6 @@ class _WorkerStop:
         return self._status().startswith((b"busy", b"sig"))
 
     def _status(self) -> bytes:
-        if self._uwsgi.mule_id():  # A mule runs `atexit` whatever it does.
-            return b"idle"
         return bytes(self._uwsgi.workers()[self._uwsgi.worker_id() - 1]["status"])
 
     def _catch_signals(self) -> None:
@@ -161,6 +158,8 @@ class _WorkerStop:
                     self._leave_and_exit()
             self._catch_signals()  # uWSGI has replaced the handlers after the import.
         _is_readable(self._reloaded, self._stopped)
+        if self._uwsgi.mule_id():  # uWSGI's handler would exit amid its script, which can deadlock.
+            self._leave_and_exit()
         if not threading._SHUTTING_DOWN:  # type: ignore[attr-defined]  # It is private.
             self._stop_after_requests()
         _is_readable(self._stopped)
@@ -171,9 +170,7 @@ class _WorkerStop:
     def _stop_after_requests(self) -> None:
         # A spare signal runs uWSGI's handler, so that repeats of the others stay without effect.
         self._set_handler(signal.SIGUSR1, self._exit_after_requests)
-        if (
-            self._uwsgi.cores > 1 and not self._uwsgi.mule_id()
-        ):  # The handler only tells the threads to stop.
+        if self._uwsgi.cores > 1:  # The handler only tells the threads to stop.
             os.kill(os.getpid(), signal.SIGUSR1)
             return
         # The handler would exit within a timer or cron job, and uWSGI would skip `atexit`.
