@@ -74,9 +74,8 @@ def call_at_worker_stop(uwsgi: ModuleType, leave: Callable[[], None]) -> None:
             "with `threads` above 1, uWSGI before 2.0.25 ends busy workers without `atexit`, so a reload"
             " would lose the entries; upgrade uWSGI, use more `processes` instead, or connect as a client"
         )
-    is_spooler = uwsgi.masterpid() and not (
-        uwsgi.worker_id() or uwsgi.mule_id()
-    )  # It gets SIGKILL.
+    # No handler helps a spooler, because the master stops it with SIGKILL.
+    is_spooler = uwsgi.masterpid() and not (uwsgi.worker_id() or uwsgi.mule_id())
     if not is_spooler and uwsgi.has_threads and not _will_fork(uwsgi):
         _worker_stop(uwsgi, leave)
 
@@ -148,7 +147,8 @@ class _WorkerStop:
 
     def _in_child(self) -> None:
         for number in self._pipes:  # A signal to the child must not stop its parent.
-            if faulthandler.unregister(number):
+            was_caught: object = faulthandler.unregister(number)  # type: ignore[func-returns-value]  # The stub is wrong.
+            if was_caught:
                 signal.signal(number, signal.SIG_DFL)
 
     def _run(self, was_serving: bool) -> None:
