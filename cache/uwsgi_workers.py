@@ -147,9 +147,9 @@ class _WorkerStop:
 
     def _in_child(self) -> None:
         for number in self._pipes:  # A signal to the child must not stop its parent.
-            was_caught: object = faulthandler.unregister(number)  # type: ignore[func-returns-value]  # The stub is wrong.
-            if was_caught:
-                signal.signal(number, signal.SIG_DFL)
+            faulthandler.unregister(number)
+            signal.signal(number, signal.SIG_DFL)
+        self._pipes.clear()  # The child's own children keep its handlers.
 
     def _run(self, was_serving: bool) -> None:
         if not was_serving:
