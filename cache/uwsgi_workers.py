@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import faulthandler
 import functools
-import math
 import os
+import re
 import select
 import signal
 import sys
@@ -24,6 +24,9 @@ from cache.forks import watch
 
 REQUEST_TIMEOUT: Final = 2.0
 """Seconds for which requests may continue after SIGINT or SIGTERM, before the member leaves."""
+
+DEFAULT_MERCY: Final = 60
+"""Seconds after which uWSGI kills a worker that it has asked to stop, without `worker-reload-mercy`."""
 
 CHECK_INTERVAL: Final = 0.01
 """Seconds between checks whether the worker has imported the application, or has finished a timer's job."""
@@ -83,6 +86,14 @@ def call_at_worker_stop(uwsgi: ModuleType, leave: Callable[[], None]) -> None:
 def _will_fork(uwsgi: ModuleType) -> bool:
     master = uwsgi.masterpid()
     return bool(master == os.getpid() or not (master or uwsgi.worker_id() or uwsgi.numproc == 1))
+
+
+def _mercy(uwsgi: ModuleType) -> int:
+    value = uwsgi.opt.get("worker-reload-mercy", b"")
+    digits = re.match(
+        rb"\d+", value[-1] if isinstance(value, list) else value
+    )  # The last one counts.
+    return int(digits[0]) if digits else DEFAULT_MERCY
 
 
 class _WorkerStop:
@@ -160,21 +171,22 @@ class _WorkerStop:
         _is_readable(self._reloaded, self._stopped)
         if self._uwsgi.mule_id():  # uWSGI's handler would exit amid its script, which can deadlock.
             self._leave_and_exit()
+        # The other workers hand their entries to a busy one, so its kill would lose them all.
+        deadline = time.monotonic() + _mercy(self._uwsgi) / 2
         if not threading._SHUTTING_DOWN:  # type: ignore[attr-defined]  # It is private.
-            self._stop_after_requests()
-        _is_readable(self._stopped)
-        time.sleep(REQUEST_TIMEOUT)
+            self._stop_after_requests(deadline)
+        if _is_readable(self._stopped, timeout=max(0, deadline - time.monotonic())):
+            time.sleep(REQUEST_TIMEOUT)
         if self._is_busy():
             self._leave_and_exit()
 
-    def _stop_after_requests(self) -> None:
+    def _stop_after_requests(self, deadline: float) -> None:
         # A spare signal runs uWSGI's handler, so that repeats of the others stay without effect.
         self._set_handler(signal.SIGUSR1, self._exit_after_requests)
         if self._uwsgi.cores > 1:  # The handler only tells the threads to stop.
             os.kill(os.getpid(), signal.SIGUSR1)
             return
         # The handler would exit within a timer or cron job, and uWSGI would skip `atexit`.
-        deadline = math.inf
         while self._status().startswith(b"sig"):
             if _is_readable(self._stopped, timeout=0):
                 deadline = min(deadline, time.monotonic() + REQUEST_TIMEOUT)

@@ -219,6 +219,20 @@ async def test_a_reload_lets_a_request_finish_and_keeps_the_entries(folder: Path
         assert (await request, await server.get("/incr")) == (2, 3)
 
 
+@pytest.mark.parametrize("path", ["/hold", "/job"], ids=["request", "job of a timer"])
+async def test_a_member_leaves_before_the_mercy_of_a_reload_ends(path: str, folder: Path) -> None:
+    """The master is not told, so it kills no worker that a loaded machine delays."""
+    async with serving(folder, "--master --worker-reload-mercy 1") as server:
+        request = asyncio.create_task(server.get(path))
+        await server.until_held(1)
+
+        os.kill(server.held_workers()[0], signal.SIGHUP)
+        await server.until_logged("Respawned uWSGI worker 1")
+        await request
+
+        assert await server.get("/incr") == 2
+
+
 async def test_sigterm_ends_a_forked_child_and_not_its_worker(folder: Path) -> None:
     async with serving(folder, "--master") as server:
         await server.get("/incr")
