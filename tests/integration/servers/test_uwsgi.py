@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import shlex
 import signal
 import socket
 import sys
@@ -134,7 +135,15 @@ async def serving(folder: Path, options: str, *, at_import: str = "") -> AsyncIt
     with socket.create_server(("127.0.0.1", 0)) as listener, (folder / "log").open("wb") as log:
         base = f"http://127.0.0.1:{listener.getsockname()[1]}"
         process = await asyncio.create_subprocess_exec(
-            *(sys.executable, "-c", RUN_UWSGI, "--module", "app", "--need-app", *options.split()),
+            *(
+                sys.executable,
+                "-c",
+                RUN_UWSGI,
+                "--module",
+                "app",
+                "--need-app",
+                *shlex.split(options),
+            ),
             *("--http-socket", f"fd://{listener.fileno()}"),
             cwd=folder,
             env={**os.environ, "AT_IMPORT": at_import},
@@ -205,6 +214,21 @@ async def test_a_stop_during_the_import_keeps_the_entries(folder: Path) -> None:
         server.process.send_signal(signal.SIGINT)
 
         assert await server.count_after_exit() == 1
+
+
+async def test_the_documented_hook_ends_a_worker_that_has_not_opened_the_cache(
+    folder: Path,
+) -> None:
+    """Without it, the worker misses a reload, takes the entries, and is killed after the mercy."""
+    script = "import os, time; open(f'held-{os.getpid()}', 'w').close(); time.sleep(900)"
+    (folder / "app.py").write_text(script)
+    hook = "--hook-post-fork 'unix_signal:1 _exit'"
+    async with serving(folder, f"--master --lazy-apps {hook}") as server:
+        await server.until_held(1)
+
+        os.kill(server.held_workers()[0], signal.SIGHUP)
+
+        await server.until_logged("Respawned uWSGI worker 1")
 
 
 async def test_a_reload_lets_a_request_finish_and_keeps_the_entries(folder: Path) -> None:
