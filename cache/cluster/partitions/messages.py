@@ -53,7 +53,10 @@ class PushTable(WireMessage, frozen=True, tag=30):
 
 
 class FetchTable(WireMessage, frozen=True, tag=31):
-    """Requests the peer's current table. Answered by `TableAnswer` with `table` set."""
+    """Requests the peer's current table. Answered by `TableAnswer` with `table` set.
+
+    `accepted` is False if the peer has stalled and has not checked its table since.
+    """
 
 
 class TableAnswer(WireMessage, frozen=True, tag=32):

@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from typing import Final, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 from cache.asyncio_cleanup import shielded, time_limit
 from cache.cluster.config import ClusterConfig
@@ -73,6 +73,14 @@ TableListener = Callable[[Table, Table], None]
 Releaser = Callable[[list[int]], Awaitable[list[int]]]
 
 
+class _Fetched(NamedTuple):
+    """The response of a member to `FetchTable`."""
+
+    member: Member
+    table: Table
+    is_stalled: bool
+
+
 class PartitionService:
     """Holds the current partition table. On the coordinator, it also publishes the next one."""
 
@@ -101,6 +109,8 @@ class PartitionService:
         """Partitions whose last replicas the latest table has given up."""
         self.expects_dumps = False
         """Whether this member starts or leaves with dumps. Only the start can tell then what was lost."""
+        self.is_stalled: Callable[[], bool] = lambda: False
+        """Returns whether this member has stalled and has not checked its table since."""
         self._listeners: list[TableListener] = []
         self._releaser: Releaser | None = None
         self._wake = asyncio.Event()
@@ -242,7 +252,7 @@ class PartitionService:
         return any(member.id in removed for member in self._membership.members())
 
     def _on_fetch(self, message: FetchTable, peer: Peer) -> Reply:
-        return TableAnswer(accepted=True, id=self._table_id(), table=self.table.to_record())
+        return TableAnswer(not self.is_stalled(), self._table_id(), self.table.to_record())
 
     def _on_caught_up(self, message: CaughtUp, peer: Peer) -> Reply:
         pairs = [
@@ -358,10 +368,10 @@ class PartitionService:
         member = self._membership.member(self.coordinator_id())
         if member is None or member.id == self._me:
             return
-        table = await self._fetch(member)
-        if table is not None and table.id != self.table.id:
-            if table.descends_from(self.table.id):
-                self._adopt(table)
+        fetched = await self._fetch(member)
+        if fetched is not None and fetched.table.id != self.table.id:
+            if fetched.table.descends_from(self.table.id):
+                self._adopt(fetched.table)
 
     async def confirm(self, timeout: float) -> bool:
         """Check with the coordinator that this table is current, and adopt a newer one.
@@ -386,13 +396,14 @@ class PartitionService:
             return False
         return self.table.id.coordinator == member.id and self.table.id.version >= answer.id.version
 
-    async def _fetch(self, member: Member, timeout: float = CALL_TIMEOUT) -> Table | None:
+    async def _fetch(self, member: Member, timeout: float = CALL_TIMEOUT) -> _Fetched | None:
         try:
             answer = await self._rpc.call(member.address, FetchTable(), timeout=timeout)
             assert isinstance(answer, TableAnswer)
             if answer.table is None:
                 return None
-            return Table.from_record(answer.table, self._config.partition_count)
+            table = Table.from_record(answer.table, self._config.partition_count)
+            return _Fetched(member, table, is_stalled=not answer.accepted)
         except CacheError as error:
             logger.debug("partitions.fetch_failed member=%s error=%s", member.id, error)
             return None
@@ -400,27 +411,33 @@ class PartitionService:
     async def revalidate(self) -> None:
         """Fetch the table of every member, after this member has stalled.
 
-        Waits until one member has responded or all count as dead, because a missing response proves nothing.
+        Waits until all others have responded or count as dead, because a missing response proves nothing. The
+        member that would coordinate without this one suffices, unless it has stalled, too. Any other member
+        may have missed the same tables, so it suffices only after `operation_timeout`.
         """
-        timeout = CALL_TIMEOUT
+        timeout, now = CALL_TIMEOUT, asyncio.get_running_loop().time
+        patient_until = now() + self._config.operation_timeout
         while others := [one for one in self._membership.members() if one.id != self._me]:
-            if tables := await self._fetch_all(others, timeout):
-                self._take_in(tables, mine=0)
+            fetched, coordinator = await self._fetch_all(others, timeout), elect(others)
+            self._take_in(fetched, mine=0)
+            is_confirmed = any(one.member is coordinator and not one.is_stalled for one in fetched)
+            if is_confirmed or len(fetched) == len(others) or (fetched and now() >= patient_until):
                 return
-            timeout = self._config.operation_timeout
+            timeout = CALL_TIMEOUT if fetched else self._config.operation_timeout
             await asyncio.sleep(RETRY_INTERVAL)
 
     async def _fetch_all(
         self, members: Iterable[Member], timeout: float = CALL_TIMEOUT
-    ) -> list[Table]:
+    ) -> list[_Fetched]:
         fetched = await asyncio.gather(*(self._fetch(member, timeout) for member in members))
-        return [table for table in fetched if table is not None]
+        return [one for one in fetched if one is not None]
 
-    def _take_in(self, tables: Sequence[Table], *, mine: int) -> None:
+    def _take_in(self, fetched: Sequence[_Fetched], *, mine: int) -> None:
         """Absorb the tables of other members. Between two branches, prefer the one that more members use.
 
         `mine` is the weight of this member's own vote, which is 0 after a stall.
         """
+        tables = [one.table for one in fetched]
         like_mine = [table for table in tables if table.descends_from(self.table.id)]
         forks = [table for table in tables if self._is_fork(table)]
         for table in (*like_mine, *forks):
@@ -498,11 +515,11 @@ class PartitionService:
         """Fetch the tables of the members that this one has not queried since it became coordinator."""
         others = [member for member in members if member.id != self._me]
         unseen = [member for member in others if member.id not in self._seen]
-        tables = await self._fetch_all(unseen)
-        if any(self._is_fork(table) for table in tables) and len(unseen) < len(others):
-            tables = await self._fetch_all(others)
+        fetched = await self._fetch_all(unseen)
+        if any(self._is_fork(one.table) for one in fetched) and len(unseen) < len(others):
+            fetched = await self._fetch_all(others)
         self._seen.update(dict.fromkeys(member.id for member in unseen))
-        self._take_in(tables, mine=1)
+        self._take_in(fetched, mine=1)
         live = {member.id: None for member in members}
         for gone in [member for member in self._seen if member not in live]:
             del self._seen[gone]

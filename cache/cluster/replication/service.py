@@ -114,6 +114,7 @@ class ReplicationService:
         self._absurd = metrics.counter("replication.absurd_versions")
         self._register_gauges(metrics)
         partitions.subscribe(self._on_table)
+        partitions.is_stalled = lambda: self.stalled
 
     def on_table(self, hook: Callable[[Table, Table], None]) -> None:
         """Call `hook(old, new)` after this service followed a new table."""

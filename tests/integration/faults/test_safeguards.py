@@ -20,6 +20,7 @@ from cache.cluster.wire.messages import CODE_INDETERMINATE, NEVER
 from cache.codec import encode_key, encode_value
 from cache.errors import IndeterminateError, NotOwnerError
 from cache.testing import TestCluster, cluster_test
+from cache.testing.running import run_cluster
 from tests.integration.inside import forbid_tunnels, node_of, run_on
 
 KEY = "ada"
@@ -316,6 +317,74 @@ async def test_an_owner_that_stalls_during_its_check_reads_nothing_old(
 
     assert 1 not in await run_on(cluster, owner, read_in_each_iteration)
     assert 2 == await cluster.member(owner).map("users").get(KEY)
+
+
+async def _key_of(cluster: TestCluster, owner: int, backup: int) -> int:
+    """Store 1 under a key that these two members hold, and return the key."""
+    node = node_of(cluster, owner)
+    users, rows = node.map("users"), node.partition_table().rows
+    holders = (node.id, cluster.member(backup).id)
+    key = next(key for key in range(999) if rows[users.partition_of(key)].replicas == holders)
+    await cluster.member(owner).map("users").set(key, 1)
+    return key
+
+
+@pytest.mark.sim
+@pytest.mark.parametrize(("owner", "other", "successor"), [(1, 2, 0), (0, 1, 2)])
+def test_owners_that_resume_together_read_nothing_old(
+    owner: int, other: int, successor: int
+) -> None:
+    """Only the successor has the current table, and it stalls while the two check theirs."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        key = await _key_of(cluster, owner, successor)
+        await cluster.pause(owner)
+        await cluster.pause(other)
+        await cluster.member(successor).map("users").set(key, 2)
+        await cluster.pause(successor)
+        for index in (other, owner):
+            await cluster.resume(index)
+            await cluster.sleep(0.01)
+        await cluster.sleep(1.4)
+
+        assert node_of(cluster, owner).map("users").read_here(key, None) is None
+        await cluster.resume(successor)
+        assert 2 == await cluster.member(owner).map("users").get(key)
+
+    run_cluster(scenario, partition_count=16, replica_count=2, operation_timeout=20.0)
+
+
+@cluster_test("simulated", size=3, partition_count=16, replica_count=2)
+async def test_a_resumed_owner_needs_only_the_coordinator(cluster: TestCluster) -> None:
+    key = await _key_of(cluster, 1, 0)
+    await cluster.pause(1)
+    await cluster.sleep(1.1)
+    await cluster.pause(2)
+
+    await cluster.resume(1)
+    await cluster.sleep(1.1)
+
+    assert 1 == node_of(cluster, 1).map("users").read_here(key, None)
+    await cluster.resume(2)
+
+
+@cluster_test("simulated", size=3, partition_count=16, replica_count=2, operation_timeout=3.0)
+async def test_a_resumed_owner_waits_a_limited_time_for_the_coordinator(
+    cluster: TestCluster,
+) -> None:
+    """The coordinator never counts as dead, because the third member relays the probes."""
+    key, users = await _key_of(cluster, 1, 2), node_of(cluster, 1).map("users")
+    forbid_tunnels(cluster)
+    await cluster.pause(1)
+    await cluster.sleep(1.1)
+    cluster.cut(1, 0)
+
+    await cluster.resume(1)
+
+    for expected in (None, 1):
+        await cluster.sleep(2.5)
+        assert expected == users.read_here(key, None)
+    cluster.heal()
 
 
 @cluster_test("simulated", size=3, partition_count=8, operation_timeout=20.0)
