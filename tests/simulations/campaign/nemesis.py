@@ -407,7 +407,12 @@ class Nemesis:
         self._dividing -= 1
         deadline = self.cluster.now() + WHOLE_TIMEOUT
         while not self._dividing and self.cluster.now() < deadline:
-            if not self._paused and await is_settled(self.cluster.members):
+            members = self.cluster.members
+            if (
+                not self._paused
+                and not await _is_any_suspect(members)
+                and await is_settled(members)
+            ):
                 self.close_division()
                 return
             await self.cluster.sleep(POLL_INTERVAL)
@@ -423,6 +428,15 @@ class Nemesis:
 def _both_ways(one: list[int], other: list[int]) -> list[Cut]:
     pairs = list(itertools.product(one, other))
     return pairs + [(b, a) for a, b in pairs]
+
+
+async def _is_any_suspect(members: list[MemberHandle]) -> bool:
+    """Return whether a suspicion is open. One from a split can still end in a death after the split."""
+    try:
+        views = [await member.inspect("members") for member in members]
+    except (CacheError, ProcessKilledError):
+        return True
+    return any(seen["state"] == "suspect" for view in views for seen in view)
 
 
 async def is_settled(members: list[MemberHandle]) -> bool:
