@@ -76,7 +76,6 @@ Releaser = Callable[[list[int]], Awaitable[list[int]]]
 class _Fetched(NamedTuple):
     """The response of a member to `FetchTable`."""
 
-    member: Member
     table: Table
     is_stalled: bool
 
@@ -403,7 +402,7 @@ class PartitionService:
             if answer.table is None:
                 return None
             table = Table.from_record(answer.table, self._config.partition_count)
-            return _Fetched(member, table, is_stalled=not answer.accepted)
+            return _Fetched(table, is_stalled=not answer.accepted)
         except CacheError as error:
             logger.debug("partitions.fetch_failed member=%s error=%s", member.id, error)
             return None
@@ -414,17 +413,34 @@ class PartitionService:
         Waits until all others have responded or count as dead, because a missing response proves nothing. The
         member that would coordinate without this one suffices, unless it has stalled, too. Any other member
         may have missed the same tables, so it suffices only after `operation_timeout`.
+
+        No request waits for another, and each response counts until the end. Members that stall in turns would
+        otherwise wait for each other whenever they run, and never serve.
         """
-        timeout, now = CALL_TIMEOUT, asyncio.get_running_loop().time
-        patient_until = now() + self._config.operation_timeout
+        patience, now = self._config.operation_timeout, asyncio.get_running_loop().time
+        patient_until = now() + patience
+        fetched: dict[MemberId, _Fetched] = {}
+        asking: dict[MemberId, asyncio.Task[None]] = {}
+
+        async def ask(member: Member, timeout: float) -> None:
+            if (one := await self._fetch(member, timeout)) is not None:
+                fetched[member.id] = one
+
+        def vouches(member: Member | None) -> bool:
+            return member is not None and member.id in fetched and not fetched[member.id].is_stalled
+
         while others := [one for one in self._membership.members() if one.id != self._me]:
-            fetched, coordinator = await self._fetch_all(others, timeout), elect(others)
-            self._take_in(fetched, mine=0)
-            is_confirmed = any(one.member is coordinator and not one.is_stalled for one in fetched)
-            if is_confirmed or len(fetched) == len(others) or (fetched and now() >= patient_until):
-                return
-            timeout = CALL_TIMEOUT if fetched else self._config.operation_timeout
+            for member in others:
+                last = asking.get(member.id)
+                if last is None or (last.done() and not vouches(member)):
+                    timeout = CALL_TIMEOUT if last is None or fetched else patience
+                    asking[member.id] = self._scope.spawn(ask(member, timeout), name="fetch_table")
+            await asyncio.wait(asking.values(), timeout=RETRY_INTERVAL)
+            is_complete = all(member.id in fetched for member in others)
+            if is_complete or vouches(elect(others)) or (fetched and now() >= patient_until):
+                break
             await asyncio.sleep(RETRY_INTERVAL)
+        self._take_in(list(fetched.values()), mine=0)
 
     async def _fetch_all(
         self, members: Iterable[Member], timeout: float = CALL_TIMEOUT

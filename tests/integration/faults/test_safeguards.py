@@ -354,6 +354,28 @@ def test_owners_that_resume_together_read_nothing_old(
     run_cluster(scenario, partition_count=16, replica_count=2, operation_timeout=20.0)
 
 
+@pytest.mark.sim
+@pytest.mark.parametrize(("stalling", "running"), [((1, 2), 0.8), ((0, 1, 2), 2.0)])
+def test_members_that_stall_in_turns_serve_in_between(
+    stalling: tuple[int, ...], running: float
+) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        stall = 1.2
+
+        async def take_turns(place: int, index: int) -> None:
+            await cluster.sleep(place * (stall + running) / len(stalling))
+            for _ in range(2):
+                await cluster.pause(index)
+                await cluster.sleep(stall)
+                await cluster.resume(index)
+                await cluster.sleep(running)
+                assert not node_of(cluster, index)._services.replication.stalled
+
+        await asyncio.gather(*map(take_turns, range(len(stalling)), stalling))
+
+    run_cluster(scenario, size=4, partition_count=8)
+
+
 @cluster_test("simulated", size=3, partition_count=16, replica_count=2)
 async def test_a_resumed_owner_needs_only_the_coordinator(cluster: TestCluster) -> None:
     key = await _key_of(cluster, 1, 0)
