@@ -30,7 +30,7 @@ RESILIENCE_MUTATIONS: Final = (
     ),
     Mutation(
         "resilience: a resumed owner serves although no member has responded",
-        "PartitionService.revalidate",
+        "PartitionService._check_with_members",
         before("sleep", "return"),
         "tests/integration/faults/test_safeguards.py::test_a_resumed_owner_waits_for_a_slow_answer",
     ),

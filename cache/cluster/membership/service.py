@@ -347,6 +347,11 @@ class MembershipService:
         await asyncio.gather(*map(self._exchange, addresses))
         self._driver.flush()
 
+    async def search(self, addresses: Sequence[Address]) -> None:
+        """Exchange member lists with the discovery's current peers, and with the nodes at `addresses`."""
+        peers = dict.fromkeys((*await self._finder.find(), *addresses))
+        await self.meet([peer for peer in peers if peer != self.local().address])
+
     async def _refuse_to_clone(self, answers: Sequence[PushPull]) -> None:
         """Raise `StorageMismatchError` if a member with the same Raft logs responds.
 

@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
 from typing import Final, NamedTuple, TypeVar
 
 from cache.asyncio_cleanup import shielded, time_limit
@@ -51,6 +52,9 @@ CALL_TIMEOUT: Final = 1.0
 
 RETRY_INTERVAL: Final = 0.1
 """Seconds between two attempts to reach a member that did not respond."""
+
+SEARCH_TIMEOUT: Final = 3.0
+"""Seconds after a stall until which a member that is left alone waits for members that it does not know."""
 
 QUORUM_WARNING_INTERVAL: Final = 10.0
 """Seconds between two warnings of a start that waits for the member quorum."""
@@ -408,14 +412,28 @@ class PartitionService:
             return None
 
     async def revalidate(self) -> None:
-        """Fetch the table of every member, after this member has stalled.
+        """Bring the table up to date, after this member has stalled.
+
+        If all members that it knew are gone, others may have replaced them during the stall.
+        """
+        now = asyncio.get_running_loop().time
+        search_until, known = now() + SEARCH_TIMEOUT, self._membership.other_addresses()
+        await self._check_with_members()
+        if known and not self._membership.other_addresses():
+            with suppress(TimeoutError):
+                async with time_limit(search_until - now()):
+                    await self._membership.search(known)
+            await self._check_with_members()
+
+    async def _check_with_members(self) -> None:
+        """Fetch the table of every member.
 
         Waits until all others have responded or count as dead, because a missing response proves nothing. The
         member that would coordinate without this one suffices, unless it has stalled, too. Any other member
         may have missed the same tables, so it suffices only after `operation_timeout`.
 
-        No request waits for another, and each response counts until the end. Members that stall in turns would
-        otherwise wait for each other whenever they run, and never serve.
+        No request waits for another, and each response counts until the end. Members that stall in turns
+        would otherwise wait for each other whenever they run, and never serve.
         """
         patience, now = self._config.operation_timeout, asyncio.get_running_loop().time
         patient_until = now() + patience
@@ -508,6 +526,10 @@ class PartitionService:
         await self._collect(members)
         members = self._membership.members()
         if self.coordinator_id() != self._me or self._is_minority(members):
+            return
+        if len(members) == 1 and self.is_stalled():  # It may still find others; see `revalidate`.
+            await asyncio.sleep(RETRY_INTERVAL)
+            self._wake.set()
             return
         old = self.table
         plan = self._coordinator.advance(members)

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from cache.cluster.discovery.callback import PeersFunction
 from cache.cluster.maps.messages import Modification, Modify, Outcomes, Set, SetMany, Value
 from cache.cluster.membership.members import MemberState
 from cache.cluster.partitions.messages import PushTable
@@ -352,6 +353,41 @@ def test_owners_that_resume_together_read_nothing_old(
         assert 2 == await cluster.member(owner).map("users").get(key)
 
     run_cluster(scenario, partition_count=16, replica_count=2, operation_timeout=20.0)
+
+
+@pytest.mark.sim
+@pytest.mark.parametrize("keeps_address", [False, True])
+def test_an_owner_whose_members_were_all_replaced_reads_nothing_old(keeps_address: bool) -> None:
+    """The pause outlasts the gossip to dead members, so the owner has not heard of the new ones."""
+    listed: list[str] = []
+
+    async def find() -> list[str]:
+        return listed
+
+    async def scenario(cluster: TestCluster) -> None:
+        key = await _key_of(cluster, 0, 1)
+        await cluster.pause(0)
+        await cluster.member(1).map("users").set(key, 2)
+        await cluster.sleep(31)
+        successor = await cluster.add_member(peers=(cluster.member(1).address,))
+        await cluster.remove_member(1)
+        if keeps_address:
+            await cluster.restart(1, peers=(successor.address,))
+            await cluster.sleep(2)
+            await cluster.resume(0)
+        else:
+            listed.append(successor.address)
+            await cluster.pause(successor.index)
+            await cluster.resume(0)
+            await cluster.sleep(0.9)
+            assert node_of(cluster, 0).map("users").read_here(key, None) is None
+            await cluster.resume(successor.index)
+
+        for _ in range(20):
+            assert 2 == await cluster.member(0).map("users").get(key)
+            await cluster.sleep(0.01)
+
+    run_cluster(scenario, size=2, partition_count=8, discovery=PeersFunction(find))
 
 
 @pytest.mark.sim
