@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import signal
 import sys
 import tempfile
@@ -34,6 +35,15 @@ SERVERS: Final = {
         *("--worker-class", "gevent", "flask_app:app"),
     ],
 }
+HOLDING_HOOK: Final = """
+import pathlib, socket
+
+def pre_request(worker, request):
+    if request.path == "/hold":
+        pair = socket.socketpair()
+        pathlib.Path(__file__).with_name("held").touch()
+        pair[0].recv(1)
+"""
 
 
 @pytest.fixture
@@ -95,13 +105,13 @@ class Server:
 
 
 @asynccontextmanager
-async def serving(name: str, runtime: Path) -> AsyncIterator[Server]:
+async def serving(name: str, runtime: Path, *options: str) -> AsyncIterator[Server]:
     port = free_port()
     log = runtime.with_suffix(".log")
     arguments = [argument.format(port=port) for argument in SERVERS[name]]
     with log.open("wb") as output:
         process = await asyncio.create_subprocess_exec(
-            *(sys.executable, *arguments),
+            *(sys.executable, *arguments, *options),
             cwd=EXAMPLES,
             env={**os.environ, "XDG_RUNTIME_DIR": str(runtime)},
             stdout=output,
@@ -156,3 +166,30 @@ async def test_the_workers_of_a_server_share_one_cache(name: str, runtime: Path)
         found = [(await server.ask("GET", f"/prices/k{number}"))["price"] for number in range(KEYS)]
 
         assert found == list(range(KEYS)), "the next workers have it"
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("name", ["gunicorn", "gevent"])
+async def test_the_documented_hook_lets_a_busy_worker_dump_before_its_kill(
+    name: str, runtime: Path
+) -> None:
+    page = (EXAMPLES.parents[1] / "docs" / "deploys.md").read_text()
+    (hook,) = re.findall(r"^import faulthandler$.*?(?=^```)", page, re.DOTALL | re.MULTILINE)
+    hook = hook.replace("from wsgi", "from flask_app")
+    config = runtime / "hooks.py"
+    config.write_text(hook.replace("sleep(5)", "sleep(0)") + HOLDING_HOOK)
+
+    async def is_held() -> bool:
+        return (runtime / "held").exists()
+
+    async def has_dumped() -> bool:
+        return any(path.suffix == ".dump" for path in files(runtime))
+
+    async with serving(name, runtime, "--workers=1", f"--config={config}") as server:
+        await server.ask("PUT", "/prices/apple?price=3")
+        async with asyncio.TaskGroup() as tasks:
+            request = tasks.create_task(server.ask("GET", "/hold"))
+            await eventually(is_held, within=90, what="a busy worker")
+            server.process.send_signal(signal.SIGTERM)
+            await eventually(has_dumped, within=25, what="a dump")
+            request.cancel()
