@@ -6,6 +6,8 @@ worker of uvicorn, which raises SIGTERM again after its own shutdown. A member w
 
 from __future__ import annotations
 
+import faulthandler
+import functools
 import os
 import signal
 import sys
@@ -14,10 +16,10 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from types import ModuleType
-from typing import Final
+from typing import Any, Final
 
 from cache.forks import watch
-from cache.threads import thread_library
+from cache.threads import is_readable, thread_library
 from cache.uwsgi_workers import call_at_worker_stop, running_uwsgi
 
 HANDLER_PATIENCE: Final = 2.0
@@ -99,12 +101,35 @@ def call_at_sigterm(leave: Callable[[], None]) -> bool:
         call_at_worker_stop(uwsgi, leave)
         return True
     handler = signal.getsignal(signal.SIGTERM)
-    server = getattr(handler, "__self__", None)
+    server: Any = getattr(handler, "__self__", None)  # Any: an object of uvicorn or gunicorn
     if server is not None and hasattr(server, "_captured_signals"):
         server._captured_signals = _UvicornSignals(leave)  # uvicorn has no setting for this.
+    elif hasattr(server, "cfg") and getattr(handler, "__name__", "") == "handle_exit":
+        _leave_before_kill(leave, server.cfg.graceful_timeout / 2)
     elif handler is signal.SIG_DFL and threading.current_thread() is threading.main_thread():
         signal.signal(signal.SIGTERM, _SigtermHandler(leave))
     return signal.getsignal(signal.SIGTERM) is not signal.SIG_DFL
+
+
+@functools.cache
+def _leave_before_kill(leave: Callable[[], None], delay: float) -> None:
+    """Call `leave` if this worker of gunicorn still runs `delay` seconds after SIGTERM.
+
+    One open connection keeps a worker until gunicorn kills it. The other workers have handed their entries to
+    it by then. A handler in Python would not run while the worker waits for a socket, so `faulthandler`
+    sets one in C. That writes a traceback to a pipe, and then calls gunicorn's.
+    """
+
+    def wait_and_leave() -> None:
+        is_readable(stopped)
+        time.sleep(delay)
+        leave()
+
+    stopped, stop = os.pipe()
+    os.set_blocking(stop, False)
+    faulthandler.register(signal.SIGTERM, stop, all_threads=False, chain=True)
+    os.register_at_fork(after_in_child=lambda: faulthandler.unregister(signal.SIGTERM))
+    threading.Thread(target=wait_and_leave, name="cache.exit", daemon=True).start()
 
 
 class _UvicornSignals:

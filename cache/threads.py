@@ -11,6 +11,7 @@ import asyncio
 import functools
 import ipaddress
 import os
+import select
 import socket
 import sys
 import threading
@@ -124,3 +125,11 @@ async def resolve(host: str) -> list[str]:
         raise socket.gaierror(socket.EAI_NONAME, f"{host!r} is not a valid host name") from error
     found.sort(key=lambda entry: entry[0] != socket.AF_INET)
     return [str(entry[4][0]) for entry in found]
+
+
+def is_readable(*pipes: int, timeout: float | None = None) -> bool:
+    """Wait until one of the pipes has data, for at most `timeout` seconds, and return whether one has."""
+    poll = select.poll()
+    for pipe in pipes:
+        poll.register(pipe, select.POLLIN)
+    return bool(poll.poll(None if timeout is None else 1000 * timeout))

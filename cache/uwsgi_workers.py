@@ -10,7 +10,6 @@ import faulthandler
 import functools
 import os
 import re
-import select
 import signal
 import sys
 import threading
@@ -21,6 +20,7 @@ from typing import Final
 
 from cache.errors import ConfigError
 from cache.forks import watch
+from cache.threads import is_readable
 
 REQUEST_TIMEOUT: Final = 2.0
 """Seconds for which requests may continue after SIGINT or SIGTERM, before the member leaves."""
@@ -90,9 +90,8 @@ def _will_fork(uwsgi: ModuleType) -> bool:
 
 def _mercy(uwsgi: ModuleType) -> int:
     value = uwsgi.opt.get("worker-reload-mercy", b"")
-    digits = re.match(
-        rb"\d+", value[-1] if isinstance(value, list) else value
-    )  # The last one counts.
+    last = value[-1] if isinstance(value, list) else value
+    digits = re.match(rb"\d+", last)
     return int(digits[0]) if digits else DEFAULT_MERCY
 
 
@@ -165,17 +164,17 @@ class _WorkerStop:
     def _run(self, was_serving: bool) -> None:
         if not was_serving:
             while not self._is_serving():
-                if _is_readable(self._stopped, timeout=CHECK_INTERVAL):
+                if is_readable(self._stopped, timeout=CHECK_INTERVAL):
                     self._leave_and_exit()
             self._catch_signals()  # uWSGI has replaced the handlers after the import.
-        _is_readable(self._reloaded, self._stopped)
+        is_readable(self._reloaded, self._stopped)
         if self._uwsgi.mule_id():  # uWSGI's handler would exit amid its script, which can deadlock.
             self._leave_and_exit()
         # The other workers hand their entries to a busy one, so its kill would lose them all.
         deadline = time.monotonic() + _mercy(self._uwsgi) / 2
         if not threading._SHUTTING_DOWN:  # type: ignore[attr-defined]  # It is private.
             self._stop_after_requests(deadline)
-        if _is_readable(self._stopped, timeout=max(0, deadline - time.monotonic())):
+        if is_readable(self._stopped, timeout=max(0, deadline - time.monotonic())):
             time.sleep(REQUEST_TIMEOUT)
         if self._is_busy():
             self._leave_and_exit()
@@ -188,7 +187,7 @@ class _WorkerStop:
             return
         # The handler would exit within a timer or cron job, and uWSGI would skip `atexit`.
         while self._status().startswith(b"sig"):
-            if _is_readable(self._stopped, timeout=0):
+            if is_readable(self._stopped, timeout=0):
                 deadline = min(deadline, time.monotonic() + REQUEST_TIMEOUT)
             if time.monotonic() >= deadline:
                 self._leave_and_exit()
@@ -204,11 +203,3 @@ class _WorkerStop:
 
 
 _worker_stop = functools.cache(_WorkerStop)
-
-
-def _is_readable(*pipes: int, timeout: float | None = None) -> bool:
-    """Wait until one of the pipes has data, for at most `timeout` seconds, and return whether one has."""
-    poll = select.poll()
-    for pipe in pipes:
-        poll.register(pipe, select.POLLIN)
-    return bool(poll.poll(None if timeout is None else 1000 * timeout))
