@@ -60,7 +60,11 @@ class FetchTable(WireMessage, frozen=True, tag=31):
 
 
 class TableAnswer(WireMessage, frozen=True, tag=32):
-    """Reply with the id of the peer's table. `table` is set if requested, or if a push met a fork."""
+    """Reply with the id of the peer's table. `table` is set if requested, or if a push met a fork.
+
+    After a push, `accepted` means that the peer uses that table. After `FetchTable`, it means that the peer
+    has checked its table since its last stall.
+    """
 
     accepted: bool
     id: TableId

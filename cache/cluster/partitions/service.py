@@ -54,7 +54,9 @@ RETRY_INTERVAL: Final = 0.1
 """Seconds between two attempts to reach a member that did not respond."""
 
 SEARCH_TIMEOUT: Final = 3.0
-"""Seconds after a stall until which a member that is left alone waits for members that it does not know."""
+"""Seconds after a stall in which a member may search for the successors of the members that it knew.
+The wait until those count as dead uses up the same time.
+"""
 
 QUORUM_WARNING_INTERVAL: Final = 10.0
 """Seconds between two warnings of a start that waits for the member quorum."""
@@ -414,7 +416,7 @@ class PartitionService:
     async def revalidate(self) -> None:
         """Bring the table up to date, after this member has stalled.
 
-        If all members that it knew are gone, others may have replaced them during the stall.
+        If all known members are gone, search for others, which may have replaced them during the stall.
         """
         now = asyncio.get_running_loop().time
         search_until, known = now() + SEARCH_TIMEOUT, self._membership.other_addresses()
