@@ -2,6 +2,7 @@
 
 Python skips it in three cases: SIGTERM without a handler, a child of `multiprocessing` or Celery, and a
 worker of uvicorn, which raises SIGTERM again after its own shutdown. A member would then lose its entries.
+gunicorn also kills a worker that stays busy. uWSGI has further cases, which `uwsgi_workers.py` handles.
 """
 
 from __future__ import annotations
