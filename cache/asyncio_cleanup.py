@@ -51,7 +51,7 @@ if sys.version_info >= (3, 11, 3):
     time_limit, time_limit_at = asyncio.timeout, asyncio.timeout_at  # noqa: TID251
 else:
 
-    class _Timeout(asyncio.Timeout):  # type: ignore[misc]  # It is final, but these versions are too.
+    class _Timeout(asyncio.Timeout):  # type: ignore[misc]  # It is marked as final.
         """A timeout that also raises `TimeoutError` in a task that was cancelled before the block.
 
         asyncio's own raises `CancelledError` there before Python 3.11.3 (gh-102780). Debian 12 has 3.11.2.
@@ -60,13 +60,13 @@ else:
         async def __aenter__(self) -> asyncio.Timeout:
             task = asyncio.current_task()
             assert task is not None
-            self._requests, self._requests_before = task.cancelling, task.cancelling()
+            self._cancel_count, self._cancel_count_before = task.cancelling, task.cancelling()
             return await super().__aenter__()
 
         async def __aexit__(self, *raised: Any) -> None:  # noqa: PYI036  # They are passed on.
             await super().__aexit__(*raised)
             is_interrupted = self.expired() and raised[0] is asyncio.CancelledError
-            if is_interrupted and self._requests() <= self._requests_before:
+            if is_interrupted and self._cancel_count() <= self._cancel_count_before:
                 raise TimeoutError from raised[1]
 
     def time_limit(delay: float | None) -> asyncio.Timeout:

@@ -181,7 +181,7 @@ class Leaving:
         A backup is promoted when this member leaves. It serves and dumps its replica as the latest one.
 
         Returns:
-            The number of partitions with a write that still waited at `deadline`, or at its own deadline.
+            The number of partitions in which a backup still lacked a write at `deadline` or `write.deadline`.
         """
         now, owned = self._replication.clock.monotonic, self._replication.owned.values()
         late: set[int] = set()

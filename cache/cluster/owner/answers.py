@@ -22,7 +22,7 @@ Verdict = Reply | asyncio.Future[Reply]
 """The result of a handler that has done its work: the reply, or a future that waits for replicas or news."""
 
 Answer = Reply | Awaitable[Reply]
-"""A `Verdict`, or a coroutine of a handler that has yet to do its work. `confirmed` gives the reply."""
+"""A `Verdict`, or a coroutine that has yet to do the handler's work. Later requests may overtake that."""
 
 Handler = Callable[[Any, Peer | None], Answer]  # Any: the request type that it is registered for
 """Handles one type of request on the owner. The peer is None for this member's own requests."""
