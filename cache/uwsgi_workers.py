@@ -141,6 +141,7 @@ class _WorkerStop:
         ).start()
 
     def _is_serving(self) -> bool:
+        """Return whether the import of the application has ended. uWSGI then sets its own handlers."""
         return self._handler_of(signal.SIGTERM) == self._exit_at_once or self._is_busy()
 
     def _is_busy(self) -> bool:
@@ -162,6 +163,7 @@ class _WorkerStop:
         self._pipes.clear()  # The child's own children keep its handlers.
 
     def _run(self, was_serving: bool) -> None:
+        """Wait for a signal, and let uWSGI end the worker. Leave from this thread if it stays busy."""
         if not was_serving:
             while not self._is_serving():
                 if is_readable(self._stopped, timeout=CHECK_INTERVAL):
@@ -203,3 +205,4 @@ class _WorkerStop:
 
 
 _worker_stop = functools.cache(_WorkerStop)
+"""Installs the handlers once, however often a cache or an app starts in this worker."""
