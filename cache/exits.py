@@ -20,7 +20,7 @@ from types import ModuleType
 from typing import Any, Final
 
 from cache.forks import watch
-from cache.threads import is_readable, thread_library
+from cache.threads import thread_library, wait_readable
 from cache.uwsgi_workers import call_at_worker_stop, running_uwsgi
 
 HANDLER_PATIENCE: Final = 2.0
@@ -122,7 +122,7 @@ def _leave_before_kill(leave: Callable[[], None], delay: float) -> None:
     """
 
     def wait_and_leave() -> None:
-        is_readable(stopped)
+        wait_readable(stopped)
         time.sleep(delay)
         leave()
 

@@ -127,7 +127,7 @@ async def resolve(host: str) -> list[str]:
     return [str(entry[4][0]) for entry in found]
 
 
-def is_readable(*pipes: int, timeout: float | None = None) -> bool:
+def wait_readable(*pipes: int, timeout: float | None = None) -> bool:
     """Wait until one of the pipes has data, for at most `timeout` seconds, and return whether one has."""
     poll = select.poll()
     for pipe in pipes:

@@ -20,7 +20,7 @@ from typing import Final
 
 from cache.errors import ConfigError
 from cache.forks import watch
-from cache.threads import is_readable
+from cache.threads import wait_readable
 
 REQUEST_TIMEOUT: Final = 2.0
 """Seconds for which requests may continue after SIGINT or SIGTERM, before the member leaves."""
@@ -166,17 +166,17 @@ class _WorkerStop:
         """Wait for a signal, and let uWSGI end the worker. Leave from this thread if it stays busy."""
         if not was_serving:
             while not self._is_serving():
-                if is_readable(self._stopped, timeout=CHECK_INTERVAL):
+                if wait_readable(self._stopped, timeout=CHECK_INTERVAL):
                     self._leave_and_exit()
             self._catch_signals()  # uWSGI has replaced the handlers after the import.
-        is_readable(self._reloaded, self._stopped)
+        wait_readable(self._reloaded, self._stopped)
         if self._uwsgi.mule_id():  # uWSGI's handler would exit amid its script, which can deadlock.
             self._leave_and_exit()
         # The other workers hand their entries to a busy one, so its kill would lose them all.
         deadline = time.monotonic() + _mercy(self._uwsgi) / 2
         if not threading._SHUTTING_DOWN:  # type: ignore[attr-defined]  # It is private.
             self._stop_after_requests(deadline)
-        if is_readable(self._stopped, timeout=max(0, deadline - time.monotonic())):
+        if wait_readable(self._stopped, timeout=max(0, deadline - time.monotonic())):
             time.sleep(REQUEST_TIMEOUT)
         if self._is_busy():
             self._leave_and_exit()
@@ -189,7 +189,7 @@ class _WorkerStop:
             return
         # The handler would exit within a timer or cron job, and uWSGI would skip `atexit`.
         while self._status().startswith(b"sig"):
-            if is_readable(self._stopped, timeout=0):
+            if wait_readable(self._stopped, timeout=0):
                 deadline = min(deadline, time.monotonic() + REQUEST_TIMEOUT)
             if time.monotonic() >= deadline:
                 self._leave_and_exit()
