@@ -32,7 +32,6 @@ from typing import BinaryIO, Final
 
 import msgspec
 
-from cache.asyncio_cleanup import time_limit
 from cache.clock import Clock
 from cache.cluster.config import ClusterConfig
 from cache.cluster.config.maps import INTENTS, QUEUE
@@ -77,6 +76,7 @@ from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.sending import FRAME_RESERVE_BYTES
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.transport.rpc import Peer
+from cache.cluster.waiters import wait_for_event
 from cache.cluster.wire.messages import NEVER
 from cache.cluster.wire.registry import Reply
 from cache.errors import CacheError, ClosedError, ConfigError
@@ -598,9 +598,7 @@ class Dumps:
                     *(standing.quorum_count, standing.member_quorum),
                 )
             self._members_changed.clear()
-            with suppress(TimeoutError):
-                async with time_limit(PROGRESS_INTERVAL):
-                    await self._members_changed.wait()
+            await wait_for_event(self._members_changed, PROGRESS_INTERVAL)
         return self._begin_start(start.known)
 
     async def _run_round(self, start: Start) -> None:
