@@ -89,23 +89,26 @@ def is_pool_child() -> bool:
     return module in ("multiprocessing.pool", "concurrent.futures.process")
 
 
-def call_at_sigterm(leave: Callable[[], None]) -> bool:
+def call_at_sigterm(leave: Callable[[], None], *, is_member: bool = True) -> bool:
     """Call `leave` before SIGTERM ends this process. A handler of the application stays in place.
+
+    Only a member interferes with the stop of gunicorn and uWSGI, because only its kill loses entries.
 
     Returns:
         False if SIGTERM will kill the process at once, because only the main thread can set a handler.
 
     Raises:
-        ConfigError: uWSGI runs this process with settings that prevent a graceful leave.
+        ConfigError: uWSGI runs this member with settings that prevent a graceful leave.
     """
     if (uwsgi := running_uwsgi()) and not child_utilities():
-        call_at_worker_stop(uwsgi, leave)
+        if is_member:
+            call_at_worker_stop(uwsgi, leave)
         return True
     handler = signal.getsignal(signal.SIGTERM)
     server: Any = getattr(handler, "__self__", None)  # Any: an object of uvicorn or gunicorn
     if server is not None and hasattr(server, "_captured_signals"):
         server._captured_signals = _UvicornSignals(leave)  # uvicorn has no setting for this.
-    elif hasattr(server, "cfg") and getattr(handler, "__name__", "") == "handle_exit":
+    elif is_member and hasattr(server, "cfg") and getattr(handler, "__name__", "") == "handle_exit":
         _leave_before_kill(leave, server.cfg.graceful_timeout / 2)
     elif handler is signal.SIG_DFL and threading.current_thread() is threading.main_thread():
         signal.signal(signal.SIGTERM, _SigtermHandler(leave))

@@ -71,12 +71,13 @@ class SyncApp:
                 thread = loop_thread()
                 if thread.has_exited:
                     raise ClosedError("this process is exiting")
-                call_at_sigterm(thread.exit)
+                location = self.app._location
+                lender = location.source if isinstance(location, OnCluster) else None
+                is_member = self._is_worker or isinstance(lender, ClusterCache)
+                call_at_sigterm(thread.exit, is_member=lender is not None and is_member)
                 loop = thread.loop()
                 is_worker = self._is_worker and not (thread.is_ending or IS_INSPECTED.get())
                 is_worker = is_worker and (is_requested or not self._only_submits())
-                location = self.app._location
-                lender = location.source if isinstance(location, OnCluster) else None
                 try:
                     wait_for(Context().run(submit, loop, self.app.start, worker=is_worker))
                 except BaseException:  # After Ctrl-C, the exit must wait for a member that drains.

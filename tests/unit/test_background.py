@@ -8,6 +8,7 @@ import pytest
 
 from cache import SyncCache
 from cache.background import LoopThread
+from cache.durable import App, SyncApp
 from cache.errors import ConfigError
 
 
@@ -87,6 +88,14 @@ def test_a_member_rejects_settings_with_which_uwsgi_skips_atexit(
 
     with pytest.raises(ConfigError, match=named):
         SyncCache.open("cluster://siblings/shop")
+
+
+def test_an_app_without_a_cluster_accepts_those_settings(monkeypatch: pytest.MonkeyPatch) -> None:
+    pretend_uwsgi(monkeypatch, threads=1, master=os.getppid(), worker=1, processes=2)
+    sys.modules["uwsgi"].__dict__["opt"] = {"skip-atexit-teardown": True}
+
+    with SyncApp(App("local://")) as jobs:
+        assert jobs.app._running_loop() is not None
 
 
 @pytest.mark.parametrize("package", ["uvloop", "asyncio"])
