@@ -7,7 +7,7 @@ follow the old owner's. So when a member reports that it starts serving a partit
 2. It delivers the events in version order, up to the first partition start that it learned of in this round.
 3. If there was such a start, it runs another round.
 
-A start names the old owner. If the reader has never seen that member serve, or lost the end of its log, it
+A start names the old owner. If the reader has never seen that member serve, or lost a part of its log, it
 reports a gap there. An earlier report is not enough, because older events of other members may follow it.
 """
 
@@ -78,6 +78,13 @@ class _Source:
         self.retry_at = -math.inf
         self.is_due = False
         """Whether the current round still waits for this member."""
+        self.has_gap = False
+        """Whether the running series of rounds has skipped a part of this member's log."""
+
+    @property
+    def is_heard(self) -> bool:
+        """Whether the reader has seen this member serve, and has its events."""
+        return self.has_served and not self.has_gap
 
 
 @dataclass(slots=True)
@@ -210,7 +217,7 @@ class EntryEvents:
                     # The gap follows this member's events, which may still be held back.
                     orders = [held.order for held in self._held_back if held.source is source]
                     self._missed(source, UNKNOWN_GAP, order=max(orders, default=0))
-                self._former[member] = source.has_served and not source.owned
+                self._former[member] = source.is_heard and not source.owned
                 if len(self._former) > FORMER_MAX:
                     del self._former[next(iter(self._former))]
         for member in addresses:
@@ -250,6 +257,7 @@ class EntryEvents:
             source.retry_at = self._router.clock.monotonic() + RETRY_INTERVAL
             if source.is_due or source.journal == 0:
                 # Continue without this member. Events that it logs until it responds count as missed.
+                source.has_gap |= source.is_due
                 source.is_due = False
                 source.journal = UNKNOWN
             return
@@ -257,6 +265,7 @@ class EntryEvents:
         if not self._in_round and (EVENT_BEGINS in reply.kinds or reply.missed < 0):
             self._begin_round()
         if reply.missed:
+            source.has_gap |= self._in_round
             gap = EventsMissed(reply.missed) if reply.missed > 0 else UNKNOWN_GAP
             self._missed(source, gap, order=min(reply.stamps, default=math.inf))
         source.owned = max(reply.owned, int(reply.sequence < reply.latest))
@@ -316,7 +325,7 @@ class EntryEvents:
     def _end_round(self) -> None:
         new = {start: n for start, n in self._beginnings.items() if n == self._round}
         # The old owners of the earlier starts have been polled since, if they are still members.
-        heard = self._former | {member: one.has_served for member, one in self._sources.items()}
+        heard = self._former | {member: one.is_heard for member, one in self._sources.items()}
         for stamp, owner in self._beginnings:
             if (stamp, owner) not in new and owner and not heard.get(owner):
                 self._missed(None, UNKNOWN_GAP, order=stamp)
@@ -332,6 +341,8 @@ class EntryEvents:
             self._begin_round()
         else:
             self._in_round = False
+            for source in self._sources.values():
+                source.has_gap = False
 
 
 def _reply_of(member: MemberId, poll: asyncio.Future[Reply]) -> EntryChanges | None:

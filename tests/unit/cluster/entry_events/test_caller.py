@@ -4,9 +4,12 @@ from __future__ import annotations
 
 from unittest.mock import Mock
 
+import pytest
+from msgspec.structs import replace
+
 from cache.cluster.cluster_events import EventsMissed
 from cache.cluster.entry_events.caller import ALL, EntryEvent, EntryEvents, _Source
-from cache.cluster.entry_events.log import EVENT_UPDATED
+from cache.cluster.entry_events.log import EVENT_BEGINS, EVENT_UPDATED
 from cache.cluster.entry_events.messages import EntryChanges
 from cache.cluster.ids import MemberId
 
@@ -38,6 +41,27 @@ async def test_a_gap_without_events_precedes_the_next_events_of_its_member() -> 
 
     delivered = [event for _, _, event in events._queue]
     assert [EventsMissed(None), EntryEvent("updated", "k", None)] == delivered
+
+
+@pytest.mark.parametrize("reply", [None, answer(missed=-1)], ids=["silent", "log lost"])
+async def test_a_gap_in_the_log_of_a_former_owner_precedes_the_events_of_the_next(
+    reply: EntryChanges | None,
+) -> None:
+    access = Mock()
+    access.router.clock.monotonic.return_value = 0.0
+    events = EntryEvents(access, kinds=None, key=None, prefix=None, include_value=False, after=None)
+    former = events._sources[MemberId("m#1")] = _Source(1, owned=1)
+    owner = events._sources[MemberId("m#2")] = _Source(1)
+    moved = replace(answer(6, 7), kinds=[EVENT_BEGINS, EVENT_UPDATED], keys=[b"m#1", b"sk"])
+
+    events._receive(owner, moved)
+    events._end_round()
+    events._receive(former, reply)
+    events._end_round()
+
+    delivered = [event for _, _, event in events._queue]
+    assert [EventsMissed(None), EntryEvent("updated", "k", None)] == delivered[:2]
+    assert former.is_heard, "a later move needs no gap"
 
 
 async def test_a_member_that_leaves_before_its_log_is_read_leaves_a_gap() -> None:
