@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from tests.mutations.catalogue import Mutation
+from tests.mutations.catalogue import ENTRY_EVENTS, Mutation
 from tests.mutations.faults import (
     always,
     assign,
@@ -37,6 +37,18 @@ FEATURE_MUTATIONS: Final = (
         "EventOwner.on_change",
         never("replication"),
         "tests/integration/structures/test_entry_events.py::test_what_a_stalled_owner_hears_of_others_is_a_gap",
+    ),
+    Mutation(
+        "keep a log of events that lacks a rollback",
+        "EventOwner._forget_if_failed",
+        never("exception"),
+        "tests/integration/faults/test_campaign.py::test_a_schedule_that_once_failed_holds[events-of-a-write-that-is-rolled-back]",
+    ),
+    Mutation(
+        "give the events of a new owner before the gap of the former",
+        "EntryEvents._end_round",
+        assign("heard", "self._former | {m: one.has_served for m, one in self._sources.items()}"),
+        f"{ENTRY_EVENTS}::test_a_gap_in_the_log_of_a_former_owner_precedes_the_events_of_the_next",
     ),
     Mutation(
         "take a write out of the queue that came after the one that was stored",

@@ -81,11 +81,23 @@ class EventOwner:
     def on_serving(
         self, partition: int, before: PartitionReplica | None, now: PartitionReplica | None
     ) -> None:
-        """Log that a partition starts here, so that readers order its events after the former owner's."""
+        """Log that a partition starts here, so that readers order its events after the former owner's.
+
+        A partition that stops reports no more changes, but its unconfirmed writes can still be rolled back.
+        """
         if now is not None:
             key = (self._replication.owned[partition].former_owner or "").encode()
             for name in self._maps:
                 self._note(name, LoggedChange(EVENT_BEGINS, key, None, self._replication.stamp()))
+        elif (ownership := self._replication.owned.get(partition)) is not None:
+            for name in self._maps:
+                for write in ownership.unconfirmed(name).values():
+                    write.add_done_callback(partial(self._forget_if_failed, name))
+
+    def _forget_if_failed(self, map_name: str, write: asyncio.Future[None]) -> None:
+        """Discard a log that may lack the rollback of `write`, so that readers see a gap."""
+        if (write.cancelled() or write.exception()) and map_name in self._maps:
+            self._forget(map_name)
 
     def on_change(
         self,
