@@ -28,6 +28,12 @@ HANDLER_PATIENCE: Final = 2.0
 hold a lock that the member needs to leave.
 """
 
+THREAD_PATIENCE: Final = 2.0
+"""Seconds for which threads may delay the exit after uvicorn's shutdown, before the member leaves."""
+
+CHECK_INTERVAL: Final = 0.25
+"""Seconds between checks whether a worker of gunicorn has been told to stop."""
+
 
 def call_at_child_exit(leave: Callable[[], None]) -> None:
     """Call `leave` at the end of this process, if `multiprocessing` or Celery's prefork pool started it."""
@@ -105,28 +111,35 @@ def call_at_sigterm(leave: Callable[[], None], *, is_member: bool = True) -> boo
             call_at_worker_stop(uwsgi, leave)
         return True
     handler = signal.getsignal(signal.SIGTERM)
-    server: Any = getattr(handler, "__self__", None)  # Any: an object of uvicorn or gunicorn
+    server: Any = getattr(handler, "__self__", None)  # Any: an object of uvicorn
+    # The application may have replaced gunicorn's handler for SIGTERM.
+    aborter = signal.getsignal(signal.SIGABRT)
+    worker: Any = getattr(aborter, "__self__", None)  # Any: an object of gunicorn
     if server is not None and hasattr(server, "_captured_signals"):
-        server._captured_signals = _UvicornSignals(leave)  # uvicorn has no setting for this.
-    elif is_member and hasattr(server, "cfg") and getattr(handler, "__name__", "") == "handle_exit":
-        _leave_before_kill(leave, server.cfg.graceful_timeout / 2)
+        # uvicorn has no setting for this.
+        server._captured_signals = _UvicornSignals(leave, server._captured_signals)
+    elif is_member and callable(handler) and hasattr(worker, "max_requests"):
+        _leave_before_kill(leave, worker)
     elif handler is signal.SIG_DFL and threading.current_thread() is threading.main_thread():
         signal.signal(signal.SIGTERM, _SigtermHandler(leave))
     return signal.getsignal(signal.SIGTERM) is not signal.SIG_DFL
 
 
 @functools.cache
-def _leave_before_kill(leave: Callable[[], None], delay: float) -> None:
-    """Call `leave` if this worker of gunicorn still runs `delay` seconds after SIGTERM.
+def _leave_before_kill(leave: Callable[[], None], worker: Any) -> None:  # Any: as above
+    """Call `leave` if this worker of gunicorn still runs half of its graceful timeout after SIGTERM.
 
     One open connection keeps a worker until gunicorn kills it. The other workers have handed their entries to
     it by then. A handler in Python would not run while the worker waits for a socket, so `faulthandler`
-    sets one in C. That writes a traceback to a pipe, and then calls gunicorn's.
+    sets one in C. That writes a traceback to a pipe, and then calls gunicorn's. The pipe misses a signal
+    that came earlier, or that went to a later handler of the application. Only `worker.alive` shows those.
     """
 
     def wait_and_leave() -> None:
-        wait_readable(stopped)
-        time.sleep(delay)
+        while not wait_readable(stopped, timeout=CHECK_INTERVAL):
+            if not worker.alive and worker.nr < worker.max_requests:
+                break
+        time.sleep(worker.cfg.graceful_timeout / 2)
         leave()
 
     stopped, stop = os.pipe()
@@ -136,22 +149,28 @@ def _leave_before_kill(leave: Callable[[], None], delay: float) -> None:
     threading.Thread(target=wait_and_leave, name="cache.exit", daemon=True).start()
 
 
-class _UvicornSignals:
+class _UvicornSignals(list[int]):
     """Replaces the list of signals that uvicorn raises again after it has restored the previous handlers.
 
-    The list stays empty, so uvicorn returns and `atexit` runs. Reading it sets the handler for SIGTERM,
+    In reverse it is empty, so uvicorn returns and `atexit` runs. Reading it sets the handler for SIGTERM,
     because a second one may follow: systemd signals all processes, and uvicorn's master signals its workers.
+    The thread of a cancelled request can delay `atexit` until the kill, so the member then leaves earlier.
     """
 
-    def __init__(self, leave: Callable[[], None]) -> None:
+    def __init__(self, leave: Callable[[], None], captured: list[int]) -> None:
+        super().__init__(captured)
         self._leave = leave
-
-    def append(self, _: int) -> None:
-        pass
 
     def __reversed__(self) -> Iterator[int]:
         call_at_sigterm(self._leave)
+        if signal.SIGTERM in self:
+            threading.Thread(target=self._leave_if_held, name="cache.exit", daemon=True).start()
         return iter(())
+
+    def _leave_if_held(self) -> None:
+        time.sleep(THREAD_PATIENCE)
+        if not all(one.daemon or one is threading.main_thread() for one in threading.enumerate()):
+            self._leave()
 
 
 class _SigtermHandler:

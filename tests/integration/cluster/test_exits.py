@@ -138,6 +138,21 @@ async def app(scope, receive, send):
 uvicorn.run(app, port=0)
 """
 
+HELD: Final = """
+import cache.exits
+from cache.cluster import Node
+
+cache.exits.THREAD_PATIENCE = 0
+closed = threading.Event()
+
+async def close(node, close=Node.close):
+    await close(node)
+    closed.set()
+
+Node.close = close
+threading.Thread(target=lambda: closed.wait(30) or os._exit(9)).start()
+"""
+
 CHILD: Final = """
 shop = open_shop()
 shop.set_many({key: key for key in range(200)})
@@ -237,6 +252,7 @@ def run() -> Iterator[Run]:
         (TERMINATED, -signal.SIGTERM),
         (HANDLED + TERMINATED, 7),
         (UVICORN, 0),
+        (HELD + UVICORN, 0),
         (TWICE + TERMINATED, -signal.SIGTERM),
         (LEAVING + UVICORN, 7),
         (LEAVING + NO_THREADS, 7),
@@ -247,6 +263,7 @@ def run() -> Iterator[Run]:
         "no handler",
         "the application's handler",
         "uvicorn",
+        "uvicorn with a thread that delays the exit",
         "twice",
         "again after uvicorn has restored the default",
         "during an exit that starts no threads",

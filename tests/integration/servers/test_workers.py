@@ -45,6 +45,12 @@ def pre_request(worker, request):
         pathlib.Path(__file__).with_name("held").touch()
         pair[0].recv(1)
 """
+CHAINING_HOOK: Final = """
+import signal
+
+def post_worker_init(worker):
+    signal.signal(signal.SIGTERM, lambda *args: worker.handle_exit(*args))
+"""
 
 
 @pytest.fixture
@@ -170,10 +176,15 @@ async def test_the_workers_of_a_server_share_one_cache(name: str, runtime: Path)
 
 
 @pytest.mark.processes
-async def test_a_busy_worker_of_gunicorn_dumps_before_its_kill(runtime: Path) -> None:
+@pytest.mark.parametrize(
+    "hook",
+    ["", CHAINING_HOOK, CHAINING_HOOK + "preload_app = True"],
+    ids=["gunicorn's handler", "a later handler", "an earlier handler"],
+)
+async def test_a_busy_worker_of_gunicorn_dumps_before_its_kill(hook: str, runtime: Path) -> None:
     """Only the worker gets SIGTERM, so no kill by its master races with the dump."""
     config = runtime / "hooks.py"
-    config.write_text(HOLDING_HOOK)
+    config.write_text(HOLDING_HOOK + hook)
 
     async def is_held() -> bool:
         return (runtime / "held").exists()
