@@ -35,7 +35,7 @@ R = TypeVar("R")
 
 EXIT_TIMEOUT: Final = 25.0
 """Seconds that caches may take to close at exit, while members migrate their entries or write dumps. It is
-below the 30 s after which gunicorn and Kubernetes kill a process.
+below the 30 s after which gunicorn and Kubernetes kill a process. A busy worker of gunicorn has only 15 s.
 """
 
 STOP_MARGIN: Final = 1.0

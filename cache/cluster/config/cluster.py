@@ -149,7 +149,7 @@ class ClusterConfig:
 
     leave_timeout: float = 20.0
     """Seconds that `drain` may take to migrate all replicas. The default leaves time to dump the rest before
-    gunicorn or Kubernetes kills the process after 30 s.
+    gunicorn or Kubernetes kills the process after 30 s. A busy worker of gunicorn has only half of that time.
     """
 
     tombstone_lifetime: float = 600.0
