@@ -62,8 +62,8 @@ class FetchTable(WireMessage, frozen=True, tag=31):
 class TableAnswer(WireMessage, frozen=True, tag=32):
     """Reply with the id of the peer's table. `table` is set if requested, or if a push met a fork.
 
-    After a push, `accepted` means that the peer uses that table. After `FetchTable`, it means that the peer
-    has checked its table since its last stall.
+    After a push or `CheckTable`, `accepted` means that the peer uses that table. After `FetchTable`, it means
+    that the peer has checked its table since its last stall.
     """
 
     accepted: bool

@@ -115,7 +115,7 @@ class PartitionService:
         self.expects_dumps = False
         """Whether this member starts or leaves with dumps. Only the start can tell then what was lost."""
         self.is_stalled: Callable[[], bool] = lambda: False
-        """Returns whether this member has stalled and has not checked its table since."""
+        """Returns whether this member has stalled and has not checked its table since. Replication sets it."""
         self._listeners: list[TableListener] = []
         self._releaser: Releaser | None = None
         self._wake = asyncio.Event()
@@ -428,7 +428,7 @@ class PartitionService:
             await self._check_with_members()
 
     async def _check_with_members(self) -> None:
-        """Fetch the table of every member.
+        """Request the table of every member, and absorb the responses once they suffice.
 
         Waits until all others have responded or count as dead, because a missing response proves nothing. The
         member that would coordinate without this one suffices, unless it has stalled, too. Any other member

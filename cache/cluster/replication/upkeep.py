@@ -15,6 +15,7 @@ from cache.cluster.replication.service import STALL_LIMIT, ReplicationService
 from cache.metrics import Metrics
 
 VALID_INTERVAL: Final = 0.25
+"""Seconds between two extensions of the validity."""
 
 SWEEP_INTERVAL: Final = 0.5
 SWEEP_LIMIT: Final = 512
@@ -60,6 +61,7 @@ class Upkeep:
         while True:
             await self._extend(replication.validity, self.on_valid)
             self._stalls.add()
+            # The member must not serve during the check, so a separate validity detects a further stall.
             awake = Validity(replication.clock.monotonic() + STALL_LIMIT)
             watch = replication.scope.spawn(self._extend(awake), name="stay_awake")
             await replication.partitions.revalidate()
