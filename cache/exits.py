@@ -98,7 +98,7 @@ def is_pool_child() -> bool:
 def call_at_sigterm(leave: Callable[[], None], *, is_member: bool = True) -> bool:
     """Call `leave` before SIGTERM ends this process. A handler of the application stays in place.
 
-    Only a member interferes with the stop of gunicorn and uWSGI, because only its kill loses entries.
+    Without `is_member`, gunicorn and uWSGI keep their own handling, because a kill then loses no entries.
 
     Returns:
         False if SIGTERM will kill the process at once, because only the main thread can set a handler.
@@ -125,7 +125,7 @@ def call_at_sigterm(leave: Callable[[], None], *, is_member: bool = True) -> boo
     return signal.getsignal(signal.SIGTERM) is not signal.SIG_DFL
 
 
-@functools.cache
+@functools.cache  # Runs once for each worker, however many caches start in it.
 def _leave_before_kill(leave: Callable[[], None], worker: Any) -> None:  # Any: as above
     """Call `leave` if this worker of gunicorn still runs half of its graceful timeout after SIGTERM.
 
@@ -137,6 +137,7 @@ def _leave_before_kill(leave: Callable[[], None], worker: Any) -> None:  # Any: 
 
     def wait_and_leave() -> None:
         while not wait_readable(stopped, timeout=CHECK_INTERVAL):
+            # A worker that has served `max_requests` also clears `alive`, but no graceful timeout follows.
             if not worker.alive and worker.nr < worker.max_requests:
                 break
         time.sleep(worker.cfg.graceful_timeout / 2)
@@ -152,8 +153,8 @@ def _leave_before_kill(leave: Callable[[], None], worker: Any) -> None:  # Any: 
 class _UvicornSignals(list[int]):
     """Replaces the list of signals that uvicorn raises again after it has restored the previous handlers.
 
-    In reverse it is empty, so uvicorn returns and `atexit` runs. Reading it sets the handler for SIGTERM,
-    because a second one may follow: systemd signals all processes, and uvicorn's master signals its workers.
+    uvicorn reads the list with `reversed`. That yields nothing, so uvicorn returns and `atexit` runs.
+    It also sets the handler for SIGTERM, because systemd and uvicorn's master may each send that signal.
     The thread of a cancelled request can delay `atexit` until the kill, so the member then leaves earlier.
     """
 

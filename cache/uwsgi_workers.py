@@ -89,6 +89,7 @@ def _will_fork(uwsgi: ModuleType) -> bool:
 
 
 def _mercy(uwsgi: ModuleType) -> int:
+    """Return the seconds between uWSGI's request to stop and its kill."""
     value = uwsgi.opt.get("worker-reload-mercy", b"")
     last = value[-1] if isinstance(value, list) else value
     digits = re.match(rb"\d+", last)
@@ -145,6 +146,7 @@ class _WorkerStop:
         return self._handler_of(signal.SIGTERM) == self._exit_at_once or self._is_busy()
 
     def _is_busy(self) -> bool:
+        """Return whether the worker runs a request ("busy") or the job of a timer ("sig")."""
         return self._status().startswith((b"busy", b"sig"))
 
     def _status(self) -> bytes:
