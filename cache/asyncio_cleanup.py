@@ -1,4 +1,7 @@
-"""Waits for and cleans up tasks and futures whose callers may be cancelled."""
+"""Waits, timeouts and clean-up for tasks and futures whose callers may be cancelled.
+
+The library uses `time_limit` in place of `asyncio.timeout`. They are the same from Python 3.11.3 on.
+"""
 
 from __future__ import annotations
 

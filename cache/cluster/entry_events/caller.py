@@ -83,7 +83,7 @@ class _Source:
 
     @property
     def is_heard(self) -> bool:
-        """Whether the reader has seen this member serve, and has its events."""
+        """Whether the reader has seen this member serve, and has skipped none of its log in these rounds."""
         return self.has_served and not self.has_gap
 
 

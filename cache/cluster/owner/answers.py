@@ -19,7 +19,7 @@ from cache.cluster.wire.registry import Reply
 from cache.errors import CacheError, OperationTimeoutError
 
 Verdict = Reply | asyncio.Future[Reply]
-"""The result of a handler that has done its work: the reply, or a future that waits for replicas or news."""
+"""The result of a handler that has done its work: the reply, or the future of a commit or a long poll."""
 
 Answer = Reply | Awaitable[Reply]
 """A `Verdict`, or a coroutine that has yet to do the handler's work. Later requests may overtake that."""
