@@ -115,7 +115,7 @@ class PartitionService:
         self.expects_dumps = False
         """Whether this member starts or leaves with dumps. Only the start can tell then what was lost."""
         self.is_stalled: Callable[[], bool] = lambda: False
-        """Returns whether this member has stalled and has not checked its table since. Replication sets it."""
+        """Returns whether this member has stalled and not checked its table since. Replication sets it."""
         self._listeners: list[TableListener] = []
         self._releaser: Releaser | None = None
         self._wake = asyncio.Event()
