@@ -16,7 +16,7 @@ import logging
 import sys
 import threading
 import traceback
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from typing import Any, Final, Protocol, TypeVar
@@ -32,6 +32,7 @@ from cache.uwsgi_workers import check_thread_can_run, running_uwsgi
 logger = logging.getLogger(__name__)
 
 R = TypeVar("R")
+C = TypeVar("C", bound="Closable")
 
 EXIT_TIMEOUT: Final = 25.0
 """Seconds that caches may take to close at exit, while members migrate their entries or write dumps. It is
@@ -56,6 +57,14 @@ class Closable(Protocol):
         ...
 
 
+class Worker(Closable, Protocol):
+    """An app whose `close` waits for its running tasks."""
+
+    def _hurry(self) -> None:
+        """End that wait."""
+        ...
+
+
 class LoopThread:
     """An event loop in a thread of its own."""
 
@@ -73,7 +82,7 @@ class LoopThread:
         self._stopping: asyncio.Event | None = None
         self._stopped: concurrent.futures.Future[None] = concurrent.futures.Future()
         self._adopted: WeakSet[Closable] = WeakSet()
-        self._workers: WeakSet[Closable] = WeakSet()
+        self._workers: WeakSet[Worker] = WeakSet()
         self._storing: WeakSet[Closable] = WeakSet()
         self.is_ending = False
         """Whether the exit has begun to close the workers."""
@@ -126,7 +135,7 @@ class LoopThread:
         """Register a cache on this loop to be closed at exit. The reference is weak."""
         self._adopted.add(cache)
 
-    def adopt_worker(self, worker: Closable) -> None:
+    def adopt_worker(self, worker: Worker) -> None:
         """Like `adopt`, for an app whose tasks need the caches and thread pools until it has closed."""
         self._adopt_early(worker, self._workers)
 
@@ -134,7 +143,7 @@ class LoopThread:
         """Like `adopt`, for a member whose stores may need thread pools until it has left."""
         self._adopt_early(cache, self._storing)
 
-    def _adopt_early(self, closable: Closable, group: WeakSet[Closable]) -> None:
+    def _adopt_early(self, closable: C, group: WeakSet[C]) -> None:
         self.adopt(closable)
         group.add(closable)
         if not self._has_pool_hook:
@@ -152,7 +161,7 @@ class LoopThread:
             self.is_ending = True
             self._close_now(workers)
 
-    def _close_now(self, closables: list[Closable]) -> None:
+    def _close_now(self, closables: Sequence[Closable]) -> None:
         if self._loop is not None and closables:
             with contextlib.suppress(ClosedError):
                 delay_exit(submit(self._loop, _close_all, closables), EXIT_TIMEOUT + STOP_MARGIN)
@@ -182,8 +191,16 @@ class LoopThread:
         """Return whether nothing would close a cache that starts now."""
         return self.has_exited or (is_child_exiting() and not self.is_ending)
 
-    def exit(self) -> None:
-        """Stop because the process ends. Nothing would close a cache that starts after this."""
+    def exit(self, task_timeout: float | None = None) -> None:
+        """Stop because the process ends. Nothing would close a cache that starts after this.
+
+        Args:
+            task_timeout: the longest wait for running tasks, if a kill would otherwise precede the dump.
+        """
+        if task_timeout is not None and (loop := self._loop) is not None:
+            with contextlib.suppress(RuntimeError):  # The loop was closed already.
+                for worker in list(self._workers):
+                    loop.call_soon_threadsafe(loop.call_later, task_timeout, worker._hurry)
         self._finish_work()
         self.has_exited = True
         self.stop()
@@ -223,7 +240,7 @@ def _runner() -> AbstractContextManager[asyncio.Runner]:
     return asyncio.Runner(loop_factory=uvloop.new_event_loop)
 
 
-async def _close_all(caches: list[Closable]) -> None:
+async def _close_all(caches: Sequence[Closable]) -> None:
     try:
         async with time_limit(EXIT_TIMEOUT), asyncio.TaskGroup() as group:
             for cache in caches:

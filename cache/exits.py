@@ -17,7 +17,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from types import ModuleType
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 from cache.forks import watch
 from cache.threads import thread_library, wait_readable
@@ -33,6 +33,12 @@ THREAD_PATIENCE: Final = 2.0
 
 CHECK_INTERVAL: Final = 0.25
 """Seconds between checks whether a worker of gunicorn has been told to stop."""
+
+
+class Leave(Protocol):
+    """Closes the apps and caches of this process, like `LoopThread.exit`."""
+
+    def __call__(self, task_timeout: float | None = None) -> None: ...
 
 
 def call_at_child_exit(leave: Callable[[], None]) -> None:
@@ -95,7 +101,7 @@ def is_pool_child() -> bool:
     return module in ("multiprocessing.pool", "concurrent.futures.process")
 
 
-def call_at_sigterm(leave: Callable[[], None], *, is_member: bool = True) -> bool:
+def call_at_sigterm(leave: Leave, *, is_member: bool = True) -> bool:
     """Call `leave` before SIGTERM ends this process. A handler of the application stays in place.
 
     Without `is_member`, gunicorn and uWSGI keep their own handling, because a kill then loses no entries.
@@ -126,7 +132,7 @@ def call_at_sigterm(leave: Callable[[], None], *, is_member: bool = True) -> boo
 
 
 @functools.cache  # Runs once for each worker, however many caches start in it.
-def _leave_before_kill(leave: Callable[[], None], worker: Any) -> None:  # Any: as above
+def _leave_before_kill(leave: Leave, worker: Any) -> None:  # Any: as above
     """Call `leave` if this worker of gunicorn still runs half of its graceful timeout after SIGTERM.
 
     One open connection keeps a worker until gunicorn kills it. The other workers have handed their entries to
@@ -141,7 +147,7 @@ def _leave_before_kill(leave: Callable[[], None], worker: Any) -> None:  # Any: 
             if not worker.alive and worker.nr < worker.max_requests:
                 break
         time.sleep(worker.cfg.graceful_timeout / 2)
-        leave()
+        leave(task_timeout=worker.cfg.graceful_timeout / 4)  # The member gets the last quarter.
 
     stopped, stop = os.pipe()
     os.set_blocking(stop, False)
@@ -158,7 +164,7 @@ class _UvicornSignals(list[int]):
     The thread of a cancelled request can delay `atexit` until the kill, so the member then leaves earlier.
     """
 
-    def __init__(self, leave: Callable[[], None], captured: list[int]) -> None:
+    def __init__(self, leave: Leave, captured: list[int]) -> None:
         super().__init__(captured)
         self._leave = leave
 

@@ -373,6 +373,10 @@ class App:
                 if self._caller.member is member:
                     self._forget_member()
 
+    def _hurry(self) -> None:
+        if (member := self._caller.member) is not None:
+            member.hurry()
+
     def _forget_member(self) -> None:
         self._is_open, self._caller.member = False, None
 

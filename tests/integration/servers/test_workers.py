@@ -51,6 +51,21 @@ import signal
 def post_worker_init(worker):
     signal.signal(signal.SIGTERM, lambda *args: worker.handle_exit(*args))
 """
+WORKING_HOOK: Final = """
+import threading
+from cache.durable import App, AppConfig, SyncApp
+
+app, has_begun = App("local://", AppConfig(leave_timeout=90)), threading.Event()
+
+@app.task
+def work() -> None:
+    has_begun.set()
+    threading.Event().wait()
+
+def post_worker_init(worker):
+    SyncApp(app).submit(work)
+    has_begun.wait()
+"""
 
 
 @pytest.fixture
@@ -178,8 +193,8 @@ async def test_the_workers_of_a_server_share_one_cache(name: str, runtime: Path)
 @pytest.mark.processes
 @pytest.mark.parametrize(
     "hook",
-    ["", CHAINING_HOOK, CHAINING_HOOK + "preload_app = True"],
-    ids=["gunicorn's handler", "a later handler", "an earlier handler"],
+    ["", CHAINING_HOOK, CHAINING_HOOK + "preload_app = True", WORKING_HOOK],
+    ids=["gunicorn's handler", "a later handler", "an earlier handler", "an endless task"],
 )
 async def test_a_busy_worker_of_gunicorn_dumps_before_its_kill(hook: str, runtime: Path) -> None:
     """Only the worker gets SIGTERM, so no kill by its master races with the dump."""
@@ -199,5 +214,5 @@ async def test_a_busy_worker_of_gunicorn_dumps_before_its_kill(hook: str, runtim
             request = tasks.create_task(server.ask("GET", "/hold"))
             await eventually(is_held, within=90, what="a busy worker")
             os.kill(worker, signal.SIGTERM)
-            await eventually(has_dumped, within=25, what="a dump")
+            await eventually(has_dumped, within=20, what="a dump")
             request.cancel()
