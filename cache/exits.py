@@ -19,6 +19,7 @@ from contextlib import suppress
 from types import ModuleType
 from typing import Any, Final, Protocol
 
+from cache.errors import ConfigError
 from cache.forks import watch
 from cache.threads import thread_library, wait_readable
 from cache.uwsgi_workers import call_at_worker_stop, running_uwsgi
@@ -101,10 +102,11 @@ def is_pool_child() -> bool:
     return module in ("multiprocessing.pool", "concurrent.futures.process")
 
 
-def call_at_sigterm(leave: Leave, *, is_member: bool = True) -> bool:
+def call_at_sigterm(leave: Leave, *, is_member: bool = True, is_worker: bool = False) -> bool:
     """Call `leave` before SIGTERM ends this process. A handler of the application stays in place.
 
-    Without `is_member`, gunicorn and uWSGI keep their own handling, because a kill then loses no entries.
+    Only a member interferes with the stop of gunicorn, because only its kill loses entries. uWSGI would
+    also end the tasks of an app's worker at once, so that worker interferes if uWSGI's settings allow it.
 
     Returns:
         False if SIGTERM will kill the process at once, because only the main thread can set a handler.
@@ -115,6 +117,9 @@ def call_at_sigterm(leave: Leave, *, is_member: bool = True) -> bool:
     if (uwsgi := running_uwsgi()) and not child_utilities():
         if is_member:
             call_at_worker_stop(uwsgi, leave)
+        elif is_worker:
+            with suppress(ConfigError):
+                call_at_worker_stop(uwsgi, leave)
         return True
     handler = signal.getsignal(signal.SIGTERM)
     server: Any = getattr(handler, "__self__", None)  # Any: an object of uvicorn

@@ -74,7 +74,11 @@ class SyncApp:
                 location = self.app._location
                 lender = location.source if isinstance(location, OnCluster) else None
                 is_member = self._is_worker or isinstance(lender, ClusterCache)
-                call_at_sigterm(thread.exit, is_member=lender is not None and is_member)
+                call_at_sigterm(
+                    thread.exit,
+                    is_member=lender is not None and is_member,
+                    is_worker=self._is_worker,
+                )
                 loop = thread.loop()
                 is_worker = self._is_worker and not (thread.is_ending or IS_INSPECTED.get())
                 is_worker = is_worker and (is_requested or not self._only_submits())

@@ -28,7 +28,8 @@ URL: Final = "cluster://siblings/shop?partitions=16"
 APPLICATION: Final = f"""
 import ctypes, multiprocessing, os, pathlib, signal, time, cache, pyuwsgi, uwsgi
 
-shop = cache.SyncCache.open({URL!r}, directory=os.path.abspath("members"))
+if not os.path.exists("no member"):
+    shop = cache.SyncCache.open({URL!r}, directory=os.path.abspath("members"))
 
 def hold():
     shop.incr("n")
@@ -66,6 +67,21 @@ def job():
     uwsgi.signal(17)
     return 0
 
+def submit():
+    from cache.durable import App, SyncApp
+
+    app = App("local://")
+
+    @app.task
+    def work() -> None:
+        pathlib.Path(f"held-{{os.getpid()}}").touch()
+        while not app._caller.member._is_leaving:
+            time.sleep(0.02)
+        pathlib.Path("finished").touch()
+
+    SyncApp(app).submit(work)
+    time.sleep(90)
+
 if os.environ["AT_IMPORT"]:
     {{"start": shop.start, "hold": hold}}[os.environ["AT_IMPORT"]]()
 
@@ -73,6 +89,7 @@ def application(request, start_response):
     actions = {{"/hold": hold, "/incr": lambda: shop.incr("n"), "/fork": stop_a_child}}
     actions["/block"] = block
     actions["/job"] = job
+    actions["/submit"] = submit
     answer = actions[request["PATH_INFO"]]()
     start_response("200 OK", [])
     return [str(answer).encode()]
@@ -299,3 +316,16 @@ async def test_a_mule_keeps_its_own_signal_handler(folder: Path) -> None:
         os.kill(server.held_workers()[0], signal.SIGTERM)
 
         await server.until_logged("mine\n")
+
+
+async def test_a_busy_worker_without_a_member_lets_its_tasks_finish(folder: Path) -> None:
+    (folder / "no member").touch()
+    async with serving(folder, "--master --lazy-apps --die-on-term") as server:
+        request = asyncio.create_task(server.get("/submit"))
+        await server.until_held(1)
+
+        server.process.terminate()
+
+        await asyncio.wait_for(server.process.wait(), 50)
+        assert await request is None
+        assert (folder / "finished").exists()
