@@ -14,7 +14,7 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Hashable, Iterator
 from contextlib import suppress
 from types import ModuleType
 from typing import Any, Final, Protocol
@@ -36,10 +36,11 @@ CHECK_INTERVAL: Final = 0.25
 """Seconds between checks whether a worker of gunicorn has been told to stop."""
 
 
-class Leave(Protocol):
-    """Closes the apps and caches of this process, like `LoopThread.exit`."""
+class Leave(Hashable, Protocol):
+    """The function that closes the apps and caches of this process."""
 
-    def __call__(self, task_timeout: float | None = None) -> None: ...
+    def __call__(self, task_timeout: float | None = None) -> None:
+        """See `LoopThread.exit`."""
 
 
 def call_at_child_exit(leave: Callable[[], None]) -> None:
