@@ -73,10 +73,10 @@ class SyncApp:
                     raise ClosedError("this process is exiting")
                 location = self.app._location
                 lender = location.source if isinstance(location, OnCluster) else None
-                is_member = self._is_worker or isinstance(lender, ClusterCache)
+                may_join = self._is_worker or isinstance(lender, ClusterCache)
                 call_at_sigterm(
                     thread.exit,
-                    is_member=lender is not None and is_member,
+                    is_member=lender is not None and may_join,
                     is_worker=self._is_worker,
                 )
                 loop = thread.loop()
