@@ -18,6 +18,7 @@ from cache.cluster.ids import Address, MemberId
 from cache.cluster.maps.owner import MapOwner
 from cache.cluster.membership.messages import StreamPing
 from cache.cluster.membership.service import MembershipService
+from cache.cluster.replication.messages import RetireBackup
 from cache.cluster.replication.repair import Repair
 from cache.cluster.replication.service import ReplicationService
 from cache.errors import CacheError
@@ -106,16 +107,17 @@ class Leaving:
         is_safe = is_safe or (is_last and not any(copy.live_total(now) for copy in copies.values()))
         remaining = 0 if is_safe else self._remaining_with_data()
         queued = 0 if is_safe else self._behind.waiting()
-        if (remaining or queued) and not is_last:
-            logger.warning(
-                "leaving.incomplete partitions=%d queued=%d: not handed over within leave_timeout=%g s",
-                *(remaining, queued, self._replication.config.leave_timeout),
-            )
         voting = len(self._consensus.voting(with_state=True))
         await self._consensus.close_sessions(FAREWELL_TIMEOUT)
         # Successors now accept writes without notifying this member, whose table stays as it is.
         self._replication.retire()
         remaining = max(remaining, await self._until_replicated(deadline))
+        remaining = max(remaining, await self._until_spared(deadline))
+        if (remaining or queued) and not is_last:
+            logger.warning(
+                "leaving.incomplete partitions=%d queued=%d: not handed over within leave_timeout=%g s",
+                *(remaining, queued, self._replication.config.leave_timeout),
+            )
         await self._finder.withdraw()
         await self._membership.leave()
         return DrainReceipt(
@@ -192,6 +194,45 @@ class Leaving:
             await asyncio.sleep(DRAIN_POLL_INTERVAL)
             late.update(one.partition for one, write in writes if now() >= write.deadline)
         return 0
+
+    async def _until_spared(self, deadline: float) -> int:
+        """Wait until no acknowledged write needs this backup for its write quorum.
+
+        Otherwise a single crash after the leave could lose a write that slower backups still lack.
+
+        Returns:
+            The number of partitions whose owners still relied on this backup at `deadline`.
+        """
+        now = self._replication.clock.monotonic
+        spared: dict[MemberId, list[int]] = {}
+
+        async def ask(owner: MemberId, partitions: list[int]) -> None:
+            timeout = max(ANSWER_TIMEOUT, deadline - now())
+            with suppress(CacheError):
+                if address := self._replication.address_of(owner):
+                    await self._replication.rpc.call(
+                        address, RetireBackup(partitions), timeout=timeout
+                    )
+                    spared[owner] = partitions
+
+        def waiting() -> dict[MemberId, list[int]]:
+            return {one: held for one, held in self._backups().items() if spared.get(one) != held}
+
+        while self._replication.has_lower_quorum and waiting():
+            await asyncio.gather(*(ask(*pair) for pair in waiting().items()))
+            if now() >= deadline:
+                return sum(map(len, waiting().values()))
+            await asyncio.sleep(DRAIN_POLL_INTERVAL)
+        return 0
+
+    def _backups(self) -> dict[MemberId, list[int]]:
+        """Return the partitions of which this member is a backup, for each owner that stays."""
+        table, staying = self._replication.partitions.table, self._staying()
+        backups: dict[MemberId, list[int]] = {}
+        for partition, row in enumerate(table.rows):
+            if self._replication.member in row.replicas[1:] and row.replicas[0] in staying:
+                backups.setdefault(row.replicas[0], []).append(partition)
+        return backups
 
     async def _dump(self) -> int | None:
         """Dump the entries that no member took; return their number, or None if they were not saved."""

@@ -36,6 +36,7 @@ from cache.cluster.replication.messages import (
     Replicated,
     ReplicatedEach,
     ReplicateEach,
+    RetireBackup,
     Versions,
 )
 from cache.cluster.replication.operations import Numbers, fitted
@@ -45,7 +46,7 @@ from cache.cluster.replication.service import ReplicationService
 from cache.cluster.replication.transit import expiring_keys, is_expiring
 from cache.cluster.transport.failures import exception_to_failure
 from cache.cluster.transport.rpc import Peer
-from cache.cluster.wire.messages import Failure
+from cache.cluster.wire.messages import Done, Failure
 from cache.cluster.wire.registry import Reply
 from cache.errors import (
     CacheError,
@@ -53,6 +54,7 @@ from cache.errors import (
     NotOwnerError,
     OverloadedError,
     RemoteProtocolError,
+    UnavailableError,
 )
 from cache.metrics import Metrics
 
@@ -84,6 +86,7 @@ class Holder:
         rpc.register(FetchBuckets, self._on_fetch_buckets)
         rpc.register(FetchVersions, self._on_fetch_versions)
         rpc.register(FetchEntries, self._on_fetch_entries)
+        rpc.register(RetireBackup, self._on_retire_backup)
 
     def _on_replicate(self, message: Replicate, peer: Peer) -> Reply:
         replication, partition, entries = self._replication, message.partition, message.entries
@@ -296,6 +299,17 @@ class Holder:
         chunk_bytes, now = self._replication.config.chunk_bytes, self._replication.clock.monotonic
         entries: list[EntryRecord] = next(chunks(replica, message.keys, chunk_bytes, now), [])
         return Entries(entries=entries, operations=self._operations(replica, entries))
+
+    def _on_retire_backup(self, message: RetireBackup, peer: Peer) -> Reply:
+        replication = self._replication
+        if peer.member is None:
+            raise RemoteProtocolError("a client holds no backups, so it cannot retire one")
+        ownerships = [replication.owned.get(partition) for partition in message.partitions]
+        for ownership in filter(None, ownerships):
+            ownership.retire(peer.member)
+        if not all(ownership and ownership.can_spare_a_backup for ownership in ownerships):
+            raise UnavailableError(f"{replication.member} still relies on the leaving backup")
+        return Done()
 
     def _operations(
         self, replica: PartitionReplica, entries: list[EntryRecord]

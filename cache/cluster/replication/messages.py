@@ -242,3 +242,12 @@ class Offered(WireMessage, frozen=True, tag=51):
 
     won: int
     lost: int
+
+
+class RetireBackup(WireMessage, frozen=True, tag=52):
+    """Leaving backup to owner: stop relying on the sender's replicas of these partitions.
+
+    Answered by `Done` if the other replicas have every acknowledged write, otherwise by `UnavailableError`.
+    """
+
+    partitions: list[int]

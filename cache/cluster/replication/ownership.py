@@ -7,7 +7,8 @@
 * A joining member that misses a write is removed from `holders`, and its transfer restarts. Only a newer
   table can remove a backup, because the backup must not be promoted without the write.
 * A migration may drop the only backup that has a write. From the moment a new replica is complete until the
-  old one is dropped, writes therefore wait for all holders, whatever the quorum.
+  old one is dropped, writes therefore wait for all holders, whatever the quorum. The same holds from the
+  moment a backup retires until it is gone.
 * Plain writes of one message with the same holders form one `PendingBatch`. Before anything but a
   confirmation happens to one of them, the batch is split, because each write has its own outcome.
 """
@@ -388,6 +389,7 @@ class Ownership:
         "pending",
         "quorum_of",
         "replica",
+        "retiring",
         "row",
         "settled",
         "store_calls",
@@ -412,6 +414,8 @@ class Ownership:
         self.holders: dict[MemberId, None] = dict.fromkeys(self.held_by)
         self.joined: dict[MemberId, None] = {}
         """Joining members that were reported complete. They must confirm writes like backups."""
+        self.retiring: tuple[MemberId, ...] = ()
+        """Backups that are about to leave without a replacement."""
         self.pending: dict[Unconfirmed, None] = {}
         """Unconfirmed writes, in the order in which they were applied."""
         replica.pending = self.pending
@@ -426,7 +430,7 @@ class Ownership:
     def waits_for_all(self) -> bool:
         """Whether a write that has its quorum still waits for the other holders."""
         count = self.quorum_of
-        return count is None or bool(self.joined) or len(self.row.replicas) > count
+        return count is None or bool(self.joined or self.retiring) or len(self.row.replicas) > count
 
     @property
     def can_spare_a_backup(self) -> bool:
@@ -457,9 +461,16 @@ class Ownership:
                 if holder in joined:
                     self.joined[holder] = None
         self.held_by = tuple(self.holders)
+        if self.retiring:
+            self.retiring = tuple(backup for backup in self.retiring if backup in row.holders)
         if self.pending:
             for holder in [one for one in before if one not in self.holders]:
                 self.release(holder)
+
+    def retire(self, backup: MemberId) -> None:
+        """Let new writes wait for all holders until the table drops `backup`."""
+        if backup in self.row.holders and backup not in self.retiring:
+            self.retiring += (backup,)
 
     def activate(self, holder: MemberId) -> None:
         """Send writes to a joining member from now on, and wait for its confirmations."""

@@ -98,6 +98,7 @@ from cache.cluster.replication.messages import (
     Replicated,
     ReplicatedEach,
     ReplicateEach,
+    RetireBackup,
     Versions,
 )
 from cache.cluster.shared_reads.messages import ShareMemory
@@ -150,6 +151,7 @@ Internal = (
     | FetchVersions
     | FetchEntries
     | Offer
+    | RetireBackup
     | FetchProgress
 )
 """The requests of membership, partition tables and replication. They have a reserve, see `fits_reserve`."""

@@ -267,9 +267,9 @@ async def test_a_migration_drops_no_replica_that_a_quorum_relies_on(cluster: Tes
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("size", [2, 3])
-def test_a_backup_that_always_lags_prevents_no_handover(size: int) -> None:
-    """Under steady writes, the slowest backup lacks one at every instant. The owner has to wait for it."""
+@pytest.mark.parametrize(("size", "leaver"), [(2, 1), (3, 1), (3, 2)])
+def test_a_backup_that_always_lags_prevents_no_leave(size: int, leaver: int) -> None:
+    """Under steady writes, the slowest backup lacks one at every instant. The leave has to wait for it."""
 
     async def scene(cluster: TestCluster) -> None:
         counts, node = (await cluster.client()).map("counts"), node_of(cluster, 1)
@@ -278,7 +278,7 @@ def test_a_backup_that_always_lags_prevents_no_handover(size: int) -> None:
         sums = [await counts.incr(key)]
 
         async with asyncio.TaskGroup() as group:
-            leaving = group.create_task(cluster.remove_member(1))
+            leaving = group.create_task(cluster.remove_member(leaver))
             while not leaving.done():
                 sums.append(await counts.incr(key))
                 await cluster.sleep(0.01)
@@ -288,6 +288,34 @@ def test_a_backup_that_always_lags_prevents_no_handover(size: int) -> None:
         assert list(range(1, len(sums) + 1)) == sums
 
     run_cluster(scene, size=size, replica_count=size, write_quorum=size - 1, partition_count=8)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_owner_alive", [True, False])
+def test_a_backup_without_a_replacement_stays_until_the_others_have_its_writes(
+    *, is_owner_alive: bool
+) -> None:
+    """Only the leaving backup has the owner's write. The owner dies during the leave, or right after it."""
+
+    async def scene(cluster: TestCluster) -> None:
+        counts, node = cluster.member(0).map("counts"), node_of(cluster, 0)
+        key = next(key for key in range(100) if node.map("counts").owner_of(key) == node.id)
+        forbid_tunnels(cluster)
+        cluster.cut(0, 1)
+        assert 1 == await counts.incr(key)
+
+        async with asyncio.TaskGroup() as group:
+            leaving = group.create_task(cluster.remove_member(2))
+            await asyncio.wait([leaving], timeout=0.3)
+            if is_owner_alive and not leaving.done():
+                cluster.heal()
+                await leaving
+            await cluster.kill(0)
+
+        assert leaving.result()["complete"]
+        assert 1 == await cluster.member(1).map("counts").get(key)
+
+    run_cluster(scene, size=3, replica_count=3, write_quorum=2, partition_count=8)
 
 
 async def strike(cluster: TestCluster, index: int, by: int) -> None:

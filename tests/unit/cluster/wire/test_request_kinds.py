@@ -48,7 +48,7 @@ TRAITS: Final = {
     "AcquireLock RenewLock ReleaseLock CheckLock": Trait.NONE,
     "TellInterest Deliver AppendMessage ReadTopic": Trait.NONE,
     # Replication works below the maps.
-    "Replicate ReplicateEach CopyEntries Offer": Trait.NONE,
+    "Replicate ReplicateEach CopyEntries Offer RetireBackup": Trait.NONE,
     "FetchDigests FetchBuckets FetchVersions FetchEntries": Trait.NONE,
     # Membership, placement, administration and Raft do not operate on keys.
     "StreamPing PushPull CompareMembers CompareClocks": Trait.NONE,
