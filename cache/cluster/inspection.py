@@ -103,7 +103,7 @@ class Inspection:
     def _stats(self, readings: dict[str, float]) -> NodeStats:
         rows = self._partitions.table.rows
         me = self._replication.member
-        copies = self._replication.copies.values()
+        replicas = self._replication.replicas.values()
         now = self._replication.clock.monotonic()
         return NodeStats(
             name=member_name(me),
@@ -119,8 +119,8 @@ class Inspection:
             migrating=sum(bool(row.joining) for row in rows),
             unsettled=self._partitions.unsettled(),
             orphans=len(self._repair.orphans()),
-            entries=sum(copy.live_total(now) for copy in copies),
-            bytes=sum(copy.size_bytes for copy in copies),
+            entries=sum(replica.live_total(now) for replica in replicas),
+            bytes=sum(replica.size_bytes for replica in replicas),
             readings=readings,
         )
 
@@ -215,8 +215,8 @@ class Inspection:
         """Return the entry count and the digest of every complete replica here, by partition."""
         rows, me = self._partitions.table.rows, self._replication.member
         return {
-            partition: [copy.entry_count, copy.digest()]
-            for partition, copy in sorted(self._replication.copies.items())
+            partition: [replica.entry_count, replica.digest()]
+            for partition, replica in sorted(self._replication.replicas.items())
             if me in rows[partition].replicas
         }
 
@@ -230,7 +230,7 @@ class Inspection:
     def _copy(self, map_name: str, key: bytes) -> dict[str, Any]:  # Any: MessagePack values
         count = self._config.partition_count
         partition = partition_of(key, map_seed(map_name), count, key_hasher(map_name))
-        replica = self._replication.copies.get(partition)
+        replica = self._replication.replicas.get(partition)
         now = self._replication.clock.monotonic()
         entry = None if replica is None else replica.entry(map_name, key)
         value = None if replica is None else replica.peek(map_name, key, now)
@@ -245,8 +245,8 @@ class Inspection:
     def _keys(self, map_name: str) -> dict[str, list[bytes]]:
         now = self._replication.clock.monotonic()
         return {
-            str(partition): list(copy.keys(map_name, now))
-            for partition, copy in sorted(self._replication.copies.items())
+            str(partition): list(replica.keys(map_name, now))
+            for partition, replica in sorted(self._replication.replicas.items())
         }
 
 

@@ -85,10 +85,10 @@ class Leaving:
 
     async def hand_over(self) -> DrainReceipt:
         """Migrate all replicas within `config.leave_timeout`, then leave the cluster."""
-        clock, copies = self._replication.clock, self._replication.copies
+        clock, replicas = self._replication.clock, self._replication.replicas
         started_at = clock.monotonic()
-        held = [copy for copy in copies.values() if copy.entry_count]
-        keys = sum(copy.live_total(started_at) for copy in held) - self._behind.queued()
+        held = [replica for replica in replicas.values() if replica.entry_count]
+        keys = sum(replica.live_total(started_at) for replica in held) - self._behind.queued()
         deadline = started_at + self._replication.config.leave_timeout
         self._dumps.is_closing = True
         # Flush the write-behind queues for up to half of the time. The rest moves with its partition.
@@ -104,7 +104,9 @@ class Leaving:
         is_safe = is_last and dumped is not None
         # Deletes matter only to members that stay.
         now = clock.monotonic()
-        is_safe = is_safe or (is_last and not any(copy.live_total(now) for copy in copies.values()))
+        is_safe = is_safe or (
+            is_last and not any(replica.live_total(now) for replica in replicas.values())
+        )
         remaining = 0 if is_safe else self._remaining_with_data()
         queued = 0 if is_safe else self._behind.waiting()
         voting = len(self._consensus.voting(with_state=True))
@@ -265,19 +267,19 @@ class Leaving:
         return len(self._listed()) + len(self._repair.orphans())
 
     def _remaining_with_data(self) -> int:
-        copies = self._replication.copies
-        with_data = [p for p in self._listed() if p in copies and copies[p].entry_count]
+        replicas = self._replication.replicas
+        with_data = [p for p in self._listed() if p in replicas and replicas[p].entry_count]
         return len(with_data) + len(self._repair.orphans())
 
     def _listed(self) -> list[int]:
         """Return the partitions held here that lack an owner or replicas among the staying members."""
         table, staying = self._replication.partitions.table, self._staying()
-        copies = min(self._replication.config.replica_count, len(staying))
+        wanted = min(self._replication.config.replica_count, len(staying))
         return [
             partition
             for partition in table.held_by(self._replication.member)
             if (row := table.rows[partition]).owner not in staying
-            or sum(holder in staying for holder in row.replicas) < copies
+            or sum(holder in staying for holder in row.replicas) < wanted
         ]
 
     def _has_successor(self) -> bool:

@@ -545,7 +545,7 @@ class Node:
     def _holds_entries(self) -> bool:
         if self._built is None or not self._built.partitions.table.held_by(self._id):
             return False
-        return any(copy.entry_count for copy in self._built.replication.copies.values())
+        return any(replica.entry_count for replica in self._built.replication.replicas.values())
 
     async def abort(self) -> None:
         """Stop immediately, without migrating data or sending a leave message; idempotent."""

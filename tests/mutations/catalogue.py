@@ -114,7 +114,7 @@ MUTATIONS: Final = (
     Mutation("never expire", "PartitionReplica.get", drop("expires_at")),
     Mutation(
         "promote a copy that is not complete",
-        "Coordinator._complete_copies",
+        "Coordinator._complete_replicas",
         condition("caught_up", "member in live"),
         "tests/unit/cluster/partitions/test_coordinator.py::test_a_joiner_is_no_replica_before_its_copy_is_complete",
     ),

@@ -97,7 +97,7 @@ class ClientSite:
         self.recent = RecentReads(0)
         self.validity = Validity(-math.inf)
         self.stalled = False  # A client never confirms a table by itself.
-        self.copies: dict[int, PartitionReplica] = {}
+        self.replicas: dict[int, PartitionReplica] = {}
         self.on_view: Callable[[ClusterView], None] = lambda view: None
         """Called with each member's response. A `CacheError` discards the response."""
         self._finder = finder

@@ -43,16 +43,19 @@ class Footprint(msgspec.Struct, frozen=True, array_like=True):
 
 
 def footprint_of(
-    member: MemberId, table: Table, copies: Mapping[int, PartitionReplica]
+    member: MemberId, table: Table, replicas: Mapping[int, PartitionReplica]
 ) -> Footprint:
     """Extrapolate from the complete replicas of one member to all partitions."""
     held = [partition for partition, row in enumerate(table.rows) if member in row.replicas]
-    replicas = [copies[partition] for partition in held if partition in copies]
+    complete = [replicas[partition] for partition in held if partition in replicas]
     scale = len(table.rows) / max(len(held), 1)
     maps: dict[str, tuple[float, float]] = {}
-    for replica in replicas:
-        for name, books in replica.bookkeeping.items():
+    for replica in complete:
+        for name, bookkeeping in replica.bookkeeping.items():
             count, size_bytes = maps.get(name, (0.0, 0.0))
-            maps[name] = count + books.live * scale, size_bytes + books.size_bytes * scale
+            maps[name] = (
+                count + bookkeeping.live * scale,
+                size_bytes + bookkeeping.size_bytes * scale,
+            )
     holders = {holder for row in table.rows for holder in row.replicas}
-    return Footprint(len(holders), sum(one.memory_bytes for one in replicas) * scale, maps)
+    return Footprint(len(holders), sum(one.memory_bytes for one in complete) * scale, maps)

@@ -469,7 +469,7 @@ class Dumps:
             now=now,
             tombstone_lifetime=self._config.tombstone_lifetime,
         )
-        replica, start = replication.copy_of(block.partition), 0
+        replica, start = replication.replica_of(block.partition), 0
         if replica.watermarks():
             rows = zip(_map_names(block), block.keys, entries, strict=True)
             entries = [replica.screen(*row, now) for row in rows]
@@ -484,14 +484,14 @@ class Dumps:
     def _evict(self, evicted: Evicted) -> None:
         replication = self._replication
         if replication.hlc.observe(evicted.evictions.hlc, replication.clock.wall()):
-            replica = replication.copy_of(evicted.partition)
+            replica = replication.replica_of(evicted.partition)
             for victim in victims_of(evicted.evictions, replica):
                 replica.drop(victim)
             replication.budget.accounts.clear()
 
     def _placed(self) -> Placed:
         replication, partitions = self._replication, range(self._config.partition_count)
-        return [(one, replication.copy_of(one), (replication.member,)) for one in partitions]
+        return [(one, replication.replica_of(one), (replication.member,)) for one in partitions]
 
     def _ttls_left(self, block: Block, written_at: float) -> Sequence[float]:
         """Return the seconds that entries have left. Downtime does not count for tombstones."""
@@ -646,7 +646,7 @@ class Dumps:
         self._awaited.merge(seconds, self._clock.monotonic())
 
     def _has_entries(self) -> bool:
-        return any(copy.entry_count for copy in self._replication.copies.values())
+        return any(replica.entry_count for replica in self._replication.replicas.values())
 
     def _others(self) -> list[Member]:
         local = self._membership.local().id
@@ -817,10 +817,10 @@ class Dumps:
         if not self._kept or self._stage is Stage.STARTING:
             return
         possible = sum(one.holds_data for one in self._membership.members())
-        copies = min(self._config.replica_count, possible)
+        wanted = min(self._config.replica_count, possible)
         rows = self._replication.partitions.table.rows
         is_old = self._clock.monotonic() >= self._kept[0][0] + LOADED_LIFETIME
-        if is_old or all(len(row.replicas) >= copies for row in rows):
+        if is_old or all(len(row.replicas) >= wanted for row in rows):
             self.discard()
 
     def discard(self) -> None:
@@ -847,7 +847,7 @@ class Dumps:
         """Estimate the size of the cluster's entries, and keep the result for this member's dump."""
         replication = self._replication
         table = replication.partitions.table
-        self._footprint = footprint_of(replication.member, table, replication.copies)
+        self._footprint = footprint_of(replication.member, table, replication.replicas)
         return self._footprint
 
     async def closing_members(self) -> set[MemberId]:
@@ -891,7 +891,7 @@ class Dumps:
         until = self._clock.monotonic() + SETTLE_TIMEOUT
         while self._replication.unconfirmed and self._clock.monotonic() < until:  # noqa: ASYNC110
             await asyncio.sleep(PROGRESS_INTERVAL)
-        return await self._write(self._folder, self._replication.copies)
+        return await self._write(self._folder, self._replication.replicas)
 
     async def write_after_migration(self) -> None:
         """Write a dump after a complete migration, so that the next start here waits for the other hosts.
@@ -932,7 +932,7 @@ class Dumps:
             [], [Share(held, list(dumps), heir) for (dumps, heir), held in shares.items()]
         )
 
-    async def _write(self, folder: Path, copies: Mapping[int, PartitionReplica]) -> int | None:
+    async def _write(self, folder: Path, replicas: Mapping[int, PartitionReplica]) -> int | None:
         if self._start is not None and not self._has_entries():
             self.close()  # This member has never served, so a new dump would claim too much.
             return 0
@@ -952,7 +952,7 @@ class Dumps:
             owned=[] if self._awaited.is_waiting(now) else owned,
             others=sorted(self._this_run),
             awaited=self._awaited.report(now),
-            footprint=self._footprint if copies else Footprint(),
+            footprint=self._footprint if replicas else Footprint(),
             hlc=stamp,
             runs=runs,
             agreed=self._replication.clock.wall(),
@@ -960,7 +960,7 @@ class Dumps:
         try:
             with create(folder, name) as file:
                 append(file, header)
-                for partition, replica in list(copies.items()):
+                for partition, replica in list(replicas.items()):
                     for block in _blocks(partition, replica, now):
                         append(file, block)
                         count += len(block.keys)
@@ -973,7 +973,7 @@ class Dumps:
             with suppress(OSError):
                 (folder / f"{name}{WAITING}").unlink()
             effect = "the next start here may not wait for the hosts that have the entries"
-            if copies:
+            if replicas:
                 effect = "the entries of this member are lost"
             logger.warning("dumps.not_written folder=%s error=%s: %s", folder, error, effect)
             return None

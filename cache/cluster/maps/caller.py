@@ -237,7 +237,7 @@ class DistributedMap(KeyOperations[V], AllKeysOperations[V], Cache[V]):
         site = self._access.router.site
         now = self._access.router.clock.monotonic()
         usage = site.usage_of(self._name)
-        held = [copy.footprint(self._name, now) for copy in site.copies.values()]
+        held = [replica.footprint(self._name, now) for replica in site.replicas.values()]
         return MapStats(
             hits=self._counts.hits,
             misses=self._counts.misses,

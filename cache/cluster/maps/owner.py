@@ -200,7 +200,7 @@ class MapOwner:
         is_backup = backup and partition not in replication.owned and self._complete(partition)
         if is_backup and not replication.has_lower_quorum:
             replication.check_member_quorum()
-            return replication.copy_of(partition).get(map_name, key, self._clock.monotonic())
+            return replication.replica_of(partition).get(map_name, key, self._clock.monotonic())
         replica = replication.serve(partition, reading=True).replica
         return replica.get(map_name, key, self._clock.monotonic())
 

@@ -240,12 +240,12 @@ class Meter:
             return self._known_sizes
         owned, backed = defaultdict[str, int](int), defaultdict[str, int](int)
         holders = defaultdict[str, list[PartitionReplica]](list)
-        for partition, copy in self._replication.copies.items():
+        for partition, replica in self._replication.replicas.items():
             counts = owned if partition in self._replication.owned else backed
-            for name, count in copy.value_counts():
+            for name, count in replica.value_counts():
                 if count:
                     counts[name] += count
-                    holders[name].append(copy)
+                    holders[name].append(replica)
         names = [name for name in holders if not name.startswith(HIDDEN)][:MAPS_MAX]
         share, self._known_sizes = SIZE_SAMPLES // max(len(names), 4), {}
         for name in names:
@@ -329,10 +329,10 @@ def _counts(totals: _Totals, entries: int, memory: int) -> MapCounts:
     )
 
 
-def _sizes_in(copies: list[PartitionReplica], name: str) -> Iterator[int]:
+def _sizes_in(replicas: list[PartitionReplica], name: str) -> Iterator[int]:
     """Yield the bytes of a few entries of the map from each replica."""
-    for copy in copies:
-        entries = islice(copy.entries(name).items(), 4)
+    for replica in replicas:
+        entries = islice(replica.entries(name).items(), 4)
         yield from (len(key) + len(one.value) for key, one in entries if one.value)
 
 

@@ -158,7 +158,7 @@ class Monitoring:
         }
         if not copy["held"]:
             return found
-        (hlc, origin), replica = copy["version"], self._replication.copies[copy["partition"]]
+        (hlc, origin), replica = copy["version"], self._replication.replicas[copy["partition"]]
         writers = (member_name(one) for one in table.addresses if origin_hash(one) == origin)
         ttl = replica.remaining(map_name, bytes.fromhex(key), clock.monotonic())
         return {

@@ -27,7 +27,7 @@ from xxhash import xxh3_64_intdigest
 
 from cache.cluster.ids import MemberId
 from cache.cluster.partitions.balance import balance
-from cache.cluster.partitions.shares import copy_shares
+from cache.cluster.partitions.shares import replica_shares
 
 _FULL: Final = 1e9
 """Added to the pressure of a member at its cap: above any quotient of load and share."""
@@ -54,15 +54,15 @@ def assign(
         replica_count: replicas per partition, capped by the number of candidates with a weight above 0.
     """
     takers = sorted((c for c in candidates if c.weight > 0), key=lambda candidate: candidate.id)
-    copies = min(replica_count, len(takers))
-    if copies <= 0:
+    replica_count = min(replica_count, len(takers))
+    if replica_count <= 0:
         return [() for _ in previous]
     if len(takers) == 1:
         return [(takers[0].id,)] * len(previous)
-    layout = _Layout(takers, len(previous), copies)
+    layout = _Layout(takers, len(previous), replica_count)
     layout.keep_survivors(previous)
     layout.fill()
-    balance(layout.loads, layout.shares, layout.copy_steps, layout.move)
+    balance(layout.loads, layout.shares, layout.replica_steps, layout.move)
     layout.balance_owners([taker.weight for taker in takers])
     ids = [taker.id for taker in takers]
     rows = [tuple(row) for row in layout.rows]
@@ -73,7 +73,7 @@ def assign(
 class _Layout:
     """An assignment under construction. Members are numbered by ascending id."""
 
-    def __init__(self, takers: list[Candidate], partition_count: int, copies: int) -> None:
+    def __init__(self, takers: list[Candidate], partition_count: int, replica_count: int) -> None:
         self._seeds = [taker.id.encode() for taker in takers]
         self._index = {taker.id: number for number, taker in enumerate(takers)}
         zone_names = [taker.zone for taker in takers]
@@ -83,12 +83,12 @@ class _Layout:
         ]
         self._zones = _numbered(zone_names)
         self._hosts = _numbered(host_names)
-        self._copies = copies
-        self._zones_needed = min(copies, max(self._zones) + 1)
-        self._hosts_needed = min(copies, max(self._hosts) + 1)
+        self._replica_count = replica_count
+        self._zones_needed = min(replica_count, max(self._zones) + 1)
+        self._hosts_needed = min(replica_count, max(self._hosts) + 1)
         self._flat = self._zones_needed == 1 and max(self._hosts) + 1 == len(takers)
         weights = [taker.weight for taker in takers]
-        fractions = copy_shares(weights, self._zones, self._hosts, copies)
+        fractions = replica_shares(weights, self._zones, self._hosts, replica_count)
         self.shares = [part * partition_count for part in fractions]
         self.loads = [0] * len(takers)
         self.rows: list[list[int]] = [[] for _ in range(partition_count)]
@@ -121,7 +121,7 @@ class _Layout:
 
         pressures = [pressure(member) for member in range(len(quotas))]
         for partition, row in enumerate(self.rows):
-            while len(row) < self._copies:
+            while len(row) < self._replica_count:
                 pool = self._pool(row)
                 lowest = min([pressures[member] for member in pool])
                 tied = [member for member in pool if pressures[member] == lowest]
@@ -150,7 +150,7 @@ class _Layout:
 
     def _wasteful(self, row: list[int]) -> bool:
         """Return whether `row` has too many replicas, or can no longer span enough zones and hosts."""
-        missing = self._copies - len(row)
+        missing = self._replica_count - len(row)
         if missing < 0 or self._flat:
             return missing < 0
         return (
@@ -175,7 +175,7 @@ class _Layout:
 
     # -- step 4: moving replicas --------------------------------------------------------------
 
-    def copy_steps(self, giver: int, seen: list[bool]) -> Iterator[tuple[int, int]]:
+    def replica_steps(self, giver: int, seen: list[bool]) -> Iterator[tuple[int, int]]:
         """Yield moves of one replica: planned replicas first, then backups, then owners."""
         takers = [member for member, visited in enumerate(seen) if not visited]
         for partition in self._movable(giver):

@@ -211,7 +211,7 @@ class Coordinator:
             after, releasing = next_row(
                 row,
                 self._targets[partition],
-                tuple(self._complete_copies(partition, row, live)),
+                tuple(self._complete_replicas(partition, row, live)),
                 self._released.get(partition),
                 is_renewed=partition in self._renewed,
             )
@@ -285,7 +285,7 @@ class Coordinator:
         epoch = row.epoch if same else epoch_of(TableVersion(version, self._me))
         return Row(epoch, tuple(replicas), missing, lost_at), releasing
 
-    def _complete_copies(
+    def _complete_replicas(
         self, partition: int, row: Row, live: dict[MemberId, Member]
     ) -> list[MemberId]:
         replicas = [*row.replicas[:1]] if row.owner in live else []

@@ -47,7 +47,7 @@ def water_fill(
     return parts(level)
 
 
-def copy_shares(
+def replica_shares(
     weights: Sequence[int], zones: Sequence[int], hosts: Sequence[int], replica_count: int
 ) -> list[Fraction]:
     """Return the fraction of all partitions that each member should hold: above 0, and at most 1.

@@ -124,7 +124,7 @@ class QueryService:
         }
 
     def _count_bytes(self) -> float:
-        return sum(copy.view_bytes for copy in self._replication.copies.values())
+        return sum(replica.view_bytes for replica in self._replication.replicas.values())
 
     # -- requests ----------------------------------------------------------------------------
 

@@ -59,10 +59,10 @@ class MemoryBudget:
         self.full_bytes = math.inf if limit is None else FULL_FACTOR * limit
         """Memory use above which writes are rejected."""
         self._held: Counter[MemberId] = Counter()
-        self.copies = 1
+        self.replica_count = 1
         """The largest number of replicas that any member holds."""
         self.share = math.inf
-        """Bytes that one partition adds to its pools: the limit divided by `copies`."""
+        """Bytes that one partition adds to its pools: the limit divided by `replica_count`."""
 
     def is_full(self) -> bool:
         """Return whether writes must wait for memory.
@@ -80,12 +80,12 @@ class MemoryBudget:
         self._held = +self._held  # Removes members without replicas.
         self.expect(max(self._held.values(), default=1))
 
-    def expect(self, copies: int) -> None:
-        """Assume that this member holds `copies` replicas, until the next table arrives."""
-        self.copies = copies
+    def expect(self, replica_count: int) -> None:
+        """Assume that this member holds `replica_count` replicas, until the next table arrives."""
+        self.replica_count = replica_count
         self.accounts.clear()
         if self.usage.limit is not None:
-            self.share = self.usage.limit / copies
+            self.share = self.usage.limit / replica_count
             latest_writes = len(self._held) * self._value_bytes_max
             self.full_bytes = FULL_FACTOR * self.usage.limit + latest_writes
 
@@ -119,10 +119,10 @@ class MemoryBudget:
         for scope, is_count, limit in limits:
             account = self.accounts.get((scope, is_count))
             if account is None:
-                if _load(replica, scope, is_count=is_count) * self.copies <= limit:
+                if _load(replica, scope, is_count=is_count) * self.replica_count <= limit:
                     continue
                 account = _Account(
-                    scope, limit / self.copies, placed(), partition, is_count=is_count
+                    scope, limit / self.replica_count, placed(), partition, is_count=is_count
                 )
                 self.accounts[scope, is_count] = account
             for other in evicted:
@@ -250,5 +250,5 @@ def _load(replica: PartitionReplica, name: str | None, *, is_count: bool) -> int
     """Return the live entries or the bytes of a map in a replica, or all its bytes for None."""
     if name is None:
         return replica.memory_bytes
-    books = replica.bookkeeping.get(name)
-    return 0 if books is None else books.live if is_count else books.size_bytes
+    bookkeeping = replica.bookkeeping.get(name)
+    return 0 if bookkeeping is None else bookkeeping.live if is_count else bookkeeping.size_bytes

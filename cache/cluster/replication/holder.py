@@ -102,7 +102,7 @@ class Holder:
             latest = max(latest, version.hlc)
         if not replication.hlc.observe(latest, replication.clock.wall()):
             raise RemoteProtocolError(DAMAGED)
-        replica = replication.copy_of(partition)
+        replica = replication.replica_of(partition)
         newer = replication.apply_records(replica, entries, observed=True)
         for victim in message.evicted:
             replica.drop(victim)
@@ -131,7 +131,11 @@ class Holder:
             now=now,
             tombstone_lifetime=replication.config.tombstone_lifetime,
         )
-        table, owned, copies = replication.partitions.table, replication.owned, replication.copies
+        table, owned, replicas = (
+            replication.partitions.table,
+            replication.owned,
+            replication.replicas,
+        )
         fences, rows, owners, owner = self._fences, table.rows, table.owners, peer.member
         replication.callers.advance(message.finished_below)
         places = zip(message.partitions, message.epochs, message.keys, entries, strict=True)
@@ -151,9 +155,9 @@ class Holder:
                 except CacheError as error:
                     refused[place] = exception_to_failure(error)
                     continue
-            replica = copies.get(partition)
+            replica = replicas.get(partition)
             if replica is None:
-                replica = replication.copy_of(partition)
+                replica = replication.replica_of(partition)
             if apply_plain(replica, name, key, entry, seed, xxh3_64_intdigest) is not False:
                 continue
             if not replica.apply(name, key, entry) and replica.is_later(name, key, entry):
@@ -197,7 +201,7 @@ class Holder:
         self._raise_fence(message.partition, message.epoch)
         if not self._replication.hlc.observe(max(message.hlcs), self._replication.clock.wall()):
             raise RemoteProtocolError(DAMAGED)
-        replica = self._replication.copy_of(message.partition)
+        replica = self._replication.replica_of(message.partition)
         newer = self._fill(replica, message)
         return Replicated(newer=newer, operations=self._operations(replica, newer))
 
@@ -274,28 +278,28 @@ class Holder:
             self._replication.comparisons[partition] += 1
             self._raise_fence(partition, epoch)
         held = [
-            (p, self._replication.copies[p])
+            (p, self._replication.replicas[p])
             for p in message.partitions
-            if p in self._replication.copies
+            if p in self._replication.replicas
         ]
-        return Digests(digests=[(p, copy.entry_count, copy.digest()) for p, copy in held])
+        return Digests(digests=[(p, replica.entry_count, replica.digest()) for p, replica in held])
 
     def _on_fetch_buckets(self, message: FetchBuckets, peer: Peer) -> Reply:
         self._check_partition(message.partition)
         self._replication.comparisons[message.partition] += 1
-        replica = self._replication.copy_of(message.partition)
+        replica = self._replication.replica_of(message.partition)
         is_equal = message.equal_to == (replica.entry_count, replica.digest())
         return Buckets([] if is_equal else replica.bucket_digests(), replica.entry_count)
 
     def _on_fetch_versions(self, message: FetchVersions, peer: Peer) -> Reply:
         self._check_partition(message.partition)
         return Versions(
-            versions=self._replication.copy_of(message.partition).versions(message.buckets)
+            versions=self._replication.replica_of(message.partition).versions(message.buckets)
         )
 
     def _on_fetch_entries(self, message: FetchEntries, peer: Peer) -> Reply:
         self._check_partition(message.partition)
-        replica = self._replication.copy_of(message.partition)
+        replica = self._replication.replica_of(message.partition)
         chunk_bytes, now = self._replication.config.chunk_bytes, self._replication.clock.monotonic
         entries: list[EntryRecord] = next(chunks(replica, message.keys, chunk_bytes, now), [])
         return Entries(entries=entries, operations=self._operations(replica, entries))

@@ -145,14 +145,14 @@ class Unsorted:
 
     Args:
         callers: knows which operations are over.
-        copies: the replicas by partition. Call `sort` before removing one.
+        replicas: the replicas by partition. Call `sort` before removing one.
     """
 
-    __slots__ = ("_callers", "_copies", "_due", "_latest", "_messages")
+    __slots__ = ("_callers", "_due", "_latest", "_messages", "_replicas")
 
-    def __init__(self, callers: Callers, copies: Mapping[int, HasOperations]) -> None:
+    def __init__(self, callers: Callers, replicas: Mapping[int, HasOperations]) -> None:
         self._callers = callers
-        self._copies = copies
+        self._replicas = replicas
         self._messages: list[tuple[Numbers, Sequence[int], Sequence[bytes]]] = []
         self._due = MESSAGES_MIN
         self._latest: dict[int, int] = {}
@@ -188,14 +188,14 @@ class Unsorted:
         if not self._messages:
             return
         messages, self._messages, self._latest = self._messages, [], {}
-        lowest, copies = self._callers.lowest, self._copies
+        lowest, replicas = self._callers.lowest, self._replicas
         for numbers, partitions, keys in messages:
             if not self._is_under_way(numbers):
                 continue
             each = (first + place for first, places in numbers for place in places)
             for number, partition, key in zip(each, partitions, keys, strict=True):
-                if number and number >= lowest(number) and partition in copies:
-                    copies[partition].operations.recent[number] = key
+                if number and number >= lowest(number) and partition in replicas:
+                    replicas[partition].operations.recent[number] = key
 
     def _is_under_way(self, numbers: Numbers) -> bool:
         finished_below = self._callers.finished_below

@@ -508,17 +508,17 @@ class Repair:
         rows, member = self._replication.partitions.table.rows, self._replication.member
         return [
             partition
-            for partition in sorted(self._replication.copies)
+            for partition in sorted(self._replication.replicas)
             if member not in rows[partition].replicas and self._strays(partition)
         ]
 
     def _strays(self, partition: int) -> bool:
         """Return whether this member holds data of a partition without being listed for it."""
         row = self._replication.partitions.table.rows[partition]
-        copy, member = self._replication.copies.get(partition), self._replication.member
+        replica, member = self._replication.replicas.get(partition), self._replication.member
         return (
-            copy is not None
-            and copy.entry_count > 0
+            replica is not None
+            and replica.entry_count > 0
             and member not in row.replicas
             and member not in row.joining
         )
@@ -549,7 +549,7 @@ class Repair:
         address = None if owner is None else table.addresses.get(owner)
         if owner is None or address is None or not self._strays(partition):
             return
-        replica = self._replication.copies[partition]
+        replica = self._replication.replicas[partition]
         comparisons = self._replication.comparisons[partition]
         buckets = await self._differing_buckets(partition, replica, address)
         round_trip = self._replication.round_trips.to(address)
@@ -577,7 +577,7 @@ class Repair:
         current = self._replication.partitions.table.rows[partition]
         is_stray = current.owner == owner and not current.joining and self._strays(partition)
         if is_stray and self._replication.comparisons[partition] == comparisons:
-            self._replication.drop_copy(partition)
+            self._replication.drop_replica(partition)
 
     async def bring(self, message: Offer) -> None:
         """Merge an offer into all replicas of a partition, through its owner.

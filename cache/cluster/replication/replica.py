@@ -154,8 +154,8 @@ class PartitionReplica:
 
     def peek(self, map_name: str, key: bytes, now: float) -> bytes | None:
         """Return the live value of a key, or None, without counting a use."""
-        entry, books = self.entry(map_name, key), self.bookkeeping.get(map_name)
-        if entry is None or (books is not None and books.is_idle(key, now)):
+        entry, bookkeeping = self.entry(map_name, key), self.bookkeeping.get(map_name)
+        if entry is None or (bookkeeping is not None and bookkeeping.is_idle(key, now)):
             return None
         return entry.value if now < entry.expires_at else None
 
@@ -278,24 +278,24 @@ class PartitionReplica:
         self, map_name: str, key: bytes, before: Entry | None, now: Entry | None
     ) -> None:
         """Update the bookkeeping for a changed entry. None means that the key has no entry."""
-        books = self.bookkeeping.get(map_name)
-        if books is None:
+        bookkeeping = self.bookkeeping.get(map_name)
+        if bookkeeping is None:
             return
         was_live = before is not None and before.value is not None
         size = weight(key, now) - weight(key, before)
         is_live = now is not None and now.value is not None
-        if books.pending is not None:
+        if bookkeeping.pending is not None:
             uncounted = weight(key, None if is_live else now)
             uncounted -= weight(key, None if was_live else before)
             size -= uncounted
-            if books.rules.is_queue:
+            if bookkeeping.rules.is_queue:
                 self._uncounted_bytes += uncounted
                 self._usage.bytes -= uncounted
             self._usage.of(map_name).pending += is_live - was_live
         if is_live:
-            books.written(key, size, was_live=was_live)
+            bookkeeping.written(key, size, was_live=was_live)
         else:
-            books.ended(key, size, was_live=was_live)
+            bookkeeping.ended(key, size, was_live=was_live)
 
     def _count(self, size: int, overhead: int = 0) -> None:
         self.size_bytes += size
@@ -414,12 +414,12 @@ class PartitionReplica:
         read since their last check move to the end of the order instead.
         """
         entries = self._maps[name]
-        books = self.bookkeeping.get(name)
-        spared = SPARED_MAX if books is not None and books.rules.lru else 0
+        bookkeeping = self.bookkeeping.get(name)
+        spared = SPARED_MAX if bookkeeping is not None and bookkeeping.rules.lru else 0
         for key, entry in list(islice(self._evictable(name), len(protected) + spared + 1)):
             if (name, key) in protected:
                 continue
-            if spared and books is not None and books.spare(key):
+            if spared and bookkeeping is not None and bookkeeping.spare(key):
                 spared -= 1
                 del entries[key]
                 entries[key] = entry
@@ -462,8 +462,8 @@ class PartitionReplica:
         """Stop counting the memory of this replica, because it is dropped."""
         self._usage.bytes -= self.memory_bytes
         self.operations.close()
-        for map_name, books in self.bookkeeping.items():
-            self._usage.of(map_name).pending -= len(books.pending or ())
+        for map_name, bookkeeping in self.bookkeeping.items():
+            self._usage.of(map_name).pending -= len(bookkeeping.pending or ())
 
     # -- many keys ---------------------------------------------------------------------------
 
@@ -559,8 +559,8 @@ class PartitionReplica:
 
     def _origin(self, map_name: str, entry: Entry) -> int:
         """Return the origin used in comparisons, where an early tombstone beats its own live version."""
-        books = self.bookkeeping.get(map_name)
-        is_plain = books is None or not books.rules.ends_early
+        bookkeeping = self.bookkeeping.get(map_name)
+        is_plain = bookkeeping is None or not bookkeeping.rules.ends_early
         return entry.origin if is_plain else 2 * entry.origin + (entry.value is None)
 
     def _sign(self, map_name: str, key: bytes, entry: Entry, sign: Literal[1, -1]) -> None:
@@ -613,14 +613,14 @@ class PartitionReplica:
 
     def readable_for(self, map_name: str) -> float:
         """Return the seconds for which a near cache may assume that an entry it read is not idle."""
-        books = self.bookkeeping.get(map_name)
-        return math.inf if books is None else books.rules.max_idle * NEAR_SHARE
+        bookkeeping = self.bookkeeping.get(map_name)
+        return math.inf if bookkeeping is None else bookkeeping.rules.max_idle * NEAR_SHARE
 
     def take_over(self, now: float) -> None:
         """Start tracking uses, because this member has become the owner."""
-        for map_name, books in self.bookkeeping.items():
+        for map_name, bookkeeping in self.bookkeeping.items():
             entries = self._maps[map_name]
-            books.take_over([key for key in entries if entries[key].value is not None], now)
+            bookkeeping.take_over([key for key in entries if entries[key].value is not None], now)
 
     def idle(self, now: float, limit: int) -> tuple[list[tuple[str, bytes, Entry]], int]:
         """Find entries that exceeded `max_idle`, at most `limit` in each map.
@@ -631,10 +631,10 @@ class PartitionReplica:
         """
         ended: list[tuple[str, bytes, Entry]] = []
         looked = 0
-        for map_name, books in self.bookkeeping.items():
+        for map_name, bookkeeping in self.bookkeeping.items():
             entries = self._maps[map_name]
-            looked += books.settle(now, entries)
-            for key in books.idle(now, limit):
+            looked += bookkeeping.settle(now, entries)
+            for key in bookkeeping.idle(now, limit):
                 entry = entries[key]
                 tombstone = Entry(None, entry.hlc, entry.origin, now + self._tombstone_lifetime)
                 ended.append((map_name, key, tombstone))
@@ -643,8 +643,8 @@ class PartitionReplica:
 
     def demote(self) -> None:
         """Discard the tracked uses, because another member owns the partition."""
-        for books in self.bookkeeping.values():
-            books.demote()
+        for bookkeeping in self.bookkeeping.values():
+            bookkeeping.demote()
 
     def _forget(self, map_name: str, key: bytes, entry: Entry) -> None:
         if self.recent is not None:

@@ -87,8 +87,8 @@ class ReplicationService:
             value_bytes_max=config.limits.value_bytes_max,
         )
         self.callers = Callers()
-        self.copies: dict[int, PartitionReplica] = {}
-        self.unsorted = Unsorted(self.callers, self.copies)
+        self.replicas: dict[int, PartitionReplica] = {}
+        self.unsorted = Unsorted(self.callers, self.replicas)
         self.comparisons = [0] * config.partition_count
         """For each partition: how often another member has requested digests of this replica."""
         self.owned: dict[int, Ownership] = {}
@@ -120,21 +120,21 @@ class ReplicationService:
         """Call `hook(old, new)` after this service followed a new table."""
         self._table_hooks.append(hook)
 
-    def copy_of(self, partition: int) -> PartitionReplica:
+    def replica_of(self, partition: int) -> PartitionReplica:
         """Return this member's replica of a partition, creating an empty one on first use."""
-        replica = self.copies.get(partition)
+        replica = self.replicas.get(partition)
         if replica is None:
-            replica = self.copies[partition] = PartitionReplica(
+            replica = self.replicas[partition] = PartitionReplica(
                 tombstone_lifetime=self.config.tombstone_lifetime,
                 usage=self.budget.usage,
                 unsorted=self.unsorted,
             )
         return replica
 
-    def drop_copy(self, partition: int) -> None:
+    def drop_replica(self, partition: int) -> None:
         """Discard this member's replica of a partition."""
         self.unsorted.sort()
-        replica = self.copies.pop(partition, None)
+        replica = self.replicas.pop(partition, None)
         if replica is not None:
             replica.close()
 
@@ -323,11 +323,11 @@ class ReplicationService:
                 replica.operations.inherit(operation, self.clock.monotonic())
         usage = self.budget.usage
         if usage.result_bytes > usage.result_bytes_due:
-            for copy in self.copies.values():
-                copy.operations.forget_over(self.callers)
+            for held in self.replicas.values():
+                held.operations.forget_over(self.callers)
             if usage.result_bytes > usage.result_bytes_max:
-                for copy in self.copies.values():
-                    copy.operations.drop_results()
+                for held in self.replicas.values():
+                    held.operations.drop_results()
             least = min(RESULT_BYTES_MIN, usage.result_bytes_max)
             usage.result_bytes_due = max(least, 2 * usage.result_bytes)
 
@@ -354,7 +354,7 @@ class ReplicationService:
 
     def _take_over(self, partition: int, old: Table, new: Table) -> None:
         row = new.rows[partition]
-        ownership = Ownership(partition, row, self.copy_of(partition))
+        ownership = Ownership(partition, row, self.replica_of(partition))
         ownership.former_owner = old.rows[partition].owner
         ownership.replica.take_over(self.clock.monotonic())
         ownership.settled = not self.holders_ahead(partition, old, new)
@@ -434,7 +434,7 @@ class ReplicationService:
         metrics.gauge("replication.recent_forgotten", lambda: self.recent.forgotten)
 
     def _count_entries(self) -> float:
-        return sum(copy.entry_count for copy in self.copies.values())
+        return sum(replica.entry_count for replica in self.replicas.values())
 
     def _count_bytes(self) -> float:
-        return sum(copy.size_bytes for copy in self.copies.values())
+        return sum(replica.size_bytes for replica in self.replicas.values())

@@ -97,8 +97,8 @@ class Upkeep:
                 replication.unsorted.sort()
                 replication.callers.turn()
             worked = 0
-            for partition, replica in list(replication.copies.items()):
-                if replication.copies.get(partition) is not replica:
+            for partition, replica in list(replication.replicas.items()):
+                if replication.replicas.get(partition) is not replica:
                     continue  # It was dropped while this task yielded, and its memory no longer counts.
                 worked += REPLICA_WORK
                 if replica.operations.recent or replica.operations.before:  # Most have none.
@@ -110,7 +110,7 @@ class Upkeep:
                 if replica.bookkeeping:
                     worked += self._end_idle(partition, replica, now)
                 names = tuple(replica.bookkeeping)  # The sweep forgets empty maps.
-                while replication.copies.get(partition) is replica:
+                while replication.replicas.get(partition) is replica:
                     expired, _, looked = replica.sweep(now, SWEEP_LIMIT)
                     self._expired.add(expired)
                     worked += looked

@@ -55,7 +55,7 @@ class Site(Protocol):
         ...
 
     @property
-    def copies(self) -> Mapping[int, PartitionReplica]:
+    def replicas(self) -> Mapping[int, PartitionReplica]:
         """The replicas held here, by partition."""
         ...
 

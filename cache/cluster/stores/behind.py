@@ -80,9 +80,9 @@ class WriteBehind:
         """Yield the keys that wait in each partition served here."""
         queue = queue_of(map_name)
         for ownership in self._replication.owned.values():
-            books = ownership.replica.bookkeeping.get(queue) if ownership.serving else None
-            if books is not None and books.pending:
-                yield ownership, books.pending
+            bookkeeping = ownership.replica.bookkeeping.get(queue) if ownership.serving else None
+            if bookkeeping is not None and bookkeeping.pending:
+                yield ownership, bookkeeping.pending
 
     def _places(self, map_name: str) -> Iterator[Place]:
         return ((owned.partition, key) for owned, keys in self._queues(map_name) for key in keys)

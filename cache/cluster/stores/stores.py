@@ -680,5 +680,5 @@ class Stores:
 
 def _waiting_bytes(name: str, ownership: Ownership) -> int:
     """Return the size of the live entries of a partition's queue or intents."""
-    books = ownership.replica.bookkeeping.get(name)
-    return books.size_bytes if books is not None and books.pending else 0
+    bookkeeping = ownership.replica.bookkeeping.get(name)
+    return bookkeeping.size_bytes if bookkeeping is not None and bookkeeping.pending else 0

@@ -50,7 +50,7 @@ async def test_removing_many_is_not_acknowledged_before_the_copies_did_it(
     partition, owner, (holder,) = await placed(cluster)
     caller = 3 - owner - holder
     users = node_of(cluster, caller).map("users")
-    copy = node_of(cluster, holder)._services.replication.copies[partition]
+    copy = node_of(cluster, holder)._services.replication.replicas[partition]
     cluster.link(owner, holder, latency=0.05)  # What the caller asks of others is answered before.
 
     async def left_after(remove: Callable[[], Awaitable[int]]) -> bytes | None:
@@ -180,7 +180,7 @@ async def test_a_new_copy_has_the_results_that_make_retries_safe(cluster: TestCl
     await cluster.kill(holder)
     await cluster.wait_for_convergence()
 
-    copy = node_of(cluster, 3 - owner - holder)._services.replication.copies[partition]
+    copy = node_of(cluster, 3 - owner - holder)._services.replication.replicas[partition]
     assert copy.operations.get(request.operation) is not None
 
 
@@ -194,19 +194,19 @@ async def test_a_stray_copy_stays_until_the_coordinator_has_said_that_nobody_nee
     node = node_of(cluster, stray)
     held = (
         node_of(cluster, owner)
-        ._services.replication.copies[partition]
+        ._services.replication.replicas[partition]
         .entry("users", encode_key(KEY))
     )
     assert held is not None
     forbid_tunnels(cluster)
     cluster.cut(stray, 0)
     later = Entry(encode_value(2), held.hlc + 1, 7, FOR_EVER)
-    node._services.replication.copy_of(partition).apply("users", encode_key(KEY), later)
+    node._services.replication.replica_of(partition).apply("users", encode_key(KEY), later)
 
     await run_on(cluster, stray, lambda: node._services.repair._offer(partition))
 
     assert 2 == await cluster.member(owner).map("users").get(KEY)
-    assert partition in node._services.replication.copies
+    assert partition in node._services.replication.replicas
     assert cluster.heal() > 0
 
 
@@ -244,7 +244,7 @@ WRITES: dict[str, Callable[[DistributedMap[Any], int], Awaitable[object]]] = {
 @cluster_test("simulated", size=3, partition_count=8)
 async def test_no_call_sees_a_write_before_the_backups_have_it(cluster: TestCluster) -> None:
     partition, owner, (holder,) = await placed(cluster)
-    copy = node_of(cluster, holder)._services.replication.copies[partition]
+    copy = node_of(cluster, holder)._services.replication.replicas[partition]
     cluster.link(owner, holder, latency=0.05)
 
     async def backup_after(caller: int, write: str, look: str, value: int) -> bytes | None:

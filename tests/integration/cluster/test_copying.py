@@ -61,7 +61,9 @@ async def copied(
 def held(cluster: TestCluster) -> dict[bytes, Entry]:
     """Return what the holder's copy has."""
     partition = min(node_of(cluster, OWNER)._services.replication.owned)
-    return dict(node_of(cluster, HOLDER)._services.replication.copy_of(partition).entries("users"))
+    return dict(
+        node_of(cluster, HOLDER)._services.replication.replica_of(partition).entries("users")
+    )
 
 
 @cluster_test("simulated", size=2, replica_count=2, partition_count=8)
@@ -117,7 +119,7 @@ async def test_a_stalled_holder_takes_nothing_that_ends(cluster: TestCluster) ->
 async def test_what_is_later_here_comes_back_with_its_operations(cluster: TestCluster) -> None:
     """The owner has to learn of it, and that a retry of that operation had its effect."""
     replication = node_of(cluster, HOLDER)._services.replication
-    replica = replication.copy_of(min(node_of(cluster, OWNER)._services.replication.owned))
+    replica = replication.replica_of(min(node_of(cluster, OWNER)._services.replication.owned))
     later = Entry(b"later", replication.stamp() + (1000 << 16), 7, 1e9)
     replica.apply("users", KEYS[1], later)
     done = OperationRecord(7, "users", KEYS[1], b"result")
@@ -152,7 +154,7 @@ async def test_a_joining_member_is_brought_up_by_columns(cluster: TestCluster) -
     assert served > len(brought)
     for partition in brought:
         owner = node_of(cluster, await cluster.owner_of(partition))
-        mine, theirs = (n._services.replication.copies[partition] for n in (joined, owner))
+        mine, theirs = (n._services.replication.replicas[partition] for n in (joined, owner))
         assert mine.digest() == theirs.digest()
         assert mine.entry_count == theirs.entry_count
         assert {name: dict(mine.entries(name)).keys() for name in mine.map_names()} == {
@@ -247,7 +249,7 @@ async def test_an_empty_copy_is_asked_nothing_more(cluster: TestCluster) -> None
 async def test_an_equal_orphan_is_dropped_without_reading_its_entries(cluster: TestCluster) -> None:
     """Summing the buckets of each moved partition would delay the requests of both members."""
     await cluster.member(0).map("users").set_many({f"k{n}": n for n in range(100)})
-    copies = node_of(cluster, 0)._services.replication.copies
+    copies = node_of(cluster, 0)._services.replication.replicas
 
     with patch.object(PartitionReplica, "bucket_digests", return_value=[]) as summed:
         await cluster.add_member()
@@ -263,21 +265,21 @@ async def test_a_write_that_reaches_an_equal_orphan_is_offered(cluster: TestClus
     owner, stray = node_of(cluster, OWNER)._services, node_of(cluster, HOLDER)._services
     partition, stamp = min(owner.replication.owned), owner.replication.stamp()
     first, late = Entry(VALUE, stamp, 1, math.inf), Entry(VALUE, stamp + 1, 1, math.inf)
-    owner.replication.copy_of(partition).apply("users", KEYS[0], first)
+    owner.replication.replica_of(partition).apply("users", KEYS[0], first)
     call = RpcEndpoint.call
 
     def overtaken(
         rpc: RpcEndpoint, to: Address, request: Request, **options: Any
     ) -> asyncio.Future[Reply]:
         if isinstance(request, FetchBuckets):
-            stray.replication.copy_of(partition).apply("users", KEYS[1], late)
+            stray.replication.replica_of(partition).apply("users", KEYS[1], late)
         return call(rpc, to, request, **options)
 
     with patch.object(RpcEndpoint, "call", overtaken):
-        stray.replication.copy_of(partition).apply("users", KEYS[0], first)
+        stray.replication.replica_of(partition).apply("users", KEYS[0], first)
         await cluster.sleep(3.0)
 
-    assert KEYS[:2] == list(owner.replication.copies[partition].entries("users"))
+    assert KEYS[:2] == list(owner.replication.replicas[partition].entries("users"))
 
 
 @cluster_test("simulated", size=1, partition_count=8)
@@ -289,14 +291,14 @@ async def test_a_replica_that_is_dropped_during_a_sweep_is_skipped(cluster: Test
 
     def dropping(replica: PartitionReplica, now: float, limit: int) -> tuple[int, int, int]:
         result = sweep(replica, now, limit)
-        for partition in list(replication.copies) if result[0] else ():
-            replication.drop_copy(partition)
+        for partition in list(replication.replicas) if result[0] else ():
+            replication.drop_replica(partition)
         return result
 
     with patch.object(PartitionReplica, "sweep", dropping):
         await cluster.sleep(3.0)
 
-    assert ({}, 0) == (replication.copies, replication.budget.usage.bytes)
+    assert ({}, 0) == (replication.replicas, replication.budget.usage.bytes)
 
 
 @cluster_test("simulated", size=2, replica_count=2, partition_count=8, anti_entropy_interval=1.0)
@@ -308,10 +310,10 @@ async def test_what_only_another_copy_has_is_fetched(cluster: TestCluster) -> No
     )
     partition = min(owner.owned)
     entry = Entry(VALUE, owner.stamp(), 7, math.inf)
-    holder.copy_of(partition).apply("users", KEYS[0], entry)
+    holder.replica_of(partition).apply("users", KEYS[0], entry)
 
     async def is_equal() -> bool:
-        return owner.copies[partition].entry("users", KEYS[0]) == entry
+        return owner.replicas[partition].entry("users", KEYS[0]) == entry
 
     await cluster.eventually(is_equal, within=10.0, what="equal copies")
 

@@ -152,7 +152,7 @@ async def test_no_write_is_acknowledged_that_is_not_in_the_dump(folder: Path) ->
 
 
 def operations(node: Node) -> dict[int, OperationRecord]:
-    copies = node._services.replication.copies.values()
+    copies = node._services.replication.replicas.values()
     return {one.id: one for copy in copies for one in copy.operations.all()}
 
 
@@ -1157,7 +1157,7 @@ async def test_a_load_ages_entries_renews_deletes_and_advances_the_clock(
             await stack.enter_async_context(later(folder, HOUR, data=False))
         after = await stack.enter_async_context(later(folder, HOUR))
         shop = after.map("shop")
-        copy = after._services.replication.copies[shop.partition_of("deleted")]
+        copy = after._services.replication.replicas[shop.partition_of("deleted")]
         delete = copy.entries("shop")[encode_key("deleted")]
 
         assert delete.expires_at > Later(HOUR).monotonic()
@@ -1173,7 +1173,7 @@ async def test_a_restart_of_the_only_host_does_not_renew_tombstones(folder: Path
         await first.map("shop").delete("key")
 
     async with worker(folder, tombstone_lifetime=5 * HOUR) as after:
-        copy = after._services.replication.copies[after.map("shop").partition_of("key")]
+        copy = after._services.replication.replicas[after.map("shop").partition_of("key")]
         assert copy.entries("shop")[encode_key("key")].expires_at <= Later(HOUR).monotonic()
 
 
@@ -1383,7 +1383,7 @@ async def five_with_more_than_one_holds(folder: Path, limit: str) -> list[Node]:
     await asyncio.gather(*(one.start() for one in workers))
 
     async def is_balanced() -> bool:
-        return all(one._services.replication.budget.copies == 8 for one in workers)
+        return all(one._services.replication.budget.replica_count == 8 for one in workers)
 
     await eventually(is_balanced, within=15.0, what="balanced partitions")
     await workers[0].map("shop").set_many(dict.fromkeys(KEYS, bytes(8000)))
@@ -1639,7 +1639,7 @@ async def test_a_dump_reaches_its_owners_although_a_block_exceeds_a_frame(
             OperationRecord(number, "shop", encode_key("key-0"), bytes(size), ttl=60.0)
             for number in range(1, count + 1)
         ]
-        old._services.replication.remember(old._services.replication.copies[0], done)
+        old._services.replication.remember(old._services.replication.replicas[0], done)
 
     async with worker(folder, **settings) as first, worker(folder, **settings) as second:
         (path,) = dumps(folder)
@@ -1716,7 +1716,7 @@ async def test_a_replica_returns_an_entry_whose_results_exceed_a_frame(folder: P
         await first.map("shop").set("key", 1)
         key, replication = encode_key("key"), first._services.replication
         done = [OperationRecord(one, "shop", key, bytes(8000), ttl=60.0) for one in range(1, 31)]
-        replication.remember(replication.copies[0], done)
+        replication.remember(replication.replicas[0], done)
 
         request = FetchEntries(0, [("shop", key)])
         reply = await second._services.replication.rpc.call(first.address, request, timeout=5.0)

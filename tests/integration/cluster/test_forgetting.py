@@ -27,7 +27,7 @@ async def test_maps_that_are_empty_and_unused_are_forgotten(cluster: TestCluster
     async def look(node: Node) -> None:
         gc.collect()
         again, replication = node.map("session-0"), node._services.replication
-        assert ["kept"] == [name for copy in replication.copies.values() for name in copy._maps]
+        assert ["kept"] == [name for copy in replication.replicas.values() for name in copy._maps]
         assert len(node._services.maps._states) <= RECENT_MAX + 1
         assert len(replication.recent._maps) <= 2 * (RECENT_MAX + 2)
         assert len(node._services.maps.near.copies.maps) <= 2 * (RECENT_MAX + 2)

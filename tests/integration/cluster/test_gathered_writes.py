@@ -49,7 +49,7 @@ async def set_together(
 def held_by(node: Node, key: str) -> object:
     """Return what a member's own copy has for a key."""
     users = node.map("users")
-    replica = node._services.replication.copies.get(users.partition_of(key))
+    replica = node._services.replication.replicas.get(users.partition_of(key))
     entry = None if replica is None else replica.entry("users", encode_key(key))
     return None if entry is None else entry.value
 
@@ -78,7 +78,7 @@ async def test_entries_of_one_origin_share_its_number(cluster: TestCluster) -> N
         assert await cluster.member(0).map("users").add(key, 1)
 
     for member in cluster.members:
-        copies = node_of(cluster, member.index)._services.replication.copies.values()
+        copies = node_of(cluster, member.index)._services.replication.replicas.values()
         origins = [entry.origin for copy in copies for entry in copy.entries("users").values()]
         assert (COUNT, 2, 2) == (len(origins), len(set(origins)), len(set(map(id, origins))))
 
@@ -140,7 +140,7 @@ async def test_a_batch_says_which_of_its_writes_were_refused(cluster: TestCluste
 
     assert isinstance(reply, Outcomes)
     assert [True, False, False, False, True] == [code > 0 for code in reply.codes]
-    copies = node_of(cluster, 1)._services.replication.copies
+    copies = node_of(cluster, 1)._services.replication.replicas
     stored = [copies[owned[place]].entry("users", keys[4 * (place == 2)]) for place in (0, 2)]
     assert all(entry is not None and entry.value == encode_value(7) for entry in stored)
 
@@ -199,11 +199,11 @@ async def test_a_holder_refuses_those_of_an_older_epoch_and_takes_the_others(
         next(word for word in ("is over", "a century ahead", "is outside") if word in failure.text)
         for _, failure in reply.refused
     ]
-    held = node._services.replication.copies[owned[0]].entry("users", encode_key(0))
+    held = node._services.replication.replicas[owned[0]].entry("users", encode_key(0))
     assert held is not None
     assert encode_value(5) == held.value
-    assert node._services.replication.copy_of(owned[1]).entry("users", encode_key(1)) is None
-    assert node._services.replication.copies[owned[0]].entry("users", encode_key(2)) is None
+    assert node._services.replication.replica_of(owned[1]).entry("users", encode_key(1)) is None
+    assert node._services.replication.replicas[owned[0]].entry("users", encode_key(2)) is None
 
 
 @cluster_test("simulated", size=3, replica_count=3, partition_count=8)
@@ -281,7 +281,7 @@ async def test_gathered_writes_beat_later_versions_left_on_a_copy(cluster: TestC
     )  # An hour, as from a wrong clock.
     mine = [key for key in values if node.map("users").owner_of(key) == node.id]
     for key in mine[:3]:
-        replica = other._services.replication.copies[node.map("users").partition_of(key)]
+        replica = other._services.replication.replicas[node.map("users").partition_of(key)]
         replica.apply("users", encode_key(key), Entry(encode_value(99), ahead, 7, math.inf))
 
     outcomes = await set_together(cluster, 0, values)

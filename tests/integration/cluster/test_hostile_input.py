@@ -108,7 +108,7 @@ def count(node: Node, name: str) -> float:
 
 def state_of(node: Node) -> object:
     """Return everything that input may change: members, table and copies."""
-    copies = {p: copy.digest() for p, copy in node._services.replication.copies.items()}
+    copies = {p: copy.digest() for p, copy in node._services.replication.replicas.items()}
     return node.members(), node.partition_table(), copies
 
 

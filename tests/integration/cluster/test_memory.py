@@ -103,7 +103,7 @@ async def test_many_expiries_at_once_are_spread_over_turns(cluster: TestCluster)
     node = _node(cluster, 0)
     await cluster.member(0).map("users").set_many(dict.fromkeys(range(20000), 1), ttl=2)
     sweeps: list[int] = []
-    for replica in node._services.replication.copies.values():
+    for replica in node._services.replication.replicas.values():
         _spy(replica, sweeps)
 
     await cluster.sleep(4.0)
@@ -192,7 +192,7 @@ def test_limits_hold_with_fewer_entries_than_partitions(
     value = bytes(LIMIT // fitting - ENTRY_BYTES - 30)
 
     async def scenario(cluster: TestCluster) -> None:
-        copies = [_node(cluster, index)._services.replication.copies for index in range(size)]
+        copies = [_node(cluster, index)._services.replication.replicas for index in range(size)]
         pages = cluster.member(0).map("m")
         for number in range(4 * fitting + 30):
             await pages.set(number, value)
@@ -345,7 +345,7 @@ async def test_results_expire_although_members_are_replaced_all_the_time(
         await cluster.add_member()
         await cluster.remove_member(oldest)
         await cluster.wait_for_convergence()
-        counts.append(len(_node(cluster, oldest + 2)._services.replication.copies[0].operations))
+        counts.append(len(_node(cluster, oldest + 2)._services.replication.replicas[0].operations))
         await cluster.sleep(0.4 * KEPT_SECONDS)
 
     assert ([1, 1, 1], 0) == (counts[:3], counts[-1])

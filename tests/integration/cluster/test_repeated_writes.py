@@ -250,7 +250,7 @@ async def test_results_are_kept_only_while_they_can_be_asked_for(cluster: TestCl
     kept = [
         c.operations
         for n in (0, 1)
-        for c in node_of(cluster, n)._services.replication.copies.values()
+        for c in node_of(cluster, n)._services.replication.replicas.values()
     ]
     assert 0 == sum(map(len, kept))
 
@@ -300,7 +300,7 @@ async def test_an_owner_that_gets_every_second_operation_discards_their_records(
     await cluster.member(0).run(alternate)
     await cluster.sleep(2 * SWEEP_INTERVAL)
 
-    copies = node_of(cluster, 1)._services.replication.copies.values()
+    copies = node_of(cluster, 1)._services.replication.replicas.values()
     assert sum(len(copy.operations) for copy in copies) < rounds / 2
 
 

@@ -219,7 +219,7 @@ async def test_a_write_that_one_copy_missed_ends_with_the_ownership(cluster: Tes
 async def test_a_write_beats_a_later_version_left_on_a_copy(cluster: TestCluster) -> None:
     """Writes are in the order of events: what a copy has from before comes before."""
     partition, owner, holder = await _placed(cluster)
-    replica = node_of(cluster, holder)._services.replication.copies[partition]
+    replica = node_of(cluster, holder)._services.replication.replicas[partition]
     held = replica.entry("users", encode_key(KEY))
     assert held is not None
     ahead = held.hlc + (3_600_000 << 16)  # An hour ahead, as from a member whose clock was wrong.
@@ -240,7 +240,7 @@ NEVER_EXPIRES = float("inf")
 async def test_a_write_is_not_acknowledged_before_its_copy_has_it(cluster: TestCluster) -> None:
     """Invariant 1: the owner may die in the very next moment."""
     partition, owner, holder = await _placed(cluster)
-    copy = node_of(cluster, holder)._services.replication.copies[partition]
+    copy = node_of(cluster, holder)._services.replication.replicas[partition]
     users = node_of(cluster, owner).map("users")
 
     async def write() -> bytes | None:
@@ -617,17 +617,17 @@ async def test_a_write_that_reached_a_former_copy_late_is_offered_to_the_owner(
     partition, owner, holder = await _placed(cluster)
     stray = ({0, 1, 2} - {owner, holder}).pop()
     table = node_of(cluster, stray).partition_table()
-    replica = node_of(cluster, stray)._services.replication.copy_of(partition)
+    replica = node_of(cluster, stray)._services.replication.replica_of(partition)
     held = (
         node_of(cluster, owner)
-        ._services.replication.copies[partition]
+        ._services.replication.replicas[partition]
         .entry("users", encode_key(KEY))
     )
     assert held is not None
     replica.apply("users", encode_key(KEY), Entry(encode_value(2), held.hlc + 1, 7, NEVER_EXPIRES))
 
     async def gone() -> bool:
-        return partition not in node_of(cluster, stray)._services.replication.copies
+        return partition not in node_of(cluster, stray)._services.replication.replicas
 
     await cluster.eventually(gone, within=10.0, what="the stray copy's end")
 
@@ -704,10 +704,10 @@ async def test_a_merged_version_keeps_its_age(cluster: TestCluster) -> None:
     """It was written on the other side of a split, before what a copy on this side has."""
     partition, owner, holder = await _placed(cluster)
     key = encode_key(KEY)
-    held = node_of(cluster, owner)._services.replication.copies[partition].entry("users", key)
+    held = node_of(cluster, owner)._services.replication.replicas[partition].entry("users", key)
     assert held is not None
     later = Entry(encode_value("later"), held.hlc + 200, 7, NEVER_EXPIRES)
-    node_of(cluster, holder)._services.replication.copies[partition].apply("users", key, later)
+    node_of(cluster, holder)._services.replication.replicas[partition].apply("users", key, later)
     record = EntryRecord("users", key, encode_value("earlier"), held.hlc + 100, 7, NEVER)
     node = node_of(cluster, owner)
     handler = node._rpc._handlers[Offer]
@@ -755,20 +755,20 @@ async def test_a_stray_copy_that_an_owner_asked_for_stays(cluster: TestCluster) 
     node = node_of(cluster, stray)
     held = (
         node_of(cluster, owner)
-        ._services.replication.copies[partition]
+        ._services.replication.replicas[partition]
         .entry("users", encode_key(KEY))
     )
     assert held is not None
     asked = node._rpc._handlers[FetchDigests]
 
     async def offer_while_asked() -> bool:
-        node._services.replication.copy_of(partition).apply("users", encode_key(KEY), held)
+        node._services.replication.replica_of(partition).apply("users", encode_key(KEY), held)
         offering = asyncio.ensure_future(node._services.repair._offer(partition))
         await asyncio.sleep(0)
         epoch = node.partition_table().rows[partition].epoch
         asked(FetchDigests([partition], [epoch]), Peer(node_of(cluster, owner).id, None))
         await offering
-        return partition in node._services.replication.copies
+        return partition in node._services.replication.replicas
 
     assert await run_on(cluster, stray, offer_while_asked)
 

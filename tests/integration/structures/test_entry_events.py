@@ -247,7 +247,7 @@ async def test_what_a_stalled_owner_hears_of_others_is_a_gap(cluster: TestCluste
     encoded, partition = users._access.locate("key")
 
     def hear_of_another_write() -> bool:
-        replica = node._services.replication.copy_of(partition)
+        replica = node._services.replication.replica_of(partition)
         held = replica.entry("users", encoded)
         assert held is not None
         node._services.replication.validity.until = -math.inf

@@ -489,7 +489,7 @@ async def test_a_version_that_was_merged_meanwhile_stays(cluster: TestCluster) -
     node = node_of(cluster, owner)
     merged = Entry(encode_value("merged"), node._services.replication.stamp(), 7, math.inf)
 
-    node._services.replication.copies[partition].apply("users", encode_key(KEY), merged)
+    node._services.replication.replicas[partition].apply("users", encode_key(KEY), merged)
     loads.released.set()
 
     assert "old" == await caller

@@ -436,7 +436,9 @@ async def test_a_grant_whose_answer_is_lost_is_given_again(cluster: TestCluster)
 
     async def given() -> bool:
         entries = (
-            node_of(cluster, owner)._services.replication.copies[partition].entries(LOCKS + "jobs")
+            node_of(cluster, owner)
+            ._services.replication.replicas[partition]
+            .entries(LOCKS + "jobs")
         )
         return len(entries) == 1
 
@@ -586,7 +588,9 @@ async def test_a_later_lock_on_a_copy_stands(cluster: TestCluster) -> None:
     """The owner has not heard of it, as just after a split: it gives nothing, and nothing is lost."""
     partition, owner, (other,) = await _placed(cluster)
     name, key = LOCKS + "jobs", encode_key(KEY)
-    copies = [node_of(cluster, n)._services.replication.copy_of(partition) for n in (owner, other)]
+    copies = [
+        node_of(cluster, n)._services.replication.replica_of(partition) for n in (owner, other)
+    ]
     wall = node_of(cluster, other)._environment.clock.wall()
     later = int(wall * 1000 + 60_000) << 16
     copies[1].apply(name, key, Entry(b"another attempt", later, 7, math.inf))
@@ -603,7 +607,7 @@ async def test_a_later_release_on_a_copy_makes_the_number_later(cluster: TestClu
     """The owner has not heard of the lock that was given back on another side; its own is later."""
     partition, owner, (other,) = await _placed(cluster)
     name, key = LOCKS + "jobs", encode_key(KEY)
-    copy = node_of(cluster, other)._services.replication.copy_of(partition)
+    copy = node_of(cluster, other)._services.replication.replica_of(partition)
     wall = node_of(cluster, other)._environment.clock.wall()
     later = int(wall * 1000 + 60_000) << 16
     copy.apply(name, key, Entry(None, later, 7, math.inf))

@@ -306,7 +306,7 @@ async def test_what_other_members_clear_invalidate_or_evict_goes_here_too(
     """Each is a change of its keys at their owners."""
     partition, owner, (first, second) = await _placed(cluster)
     reader, users = Reader(cluster, first), node_of(cluster, second).map("users")
-    replica = node_of(cluster, owner)._services.replication.copies[partition]
+    replica = node_of(cluster, owner)._services.replication.replicas[partition]
 
     async def evict() -> None:
         victim = replica.victim("users", {})

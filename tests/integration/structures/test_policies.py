@@ -42,7 +42,7 @@ async def _held(cluster: TestCluster, name: str) -> list[tuple[int, int]]:
     """Return (live entries, memory) of a map on each member."""
     held = []
     for member in cluster.members:
-        copies = node_of(cluster, member.index)._services.replication.copies.values()
+        copies = node_of(cluster, member.index)._services.replication.replicas.values()
         books = [copy.bookkeeping[name] for copy in copies if name in copy.bookkeeping]
         held.append((sum(b.live for b in books), sum(b.size_bytes for b in books)))
     return held

@@ -63,7 +63,7 @@ async def owner_of(cluster: TestCluster) -> int:
 def held(cluster: TestCluster, index: int) -> int:
     """How many messages a member holds."""
     node = node_of(cluster, index)
-    replica = node._services.replication.copies.get(topic_of(node).partition)
+    replica = node._services.replication.replicas.get(topic_of(node).partition)
     keys = [] if replica is None else replica.keys(map_of(TOPIC), 0.0)
     return sum(key.startswith(b"m") for key in keys)
 

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from cache.cluster.ids import MemberId
 from cache.cluster.partitions.assignment import Candidate, assign
-from cache.cluster.partitions.shares import copy_shares
+from cache.cluster.partitions.shares import replica_shares
 
 Rows = Sequence[Sequence[MemberId]]
 
@@ -84,7 +84,7 @@ def check(rows: Rows, candidates: Sequence[Candidate], replica_count: int) -> No
 def shares(takers: list[Candidate], size: int) -> list[Fraction]:
     zones = list(Counter(taker.zone for taker in takers))
     places = list(Counter(place_of(taker) for taker in takers))
-    return copy_shares(
+    return replica_shares(
         [taker.weight for taker in takers],
         [zones.index(taker.zone) for taker in takers],
         [places.index(place_of(taker)) for taker in takers],

@@ -282,13 +282,13 @@ def test_only_rows_that_can_change_are_computed() -> None:
     coordinator.advance(members)
     rows = coordinator.table.rows
     computed: list[int] = []
-    complete_copies = coordinator._complete_copies
+    complete_copies = coordinator._complete_replicas
 
     def counted(partition: int, *rest: Any) -> Any:  # Any: as the method
         computed.append(partition)
         return complete_copies(partition, *rest)
 
-    with patch.object(coordinator, "_complete_copies", counted):
+    with patch.object(coordinator, "_complete_replicas", counted):
         coordinator.caught_up([(5, rows[5].joining[0])], coordinator.table.id)
         coordinator.advance(members)
 

@@ -7,7 +7,7 @@ from fractions import Fraction
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cache.cluster.partitions.shares import copy_shares, water_fill
+from cache.cluster.partitions.shares import replica_shares, water_fill
 
 
 def dumb_shares(weights: list[int], copies: int) -> list[Fraction]:
@@ -29,7 +29,7 @@ def test_flat_shares_equal_the_dumb_twin(weights: list[int], copies: int) -> Non
     copies = min(copies, len(weights))
     members = list(range(len(weights)))
 
-    shares = copy_shares(weights, [0] * len(weights), members, copies)
+    shares = replica_shares(weights, [0] * len(weights), members, copies)
 
     assert shares == dumb_shares(weights, copies)
 
@@ -41,20 +41,20 @@ def test_water_stays_between_low_and_high() -> None:
 
 def test_a_small_zone_holds_a_copy_of_everything() -> None:
     """Two copies, two zones: the lone member of one zone holds all, the others share."""
-    assert copy_shares([1, 1, 1], [0, 0, 1], [0, 1, 2], 2) == [Fraction(1, 2), Fraction(1, 2), 1]
+    assert replica_shares([1, 1, 1], [0, 0, 1], [0, 1, 2], 2) == [Fraction(1, 2), Fraction(1, 2), 1]
 
 
 def test_a_host_holds_one_copy_while_there_are_enough_hosts() -> None:
     """Three processes on one host get as much as the one on the other."""
     third = Fraction(1, 3)
 
-    assert copy_shares([1, 1, 1, 1], [0] * 4, [0, 0, 0, 1], 2) == [third, third, third, 1]
+    assert replica_shares([1, 1, 1, 1], [0] * 4, [0, 0, 0, 1], 2) == [third, third, third, 1]
 
 
 def test_more_copies_than_zones_leave_each_zone_at_least_one() -> None:
     """Four copies over zones of 4, 1 and 1 members: 2 + 1 + 1."""
     half = Fraction(1, 2)
 
-    shares = copy_shares([1] * 6, [0, 0, 0, 0, 1, 2], list(range(6)), 4)
+    shares = replica_shares([1] * 6, [0, 0, 0, 0, 1, 2], list(range(6)), 4)
 
     assert shares == [half, half, half, half, 1, 1]
