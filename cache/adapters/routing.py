@@ -37,7 +37,7 @@ Call = tuple[int, Command]
 """A bucket and a command for it."""
 
 BACKOFF: Final = Backoff(first=0.01, longest=0.5)
-LEARN_PATIENCE: Final = 4
+UNRESPONSIVE_SERVERS_MAX: Final = 4
 """Number of unresponsive servers that use up the timeout for discovering the owners."""
 
 
@@ -257,7 +257,7 @@ class Router:
         failure: Exception | None = None
         for place in dict.fromkeys((*self._servers, *self._seeds)):
             try:
-                async with time_limit(self._timeout / LEARN_PATIENCE):
+                async with time_limit(self._timeout / UNRESPONSIVE_SERVERS_MAX):
                     reply = (await self.server(place).call((("CLUSTER", "SLOTS"),), deadline))[0]
             except (RejectedError, IndeterminateError, TimeoutError) as error:
                 failure = error

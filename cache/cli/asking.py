@@ -39,10 +39,10 @@ async def _use(target: Target, work: Callable[[Members], Awaitable[T]]) -> T:
         await members.close()
 
 
-async def _answer(target: Target, question: Awaitable[T]) -> T:
+async def _answer(target: Target, request: Awaitable[T]) -> T:
     from cache.cli.members import NO_ANSWER
 
     try:
-        return await question
+        return await request
     except NO_ANSWER as error:
         fail(target.describe_failure(str(error)), NO_CONNECTION)

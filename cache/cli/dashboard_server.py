@@ -66,7 +66,7 @@ async def serve(
     """Serve until SIGINT or SIGTERM. Exit at once if there is neither a cluster nor durable work."""
     check_http(Address(bind), token)
     async with AsyncExitStack() as stack:
-        members = Members(target, patience=ASK_TIMEOUT)
+        members = Members(target, member_timeout=ASK_TIMEOUT)
         stack.push_async_callback(members.close)
         work = None if app is None else VisitedWork(app, stack)
         await _require_cluster_or_work(members.observer, work, target)

@@ -14,7 +14,7 @@ from cache.errors import ClosedError, IndeterminateError, JoinRefusedError, Unav
 
 # Any: MessagePack values, in this whole module.
 
-PATIENCE: Final = 3.0
+MEMBER_TIMEOUT: Final = 3.0
 """Longest wait in seconds for one of several members, so that a frozen one does not hold up the answer."""
 
 NO_ANSWER: Final = (UnavailableError, IndeterminateError, JoinRefusedError)
@@ -24,9 +24,9 @@ NO_ANSWER: Final = (UnavailableError, IndeterminateError, JoinRefusedError)
 class Members:
     """Reaches the members of a cluster: the one at `target.at`, or the current workers of an application."""
 
-    def __init__(self, target: Target, *, patience: float = PATIENCE) -> None:
+    def __init__(self, target: Target, *, member_timeout: float = MEMBER_TIMEOUT) -> None:
         self._target = target
-        self._patience = min(patience, target.timeout)
+        self._member_timeout = min(member_timeout, target.timeout)
         self._secret = target.secret
         self._client: ClusterClient | None = None
         self.observer = Observer(self._inspect, self._seeds)
@@ -42,7 +42,7 @@ class Members:
         seeds, timeout = self._seeds(), self._target.timeout
         for address in seeds:
             member = await self._member(
-                address, timeout if address == seeds[-1] else self._patience
+                address, timeout if address == seeds[-1] else self._member_timeout
             )
             try:
                 await member.inspect("status")
@@ -69,7 +69,7 @@ class Members:
         return list(map(Address, found))
 
     async def _inspect(self, address: Address, what: str) -> Any:
-        return await (await self._member(address, self._patience)).inspect(what)
+        return await (await self._member(address, self._member_timeout)).inspect(what)
 
     async def _member(self, address: Address, timeout: float) -> RemoteMember:
         """Return the member at `address`. New workers may have a new secret, which needs a new client."""

@@ -70,8 +70,8 @@ def loaded_above(held: tuple[int, int] | None, stamp: int, loader: int) -> tuple
     loaded_at = stamp >> COUNTER_BITS
     if origin >= LOADED:
         loaded_at = max(loaded_at, _loaded_at(origin) + 1)
-    told = xxh32_intdigest(b"%d %d" % (stamp, loader)) & ((1 << _LOADER_BITS) - 1)
-    return hlc, LOADED | min(loaded_at, _LOADED_AT_MAX) << _LOADER_BITS | told
+    checksum = xxh32_intdigest(b"%d %d" % (stamp, loader)) & ((1 << _LOADER_BITS) - 1)
+    return hlc, LOADED | min(loaded_at, _LOADED_AT_MAX) << _LOADER_BITS | checksum
 
 
 def origin_hash(member: str) -> int:

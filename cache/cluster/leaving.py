@@ -35,7 +35,7 @@ FAREWELL_TIMEOUT: Final = 1.0
 ANSWER_TIMEOUT: Final = 1.0
 """Seconds for a remaining member to show that it is alive, before this one relies on its replicas."""
 
-STARTER_PATIENCE: Final = 2.0
+STARTER_TIMEOUT: Final = 2.0
 """Seconds that a leave waits for the next starting process, to hand over to it."""
 
 
@@ -154,7 +154,7 @@ class Leaving:
                 return
             if staying != before:
                 before, changed_at = staying, clock.monotonic()
-            if clock.monotonic() >= min(deadline, changed_at + STARTER_PATIENCE):
+            if clock.monotonic() >= min(deadline, changed_at + STARTER_TIMEOUT):
                 break
             await asyncio.sleep(DRAIN_POLL_INTERVAL)
         logger.warning(
@@ -166,7 +166,7 @@ class Leaving:
     async def _until_taken(self, deadline: float) -> None:
         """Wait until this member is no longer needed, no member can replace it, or the deadline passes."""
         clock = self._replication.clock
-        patient_until = min(deadline, clock.monotonic() + STARTER_PATIENCE)
+        starter_deadline = min(deadline, clock.monotonic() + STARTER_TIMEOUT)
         # Poll, because several unrelated events can end the wait.
         while clock.monotonic() < deadline:
             if not self._is_needed():
@@ -175,7 +175,7 @@ class Leaving:
             elif not self._has_successor():
                 # A process that is starting may take the data. Once starts are held, no other can appear.
                 is_held = self._finder.hold_starts(self._membership.addresses())
-                if is_held or clock.monotonic() >= patient_until:
+                if is_held or clock.monotonic() >= starter_deadline:
                     return
             await asyncio.sleep(DRAIN_POLL_INTERVAL)
 
@@ -254,8 +254,8 @@ class Leaving:
             return True
         for member, address in self._staying().items():
             with suppress(CacheError):
-                question = StreamPing(target=member)
-                await self._replication.rpc.call(address, question, timeout=ANSWER_TIMEOUT)
+                request = StreamPing(target=member)
+                await self._replication.rpc.call(address, request, timeout=ANSWER_TIMEOUT)
                 return not self._is_needed()
         return False
 

@@ -283,8 +283,8 @@ class Node:
         services.membership.may_begin = not self._is_beside_port
         # A sibling, or a member that loads dumps, may stall briefly. Wait for it, because it has the data.
         has_data = self._finder.is_only_host or services.dumps.others_load()
-        patience = self.config.leave_timeout if has_data else 0.0
-        has_begun = await services.membership.join(self.config.join_timeout + patience)
+        hand_over_time = self.config.leave_timeout if has_data else 0.0
+        has_begun = await services.membership.join(self.config.join_timeout + hand_over_time)
         services.consensus.start()
         await self._finder.announce()
         await self._stand_by()
@@ -422,8 +422,8 @@ class Node:
         server, bind = self._services.resp, self.config.resp_bind
         if server is None or bind is None:
             return
-        patience = self.config.join_timeout
-        port = SharedPort(bind, server.start, self._members_of_host, self._rpc, patience)
+        check_interval = self.config.join_timeout
+        port = SharedPort(bind, server.start, self._members_of_host, self._rpc, check_interval)
         self._resp_port = Takeover("resp_port", port.open)
         self._metrics.gauge(GAUGE, lambda: parse_address(self.resp_address or "-:0")[1])
         if self._has_siblings or self._host_settings is not None:
@@ -454,9 +454,9 @@ class Node:
         if self._http is None or (bind := self.config.http_bind) is None:
             return
         self._services.monitoring.meter.start(math.inf)
-        patience = self.config.join_timeout
+        check_interval = self.config.join_timeout
         port = SharedPort(
-            bind, self._http.start, self._members_of_host, self._rpc, patience, "http"
+            bind, self._http.start, self._members_of_host, self._rpc, check_interval, "http"
         )
         self._http_port = Takeover("http_port", port.open)
         self._metrics.gauge("http.port", lambda: parse_address(self.http_address or "-:0")[1])

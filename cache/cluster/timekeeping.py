@@ -58,7 +58,7 @@ class Timekeeping:
         self._rpc = rpc
         self._scope = scope
         self._readings = Readings()
-        self._has_had_company = False
+        self._has_met_other_member = False
         self._has_met_other_host = False
         self._found: tuple[MemberId, float] | None = None
         """The coordinator of the last comparison, and this wall clock's offset from its steady clock."""
@@ -85,13 +85,13 @@ class Timekeeping:
         Raises:
             NoQuorumError: another member uses another time, or that majority is missing.
         """
-        members, question = self._membership.members(), CompareClocks(None, self._hlc.last)
+        members, request = self._membership.members(), CompareClocks(None, self._hlc.last)
 
         async def is_right(member: Member) -> bool:
             if member.id == self._me:
                 return abs(self._clock.ahead_of(self._clock.wall())) <= CLOCK_TOLERANCE
             try:
-                answer = await self._rpc.call(member.address, question, timeout=CALL_TIMEOUT)
+                answer = await self._rpc.call(member.address, request, timeout=CALL_TIMEOUT)
             except CacheError:
                 return False
             assert isinstance(answer, ClocksCompared)
@@ -122,10 +122,10 @@ class Timekeeping:
             return
         found = self._found
         known = found[1] if found and found[0] == coordinator.id else None
-        question = CompareClocks(known, self._hlc.last)
+        request = CompareClocks(known, self._hlc.last)
         asked_at = self._clock.monotonic()
         try:
-            answer = await self._rpc.call(coordinator.address, question, timeout=CALL_TIMEOUT)
+            answer = await self._rpc.call(coordinator.address, request, timeout=CALL_TIMEOUT)
         except CacheError as error:
             logger.debug("clock.compare_failed coordinator=%s error=%s", coordinator.id, error)
             return
@@ -133,9 +133,9 @@ class Timekeeping:
         halfway = (self._clock.monotonic() - asked_at) / 2
         ahead = self._clock.ahead_of(answer.steady + halfway)
         # After a merge, the new coordinator may still use its own wrong clock.
-        if answer.has_voted or not self._has_had_company:
+        if answer.has_voted or not self._has_met_other_member:
             self._wrong_by = self._clock.follow(ahead - answer.agreed, uncertainty=halfway)
-        self._found, self._has_had_company = (coordinator.id, ahead), True
+        self._found, self._has_met_other_member = (coordinator.id, ahead), True
         self._hlc.observe(answer.hlc, self._clock.wall())
         self._complain(answer.wrong)
 
@@ -147,10 +147,10 @@ class Timekeeping:
         ahead, agreed = self._clock.ahead_of(self._clock.steady()), self._agreed()
         self._readings.note(self._me, ahead)
         voted = self._readings.agreed(hosts, agreed)
-        company = set(hosts.values()) if self._has_met_other_host else hosts
-        if len(company) > 1 or not self._has_had_company:
+        voters = set(hosts.values()) if self._has_met_other_host else hosts
+        if len(voters) > 1 or not self._has_met_other_member:
             agreed = voted
-        self._has_had_company |= len(hosts) > 1
+        self._has_met_other_member |= len(hosts) > 1
         self._wrong_by = self._clock.follow(ahead - agreed)
         self._complain(self._readings.wrong(agreed))
 

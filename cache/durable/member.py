@@ -323,8 +323,8 @@ class Member:
 
         async def attempt() -> Answer:
             # A step repeats without a limit, so a turn that it begins must have the time to finish.
-            is_patient = isinstance(request, CallEntity) and request.is_step
-            own = self.loop.time() + self.config.operation_timeout if is_patient else deadline
+            has_own_timeout = isinstance(request, CallEntity) and request.is_step
+            own = self.loop.time() + self.config.operation_timeout if has_own_timeout else deadline
             try:
                 return await self._ask_once(number, request, own)
             except ClosedError as error:  # Either member may have stopped during the call.

@@ -284,7 +284,7 @@ MUTATIONS: Final = (
     ),
     Mutation(
         "read a backup by a table that may be old",
-        "Router._read_patiently",
+        "Router._read_with_retries",
         drop("confirm"),
         f"{SAFEGUARDS}::test_a_former_copy_reads_nothing_old[simulated]",
     ),

@@ -54,8 +54,8 @@ STRANGER_MUTATIONS: Final[tuple[Mutation, ...]] = (
     ),
     Mutation(
         "strangers: no limit on the bytes before AUTH",
-        "STRANGER_BYTES_MAX",
-        assign("STRANGER_BYTES_MAX", "2**40"),
+        "UNAUTHENTICATED_BYTES_MAX",
+        assign("UNAUTHENTICATED_BYTES_MAX", "2**40"),
         "tests/unit/cluster/resp/test_connection.py::test_a_stranger_may_send_few_bytes",
     ),
 )

@@ -277,8 +277,8 @@ class SharedGroup(SessionKeeper):
                     continue
                 # The pause limits the rate when other processes write continuously.
                 await asyncio.sleep(LOOK_MIN)
-                patience = self._replica.state.due_at - self._replica.now()
-                events = await self._changes.wait(min(CARE_INTERVAL, max(LOOK_MIN, patience)))
+                due_in = self._replica.state.due_at - self._replica.now()
+                events = await self._changes.wait(min(CARE_INTERVAL, max(LOOK_MIN, due_in)))
                 if SUFFIX.encode() in events:
                     looked_at = -DEATH_CHECK_INTERVAL
         except (OSError, CacheError) as error:

@@ -82,7 +82,7 @@ OPERATION_BYTES: Final = 40
 INLINE_BYTES_MAX: Final = 512 * 1024
 """Size of the largest state that is written or read without a thread, which takes a few milliseconds."""
 
-PATIENCE: Final = 0.25
+SUCCESSOR_TIMEOUT: Final = 0.25
 """Seconds that processes wait for the one that ended a file to create a large successor."""
 
 FLUSH_INTERVAL: Final = 0.25
@@ -619,18 +619,18 @@ class SharedReplica:
         self._prepare_folder()
         is_small = self.state.machine.used_bytes <= INLINE_BYTES_MAX
         if self._is_end_ours or self._is_old:
-            patience = 0.0
+            timeout = 0.0
         elif self._log.has_name():
-            patience = 0.0 if is_small else PATIENCE
+            timeout = 0.0 if is_small else SUCCESSOR_TIMEOUT
         else:  # The folder was removed. Wait for processes that may have read later files.
-            patience = 2 * CARE_INTERVAL
-        if is_small and not patience:
+            timeout = 2 * CARE_INTERVAL
+        if is_small and not timeout:
             self._log.make(self._top + 1, self._head(), self.state.snapshot())
         else:
-            self._run_exclusively(self._make_slowly(patience))
+            self._run_exclusively(self._make_slowly(timeout))
 
-    async def _make_slowly(self, patience: float) -> None:
-        ends_at = self._clock.monotonic() + patience
+    async def _make_slowly(self, timeout: float) -> None:
+        ends_at = self._clock.monotonic() + timeout
         while self._log.latest() <= self._top:
             if self._clock.monotonic() >= ends_at:
                 head, state = self._head(), await in_thread(self.state.snapshot)

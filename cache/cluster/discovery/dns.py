@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 TARGETS_MAX: Final = 128
 """Maximum number of SRV targets that are resolved."""
 
-QUESTION_TIMEOUT: Final = 3.0
+QUERY_TIMEOUT: Final = 3.0
 """Seconds for one DNS query. Below `FIND_TIMEOUT`, so that the log shows the real reason of a failure."""
 
 
@@ -185,7 +185,7 @@ class Servers(Lookup):
         from dns.exception import DNSException  # noqa: PLC0415  # the extra
 
         try:
-            answer = await self._resolver().resolve(name, kind, lifetime=QUESTION_TIMEOUT)
+            answer = await self._resolver().resolve(name, kind, lifetime=QUERY_TIMEOUT)
         except DNSException as error:
             raise OSError(f"{kind} records of {name}: {error}") from error
         return list(answer)

@@ -95,8 +95,8 @@ class EtcdFolder:
         start, end = self._path, self._path[:-1] + b"0"  # "0" follows "/".
         entries: list[_Entry] = []
         while len(entries) < KEYS_MAX:
-            question = {"key": _text(start), "range_end": _text(end), "limit": str(KEYS_PER_PAGE)}
-            page = _parse(await ask("/v3/kv/range", question), _Page)
+            request = {"key": _text(start), "range_end": _text(end), "limit": str(KEYS_PER_PAGE)}
+            page = _parse(await ask("/v3/kv/range", request), _Page)
             entries += page.kvs
             if not (page.more and page.kvs):
                 break

@@ -92,13 +92,13 @@ class EtcdGateway:
         async with aiohttp.ClientSession(timeout=timeout, connector=connector) as session:
             yield partial(self._ask, session)
 
-    async def _ask(self, session: ClientSession, path: str, question: Json) -> Json:
+    async def _ask(self, session: ClientSession, path: str, request: Json) -> Json:
         """Try the server that responded last, then the others."""
         failures = []
         for _ in self._endpoints:
             endpoint = self._endpoints[self._current]
             try:
-                return await self._ask_one(session, endpoint, path, question)
+                return await self._ask_one(session, endpoint, path, request)
             except _RefusedError:
                 raise
             except (OSError, TimeoutError) as error:
@@ -107,7 +107,7 @@ class EtcdGateway:
         raise EtcdError(f"no etcd server answers: {'; '.join(failures)}")
 
     async def _ask_one(
-        self, session: ClientSession, endpoint: str, path: str, question: Json
+        self, session: ClientSession, endpoint: str, path: str, request: Json
     ) -> Json:
         headers = {}
         if self._user is not None:
@@ -117,17 +117,17 @@ class EtcdGateway:
                 answer = await self._post(session, endpoint + "/v3/auth/authenticate", who, {})
                 self._token = str(answer.get("token", ""))
             headers["Authorization"] = self._token
-        return await self._post(session, endpoint + path, question, headers)
+        return await self._post(session, endpoint + path, request, headers)
 
     async def _post(
-        self, session: ClientSession, url: str, question: Json, headers: dict[str, str]
+        self, session: ClientSession, url: str, request: Json, headers: dict[str, str]
     ) -> Json:
         import aiohttp  # noqa: PLC0415  # heavy
 
         body = bytearray()
         try:
             async with session.post(
-                url, json=question, headers=headers, allow_redirects=False
+                url, json=request, headers=headers, allow_redirects=False
             ) as response:
                 if 300 <= response.status < 400:  # Following it would leak the password.
                     raise EtcdError(f"{url}: redirects are not followed; name the server itself")

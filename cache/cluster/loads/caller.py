@@ -24,7 +24,7 @@ from cache.cluster.loads.messages import (
 from cache.cluster.loads.owner import WAIT_SECONDS
 from cache.cluster.owner.operations import wire_ttl
 from cache.cluster.routing.access import MapAccess
-from cache.cluster.routing.router import ATTEMPT_MIN, READ_PATIENCE
+from cache.cluster.routing.router import ATTEMPT_MIN, READ_TIMEOUT
 from cache.cluster.routing.state import MapState
 from cache.cluster.wire.messages import NEVER, Done
 from cache.entries import ABSENT
@@ -36,7 +36,7 @@ from cache.remote_errors import unpack_error
 from cache.unusable_values import LoadResult
 from cache.waits import current_waits
 
-LOAD_PATIENCE: Final = WAIT_SECONDS + READ_PATIENCE
+SILENT_OWNER_TIMEOUT: Final = WAIT_SECONDS + READ_TIMEOUT
 """Seconds that an owner has to respond, including its long poll while another caller loads."""
 
 LOADS_MAX: Final = 5
@@ -56,7 +56,7 @@ class Loader:
         self, key: Key, factory: Factory[Any], ttl: float, tags: tuple[str, ...], min_ttl: float
     ) -> object:
         """Return the value of a key. If it is absent, one caller in the cluster loads it."""
-        until = _patience_ends(self._access)
+        until = _wait_deadline(self._access)
         # `cached` has just read the key. It reads again only if a store may have the row.
         if min_ttl < math.inf and (is_counted(factory) or self._access.is_loaded):
             # A row from a store gets `ttl` and `tags` only if it is loaded under this call's lease.
@@ -73,11 +73,11 @@ class Loader:
                     self._counts.hits += is_counted(factory)
                     return value
             if self._access.is_loaded:
-                until = _patience_ends(self._access)  # The read may have waited for the store.
-        patience = until - self._access.now()
+                until = _wait_deadline(self._access)  # The read may have waited for the store.
+        remaining = until - self._access.now()
 
         async def load() -> object:
-            until = self._access.now() + patience  # This call may have waited for another's load.
+            until = self._access.now() + remaining  # This call may have waited for another's load.
             return await self._load(key, factory, ttl, tags, min_ttl, until)
 
         result: LoadResult = await self._flights.run(key, load, tags=tags)
@@ -127,7 +127,7 @@ class Loader:
                 else:
                     needed_ttl = math.inf
                     reason = "other callers load values that are unreadable here"
-            until = _patience_ends(access)
+            until = _wait_deadline(access)
         if result is None:
             self._counts.misses += is_counted(factory)
             result = self._unusable.loaded(access, (await load_value(factory)).value, ())
@@ -169,7 +169,7 @@ class OwnerAttempt(Attempt):
     async def _request(self, min_ttl: float) -> bytes | None:
         limit = _limit_before_lease(self._access, self._factory)
         polls = limit is unlimited  # A limit could not distinguish a long poll from a hung owner.
-        # A local owner responds at once, even if the caller has spent its patience on another flight.
+        # A local owner responds at once, even if the caller has spent its time on another flight.
         until = max(self._until, self._router.clock.monotonic() + ATTEMPT_MIN)
         while True:
             request = BeginLoad(*self._lease, min_ttl, list(self._tags), self._ttl, polls)
@@ -184,7 +184,7 @@ class OwnerAttempt(Attempt):
                 self._epoch, self._replaces = reply.epoch, reply.replaces
                 return None
             current_waits().wait_for_lease(self._token, reply.value)
-            until, polls = self._router.clock.monotonic() + LOAD_PATIENCE, True
+            until, polls = self._router.clock.monotonic() + SILENT_OWNER_TIMEOUT, True
 
     async def _renew(self, marks: bytes) -> bool:
         reply = await self._router.call_owner(self._partition, RenewLoad(*self._lease, marks))
@@ -195,7 +195,7 @@ class OwnerAttempt(Attempt):
         outcome = LoadOutcome.STORE if loaded.store else LoadOutcome.PASS
         ttl = wire_ttl(loaded.ttl, self._ttl)
         request = EndLoad(*self._lease, outcome, loaded.value, ttl, self._epoch, self._replaces)
-        until = _patience_ends(self._access)
+        until = _wait_deadline(self._access)
         reply = await self._router.call_owner(self._partition, request, until)
         self.must_reload = loaded.store and not isinstance(reply, Done)
         return loaded.store and not self.must_reload
@@ -211,6 +211,6 @@ def _limit_before_lease(access: MapAccess, factory: Factory[Any]) -> RequestLimi
     return unlimited if access.is_loaded else limit_of(factory)
 
 
-def _patience_ends(access: MapAccess) -> float:
+def _wait_deadline(access: MapAccess) -> float:
     """Return the deadline for the owner's response. After it, the caller goes on without the owner."""
-    return min(access.router.deadline(), access.now() + LOAD_PATIENCE)
+    return min(access.router.deadline(), access.now() + SILENT_OWNER_TIMEOUT)

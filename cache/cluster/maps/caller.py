@@ -22,7 +22,7 @@ from cache.cluster.routing.batches import Batches
 from cache.cluster.routing.columns import Columns, Fetched
 from cache.cluster.routing.fan_out import FanOut
 from cache.cluster.routing.outcomes import ALONE_MAX, BATCH_SHARE
-from cache.cluster.routing.router import READ_PATIENCE
+from cache.cluster.routing.router import READ_TIMEOUT
 from cache.cluster.routing.state import CLOSED, MapState
 from cache.cluster.routing.updates import Updates
 from cache.codec import decode_value
@@ -144,7 +144,7 @@ class DistributedMap(KeyOperations[V], AllKeysOperations[V], Cache[V]):
             owners, began_at = router.owners, now()
             found |= await self._access.read_each(left.keys[:count], deadline)
             left = left.between(count, len(left.keys))
-            is_owner_silent = now() - began_at >= READ_PATIENCE and owners == router.owners
+            is_owner_silent = now() - began_at >= READ_TIMEOUT and owners == router.owners
             share = BATCH_SHARE * (deadline - now()) / router.config.operation_timeout
             if share > 0 and not is_owner_silent:
                 found.update(zip(*await read(left, share), strict=True))

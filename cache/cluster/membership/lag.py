@@ -57,6 +57,6 @@ def from_tenths(tenths: int) -> float:
     return tenths / 10
 
 
-def patience(lag: float, probe_interval: float) -> float:
+def extra_wait(lag: float, probe_interval: float) -> float:
     """Return the extra seconds that a probe waits for a member with this lag."""
     return min(lag, LAG_INTERVALS_MAX * probe_interval)

@@ -301,23 +301,23 @@ class MembershipService:
         """Record that this member has the Raft logs of an earlier instance. Call it before `join`."""
         self._swim.view.members.set_local(resumed_store=store)
 
-    async def join(self, patience: float | None = None) -> bool:
+    async def join(self, timeout: float | None = None) -> bool:
         """Join the cluster through the known peers, or form a new one. Return True if it formed one.
 
-        Waits up to `patience` seconds for peers that do not respond, by default `join_timeout`.
+        Waits up to `timeout` seconds for peers that do not respond, by default `join_timeout`.
 
         Raises:
             JoinRefusedError: every peer that responded rejected this node.
             UnavailableError: members are running, but none admitted this node.
             StorageMismatchError: another member runs with a copy of this one's Raft logs.
         """
-        patience = self._config.join_timeout if patience is None else patience
-        answers = await self._find_cluster(patience)
+        timeout = self._config.join_timeout if timeout is None else timeout
+        answers = await self._find_cluster(timeout)
         if not self.may_begin:
             deadline = self._clock.monotonic() + self._config.leave_timeout
             while _are_all_leaving(answers) and self._clock.monotonic() < deadline:
                 await asyncio.sleep(JOIN_RETRY_INTERVAL)
-                answers = await self._find_cluster(patience)
+                answers = await self._find_cluster(timeout)
             if not answers:
                 raise UnavailableError("no member responds, and this one may not form a cluster")
         await self._refuse_to_clone(answers)
@@ -365,10 +365,8 @@ class MembershipService:
             if not other.is_clone_of(local) or other.address == local.address:
                 continue
             try:
-                question = StreamPing(target=other.id)
-                await self._rpc.call(
-                    other.address, question, timeout=EXCHANGE_TIMEOUT, anybody=True
-                )
+                request = StreamPing(target=other.id)
+                await self._rpc.call(other.address, request, timeout=EXCHANGE_TIMEOUT, anybody=True)
             except CacheError:
                 continue
             raise StorageMismatchError(
@@ -383,13 +381,13 @@ class MembershipService:
             await asyncio.sleep(self._config.gossip.rejoin_interval)
             self._swim.peers = await self._finder.find()
 
-    async def _find_cluster(self, patience: float) -> list[PushPull]:
+    async def _find_cluster(self, timeout: float) -> list[PushPull]:
         """Return the peers' member lists, longest first, or an empty list if there is no cluster.
 
         If several nodes search at once, the one with the lowest id forms the cluster. It first waits for a
         whole round in which the others still search, because a node that knows a cluster joins it by then.
         """
-        deadline = self._clock.monotonic() + patience
+        deadline = self._clock.monotonic() + timeout
         was_first = False
         while True:
             self._swim.peers = await self._finder.find()
@@ -398,7 +396,7 @@ class MembershipService:
                 break
             answers = await asyncio.gather(*(self._ask_to_join(peer) for peer in peers))
             if self.gate is not None and await self.gate.await_ticket():
-                deadline, was_first = self._clock.monotonic() + patience, False
+                deadline, was_first = self._clock.monotonic() + timeout, False
                 continue  # The responses are from before this node was admitted.
             found = [answer for answer in answers if isinstance(answer, PushPull)]
             if found:
@@ -473,8 +471,8 @@ class MembershipService:
             if self.gate is not None and not await self.gate.introduce(peer):
                 self._refused[peer] = None  # It counts as absent.
                 return UnavailableError(f"{peer}: one of the two nodes is not admitted")
-            question = PushPull(join=True, records=[])
-            answer = await self._rpc.call(peer, question, timeout=EXCHANGE_TIMEOUT, anybody=True)
+            request = PushPull(join=True, records=[])
+            answer = await self._rpc.call(peer, request, timeout=EXCHANGE_TIMEOUT, anybody=True)
             is_refused = isinstance(answer, JoinVerdict)
             return JoinRefusedError(f"{peer}: {ADMIT_DIFFERS}") if is_refused else answer
         except CacheError as error:
@@ -542,8 +540,8 @@ class MembershipService:
         self._refused.pop(probe.address, None)
         alive = gone = False
         try:
-            question = StreamPing(target=probe.member)
-            await self._rpc.call(probe.address, question, timeout=probe.timeout, anybody=True)
+            request = StreamPing(target=probe.member)
+            await self._rpc.call(probe.address, request, timeout=probe.timeout, anybody=True)
             alive = True
         except UnavailableError:
             gone = probe.address in self._refused
@@ -563,9 +561,9 @@ class MembershipService:
         try:
             if self.gate is not None and not await self.gate.introduce(address):
                 return
-            question = CompareMembers(digest=self._swim.view.members.digest())
+            request = CompareMembers(digest=self._swim.view.members.digest())
             compared = await self._rpc.call(
-                address, question, timeout=EXCHANGE_TIMEOUT, anybody=True
+                address, request, timeout=EXCHANGE_TIMEOUT, anybody=True
             )
             if isinstance(compared, MembersCompared) and compared.equal:
                 self._metrics.counter("member.exchanges_spared").add()

@@ -18,7 +18,7 @@ from typing import Final
 from cache.cluster.config import ClusterConfig
 from cache.cluster.ids import GENERATION_SEPARATOR, Address, MemberId
 from cache.cluster.membership.gossip import FORGET_FACTOR, MemberView
-from cache.cluster.membership.lag import Lag, from_tenths, patience
+from cache.cluster.membership.lag import Lag, extra_wait, from_tenths
 from cache.cluster.membership.members import Member, MemberState
 from cache.cluster.membership.outputs import (
     Event,
@@ -45,7 +45,7 @@ NACK_SHARE: Final = 0.8
 RELAYS_MAX: Final = 1024
 """Probes relayed for others at once; further requests are ignored."""
 
-NEWCOMERS_MAX: Final = 64
+NEW_MEMBERS_MAX: Final = 64
 """Unknown members accepted per packet: twice what fits the default size. Later packets bring the rest."""
 
 SEQUENCE_BITS: Final = 16
@@ -217,15 +217,15 @@ class Swim:
     # -- packets -----------------------------------------------------------------------------
 
     def _on_packet(self, source: Address, sender: MemberId, parts: list[Part], now: float) -> None:
-        newcomers, is_doubted = 0, False
+        new_count, is_doubted = 0, False
         pings = [part for part in parts if isinstance(part, Ping)]
         for part in parts:
             match part:
                 case MemberUpdate(record):
                     if record.id == self.view.local.id and record.state != MemberState.ALIVE:
                         is_doubted = True
-                    newcomers += self.view.members.get(MemberId(record.id)) is None
-                    if newcomers <= NEWCOMERS_MAX:
+                    new_count += self.view.members.get(MemberId(record.id)) is None
+                    if new_count <= NEW_MEMBERS_MAX:
                         self.view.receive(part, now)
                 case Ping():
                     if part is pings[0]:
@@ -332,7 +332,7 @@ class Swim:
             return
         self._sequence = (self._sequence + 1) % 2**SEQUENCE_BITS
         # A timer that was `lag` late means a stall of up to `lag + interval`, the longest gap between timers.
-        longer = patience(target.lag, gossip.probe_interval)
+        longer = extra_wait(target.lag, gossip.probe_interval)
         late_at = now + awareness.scale(gossip.probe_timeout) + longer
         self._probe = Probe(self._sequence, target, late_at, now + interval + longer)
         parts: list[Part] = [Ping(sequence=self._sequence, target=_instance_of(target.id))]

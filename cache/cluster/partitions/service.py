@@ -67,7 +67,7 @@ BATCH_INTERVAL: Final = 0.005
 COMPARE_INTERVAL: Final = 1.0
 """Seconds between two comparisons of a member's table with the coordinator's."""
 
-RELEASE_PATIENCE: Final = 0.5
+RELEASE_WAIT: Final = 0.5
 """Seconds for which the next table waits for releases, unless a member has joined or died."""
 
 RELEASE_BATCH: Final = 64
@@ -201,8 +201,8 @@ class PartitionService:
 
     async def report_caught_up(self, pairs: list[tuple[int, MemberId]]) -> None:
         """Report complete joining replicas to the coordinator. The caller repeats a lost report."""
-        told = [(partition, str(member)) for partition, member in pairs]
-        await self._report(CaughtUp(id=self._table_id(), pairs=told), self._on_caught_up)
+        records = [(partition, str(member)) for partition, member in pairs]
+        await self._report(CaughtUp(id=self._table_id(), pairs=records), self._on_caught_up)
 
     async def report_unreachable(self, replica: MemberId, partitions: list[int]) -> None:
         """Request the removal of the backup on `replica`, so that writes need not wait for it."""
@@ -236,8 +236,8 @@ class PartitionService:
         if table.id != mine.id and table.descends_from(mine.id) and not self._is_dubious(table):
             self._adopt(table)
         accepted = self.table.id == table.id
-        mine_told = None if accepted else self.table.to_record()
-        return TableAnswer(accepted, self._table_id(), mine_told)
+        own_record = None if accepted else self.table.to_record()
+        return TableAnswer(accepted, self._table_id(), own_record)
 
     def _is_dubious(self, table: Table) -> bool:
         """Return whether a coordinator that is suspect or dead here has removed a live member.
@@ -389,8 +389,8 @@ class PartitionService:
             return member is not None and self.table.id.coordinator == self._me
         try:
             async with time_limit(timeout):
-                question = CheckTable(id=self._table_id())
-                answer = await self._rpc.call(member.address, question, timeout=timeout)
+                request = CheckTable(id=self._table_id())
+                answer = await self._rpc.call(member.address, request, timeout=timeout)
                 assert isinstance(answer, TableAnswer)
                 if answer.id.coordinator != member.id:
                     return False  # A new coordinator, which does not know all tables yet.
@@ -437,8 +437,8 @@ class PartitionService:
         No request waits for another, and each response counts until the end. Members that stall in turns
         would otherwise wait for each other whenever they run, and never serve.
         """
-        patience, now = self._config.operation_timeout, asyncio.get_running_loop().time
-        patient_until = now() + patience
+        limit, now = self._config.operation_timeout, asyncio.get_running_loop().time
+        deadline = now() + limit
         fetched: dict[MemberId, _Fetched] = {}
         asking: dict[MemberId, asyncio.Task[None]] = {}
 
@@ -453,11 +453,11 @@ class PartitionService:
             for member in others:
                 last = asking.get(member.id)
                 if last is None or (last.done() and not vouches(member)):
-                    timeout = CALL_TIMEOUT if last is None or fetched else patience
+                    timeout = CALL_TIMEOUT if last is None or fetched else limit
                     asking[member.id] = self._scope.spawn(ask(member, timeout), name="fetch_table")
             await asyncio.wait(asking.values(), timeout=RETRY_INTERVAL)
             is_complete = all(member.id in fetched for member in others)
-            if is_complete or vouches(elect(others)) or (fetched and now() >= patient_until):
+            if is_complete or vouches(elect(others)) or (fetched and now() >= deadline):
                 break
             await asyncio.sleep(RETRY_INTERVAL)
         self._take_in(list(fetched.values()), mine=0)
@@ -493,8 +493,8 @@ class PartitionService:
         member = self._membership.member(self.coordinator_id())
         if member is not None and member.id != self._me:
             try:
-                question = CheckTable(id=self._table_id())
-                await self._rpc.call(member.address, question, timeout=CALL_TIMEOUT)
+                request = CheckTable(id=self._table_id())
+                await self._rpc.call(member.address, request, timeout=CALL_TIMEOUT)
             except CacheError as error:
                 logger.debug("partitions.check_failed coordinator=%s error=%s", member.id, error)
 
@@ -517,7 +517,7 @@ class PartitionService:
 
     async def _gather_reports(self) -> None:
         """Wait for further reports, and for releases under way, because a new table would cancel them."""
-        for _ in range(round(RELEASE_PATIENCE / BATCH_INTERVAL)):
+        for _ in range(round(RELEASE_WAIT / BATCH_INTERVAL)):
             await asyncio.sleep(BATCH_INTERVAL)
             live = {member.id for member in self._membership.members()}
             if not self._releasing or live != self.table.addresses.keys():

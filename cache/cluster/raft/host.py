@@ -135,7 +135,7 @@ class RaftHost:
         """Stores of the namesakes that responded, and so are not earlier instances of this member."""
         self.held_count = 0
         """Number of this node's long polls in progress at leaders."""
-        self._gone_told = metrics.counter("raft.gone_told")
+        self._gone_notices = metrics.counter("raft.gone_told")
         self._unreachable = metrics.counter("raft.unreachable")
         metrics.gauge(
             "raft.replicas", lambda: sum(h.status() is not None for h in self.groups.values())
@@ -367,14 +367,14 @@ class RaftHost:
             return
         group = next((one for one in self.groups.values() if one.me == notice.target), None)
         if group is None or group.witness.known not in (NO_GROUP, notice.uuid):
-            self._tell_gone(notice, peer)
+            self._notify_gone(notice, peer)
             return
         replica = group.replica
         if replica is None:
             self._scope.spawn(self._begin_as(group, notice), name="raft.begin")
             return
         if replica.halted is not None:
-            self._tell_gone(notice, peer)
+            self._notify_gone(notice, peer)
             return
         message = decode_message(notice.body)
         if not self.directory.speaks_for(peer.member, message.sender):
@@ -412,10 +412,10 @@ class RaftHost:
             if group.offered(notice.uuid, notice.target) is Reply.ACCEPTED:
                 await self._begin(group, Persisted())
 
-    def _tell_gone(self, notice: RaftNotice, peer: Peer) -> None:
+    def _notify_gone(self, notice: RaftNotice, peer: Peer) -> None:
         """Report the addressed log as gone, provided that it has this member's name."""
         if replica_member(notice.target) == self.directory.my_name and peer.address is not None:
-            self._gone_told.add()
+            self._gone_notices.add()
             is_foreign = replica_store(notice.target) in self._other_stores
             self._rpc.notify(peer.address, ReplicaGone(notice.uuid, "", notice.target, is_foreign))
 
@@ -503,18 +503,18 @@ class RaftHost:
             beat = self.config.raft.heartbeat_interval
             return math.inf if await keeper.step() else beat * (1 + self._rng.random())
         keeper.forget()
-        patience = STRAY_AFTER * self.config.raft.election_timeout_max
+        stray_after = STRAY_AFTER * self.config.raft.election_timeout_max
         if group.leaderless_since is None:
             if is_voter(status.members, group.me):
                 return math.inf
             await self._end_if_removed(group)
             # A replica that knows of its removal stays only until another member confirms it.
-            return self.config.replace_after if group.me in status.members.learners else patience
+            return self.config.replace_after if group.me in status.members.learners else stray_after
         if group.is_unborn:
             await self.founder.offer_again(group)
             await self._give_up_if_hopeless(group)
         since = group.leaderless_since
-        if since is not None and self._clock.monotonic() - since >= patience:
+        if since is not None and self._clock.monotonic() - since >= stray_after:
             await self._end_if_removed(group)
         return soon
 

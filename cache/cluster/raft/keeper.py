@@ -73,7 +73,7 @@ class Keeper:
         members = status.members
         if members.outgoing:
             return False
-        self._forget_strangers(members)
+        self._discard_former_members(members)
         voters = [self._judge(ReplicaId(voter)) for voter in members.voters]
         plan = choose(
             voters, self._candidates(members), self._config.voters, has_disk=self._has_disk
@@ -109,7 +109,7 @@ class Keeper:
     def _staying(self, members: Members) -> list[ReplicaId]:
         return [one for one in map(ReplicaId, members.voters) if self._fate(one) is Fate.LIVE]
 
-    def _forget_strangers(self, members: Members) -> None:
+    def _discard_former_members(self, members: Members) -> None:
         known = dict.fromkeys((*members.voters, *members.learners))
         self._group.prune_gone(known)
         self._dead_since = {one: at for one, at in self._dead_since.items() if one in known}

@@ -172,8 +172,8 @@ class Leadership:
             case ChunkReply():
                 progress.chunk_arrived(message.index, message.offset, now)
             case HeartbeatReply():
-                patience = self._replica.config.election_timeout_min
-                progress.answered_heartbeat(min(message.round, self.reads.round), now, patience)
+                timeout = self._replica.config.election_timeout_min
+                progress.answered_heartbeat(min(message.round, self.reads.round), now, timeout)
 
     def wrote(self) -> bool:
         """Count the leader's own log as durable for later outputs; return whether that commits entries."""

@@ -120,10 +120,10 @@ class Progress:
             self.acked_at = now
             self.waiting = False
 
-    def answered_heartbeat(self, round_: int, now: float, patience: float) -> None:
+    def answered_heartbeat(self, round_: int, now: float, timeout: float) -> None:
         """Record a heartbeat reply, and schedule a resend of data that seems lost."""
         self.round = max(self.round, round_)
-        late = now - self.acked_at >= patience
+        late = now - self.acked_at >= timeout
         if self.state is State.PROBE:
             self.waiting = False
         elif self.state is State.SNAPSHOT and late:

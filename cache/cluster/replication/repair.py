@@ -75,7 +75,7 @@ OFFERS_AT_ONCE: Final = 16
 NEEDS_REPAIR_INTERVAL: Final = 1.0
 """Seconds between comparisons while some replicas may lack a write."""
 
-SETTLE_PATIENCE: Final = 10.0
+SETTLE_TIMEOUT: Final = 10.0
 """Seconds after which a promoted backup serves although a live replica has not responded.
 Members that cannot reach each other for longer are treated as split. Without a lower `write_quorum` no
 acknowledged write is at stake, so the limit is `CONFIRM_TIMEOUT`.
@@ -285,9 +285,9 @@ class Repair:
             self._scope.spawn_if_open(self._ask(holder, batch), name=f"settle.{holder}")
 
     async def _ask(self, holder: MemberId, taken: Sequence[Ownership]) -> None:
-        """Fetch later versions from `holder`, retrying for up to `SETTLE_PATIENCE` seconds."""
-        patience = SETTLE_PATIENCE if self._replication.has_lower_quorum else CONFIRM_TIMEOUT
-        give_up_at = self._clock.monotonic() + patience
+        """Fetch later versions from `holder`, retrying for up to `SETTLE_TIMEOUT` seconds."""
+        timeout = SETTLE_TIMEOUT if self._replication.has_lower_quorum else CONFIRM_TIMEOUT
+        give_up_at = self._clock.monotonic() + timeout
         while todo := [one for one in taken if holder in self._unasked.get(one, ())]:
             if self._clock.monotonic() >= give_up_at:
                 for ownership in todo:
@@ -295,16 +295,16 @@ class Repair:
                 return
             try:
                 for start in range(0, len(todo), DIGEST_BATCH):
-                    await self._learn(holder, todo[start : start + DIGEST_BATCH], patience)
+                    await self._learn(holder, todo[start : start + DIGEST_BATCH], timeout)
             except CacheError as error:
                 logger.debug("repair.settling_failed holder=%s error=%s", holder, error)
                 await asyncio.sleep(RETRY_INTERVAL)
 
-    async def _learn(self, holder: MemberId, batch: Sequence[Ownership], patience: float) -> None:
+    async def _learn(self, holder: MemberId, batch: Sequence[Ownership], timeout: float) -> None:
         address = self._replication.address_of(holder)
         if address is None:
             raise UnavailableError(f"the table has no address of {holder}")
-        found = await self._compare(address, batch, timeout=min(patience, CALL_TIMEOUT))
+        found = await self._compare(address, batch, timeout=min(timeout, CALL_TIMEOUT))
         unequal = {one.ownership: None for one in found if not one.is_empty}
         for ownership in batch:
             if ownership not in unequal:

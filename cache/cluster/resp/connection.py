@@ -39,7 +39,7 @@ BROWSER_WORDS: Final = (b"post", b"host:")
 UNREAD_BYTES_MAX: Final = 64 * 1024
 """Bytes received behind a running command, above which reading pauses."""
 
-STRANGER_BYTES_MAX: Final = 32 * 1024
+UNAUTHENTICATED_BYTES_MAX: Final = 32 * 1024
 """Bytes that a client may send before it authenticates: twice the longest password."""
 
 STEP_BYTES: Final = 64
@@ -78,7 +78,7 @@ class RespConnection(asyncio.Protocol):
         self._backlog = shared.backlog
         self._turns = shared.backlog.turns
         self._awaits_turn = False
-        self._stranger_bytes = 0
+        self._unauthenticated_bytes = 0
         self._scope = scope
         self._number = number
         self._connections = connections
@@ -161,7 +161,9 @@ class RespConnection(asyncio.Protocol):
         self._parser.feed(data)
         parsed = data[-SLICE_BYTES:]
         self._turns.charge(self, max(len(parsed) // STEP_BYTES, parsed.count(b"\n") // STEP_WORDS))
-        self._stranger_bytes = 0 if self.client.authenticated else self._stranger_bytes + len(data)
+        self._unauthenticated_bytes = (
+            0 if self.client.authenticated else self._unauthenticated_bytes + len(data)
+        )
 
     def take_turn(self) -> None:
         """Continue to execute commands."""
@@ -305,9 +307,12 @@ class RespConnection(asyncio.Protocol):
             if (words := self._parser.next()) is not None:
                 self._turns.charge(self, 1 + len(words) // STEP_WORDS)
                 if self.client.authenticated:
-                    self._stranger_bytes = 0
+                    self._unauthenticated_bytes = 0
                 return words
-            if self._stranger_bytes > STRANGER_BYTES_MAX and not self.client.authenticated:
+            if (
+                self._unauthenticated_bytes > UNAUTHENTICATED_BYTES_MAX
+                and not self.client.authenticated
+            ):
                 raise ProtocolError("Protocol error: too many bytes before AUTH")
             if not self._unparsed:
                 return None

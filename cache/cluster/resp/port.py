@@ -33,7 +33,7 @@ class SharedPort:
         start: listens on an address, and returns the bound address.
         others: returns the other members on this host.
         rpc: queries those members.
-        patience: seconds before the first check, and between checks.
+        check_interval: seconds before the first check, and between checks.
         kind: "resp" or "http", the prefix of the setting and of the gauge.
     """
 
@@ -43,7 +43,7 @@ class SharedPort:
         start: Callable[[Address], Awaitable[Address]],
         others: Callable[[], Sequence[Member]],
         rpc: RpcEndpoint,
-        patience: float,
+        check_interval: float,
         kind: str = "resp",
     ) -> None:
         self._kind = kind
@@ -51,8 +51,8 @@ class SharedPort:
         self._start = start
         self._others = others
         self._rpc = rpc
-        self._patience = patience
-        self._ask_at = asyncio.get_running_loop().time() + patience
+        self._check_interval = check_interval
+        self._ask_at = asyncio.get_running_loop().time() + check_interval
         self._is_foreign = False
         self._holder: MemberId | None = None
 
@@ -77,7 +77,7 @@ class SharedPort:
         now = asyncio.get_running_loop().time()
         if now >= self._ask_at:
             self._is_foreign = not await self._is_taken_by_member()
-            self._ask_at = now + self._patience
+            self._ask_at = now + self._check_interval
         return self._is_foreign
 
     async def _is_taken_by_member(self) -> bool:

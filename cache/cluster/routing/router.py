@@ -54,7 +54,7 @@ ATTEMPT_MIN: Final = 0.001
 RETRIED: Final = (IndeterminateError, NotOwnerError, OverloadedError, UnavailableError)
 """Errors after which another attempt may succeed."""
 
-READ_PATIENCE: Final = 1.0
+READ_TIMEOUT: Final = 1.0
 """Seconds an owner has to answer a read before the router tries a backup. The timeout doubles with each
 attempt, because a large value or a slow link may need longer.
 """
@@ -96,7 +96,7 @@ class Router:
         self._backup_reads = metrics.counter("router.backup_reads")
         self._reads = Reads(
             site.rpc,
-            timeout=min(READ_PATIENCE, config.operation_timeout),
+            timeout=min(READ_TIMEOUT, config.operation_timeout),
             operation_timeout=config.operation_timeout,
         )
         self._sets = Sets(site.rpc, operations, timeout=config.operation_timeout)
@@ -267,21 +267,23 @@ class Router:
         if deadline is None:
             deadline = began_at + self.config.operation_timeout
         request = Get(map_name, partition, key, False)
-        return await self._read_patiently(request, deadline, attempt=attempt)
+        return await self._read_with_retries(request, deadline, attempt=attempt)
 
     async def peek(
         self, map_name: str, partition: int, key: bytes, deadline: float
     ) -> bytes | None:
         """Read a key like `read`, but do not load it from the map's store."""
         request = Get(map_name, partition, key, False, loads=False)
-        return await self._read_patiently(request, deadline, attempt=0)
+        return await self._read_with_retries(request, deadline, attempt=0)
 
     def _find_routes(self) -> Sequence[Route | None]:
         routes = routes_of(self._tables.table, self.site.member, self.site.address_of)
         self._routes, self._has_peers = routes, len(self.addresses) > 1
         return routes
 
-    async def _read_patiently(self, request: Get, deadline: float, *, attempt: int) -> bytes | None:
+    async def _read_with_retries(
+        self, request: Get, deadline: float, *, attempt: int
+    ) -> bytes | None:
         """Alternate between the owner and its backups. `attempt` counts the attempts already made."""
         partition = request.partition
         backup = msgspec.structs.replace(request, backup=True)
@@ -296,14 +298,14 @@ class Router:
                 attempt % 2 == 0
                 and self.config.read_quorum == 1
                 and not self.site.stalled
-                and await self._tables.confirm(min(remaining, READ_PATIENCE))
+                and await self._tables.confirm(min(remaining, READ_TIMEOUT))
             ):
                 self._backup_reads.add()
                 member = self.owner(partition)
                 if replicas := self._tables.table.rows[partition].replicas[1:]:
                     member, message = replicas[(attempt // 2 - 1) % len(replicas)], backup
-            patience = READ_PATIENCE * 2 ** (attempt - 1)
-            return await self._ask(member, message, min(self._remaining(deadline), patience))
+            attempt_timeout = READ_TIMEOUT * 2 ** (attempt - 1)
+            return await self._ask(member, message, min(self._remaining(deadline), attempt_timeout))
 
         reply = await self._until_answered(ask, deadline, is_read=True)
         assert isinstance(reply, Value)
@@ -319,15 +321,15 @@ class Router:
         """
         deadline = self.deadline() if deadline is None else deadline
         return await self._retry_idempotent(
-            partition, lambda: request, READ_PATIENCE, deadline, growth=2
+            partition, lambda: request, READ_TIMEOUT, deadline, growth=2
         )
 
     async def call_idempotent(
-        self, partition: int, request: Callable[[], Any], patience: float, deadline: float
+        self, partition: int, request: Callable[[], Any], attempt_timeout: float, deadline: float
     ) -> tuple[Reply, float]:
         """Send idempotent requests to a partition's owner until it responds or the deadline passes.
 
-        `request` builds the message of each attempt. An attempt times out after `patience` seconds.
+        `request` builds the message of each attempt. An attempt times out after `attempt_timeout` seconds.
         The request may write, so the call raises `IndeterminateError` if an attempt may have been applied.
 
         Returns:
@@ -335,15 +337,15 @@ class Router:
         """
         # Any: a map request.
         reply, _, sent_at = await self._retry_idempotent(
-            partition, request, patience, deadline, is_read=False
+            partition, request, attempt_timeout, deadline, is_read=False
         )
         return reply, sent_at
 
     async def poll(self, partition: int, request: Any, wait: float) -> Reply:  # Any: a request
         """Send a long-polling request, which the partition's owner may hold for `wait` seconds."""
-        patience = wait + READ_PATIENCE
+        attempt_timeout = wait + READ_TIMEOUT
         reply, _, _ = await self._retry_idempotent(
-            partition, lambda: request, patience, self.deadline() + patience
+            partition, lambda: request, attempt_timeout, self.deadline() + attempt_timeout
         )
         return reply
 
@@ -351,13 +353,13 @@ class Router:
         self,
         partition: int,
         request: Callable[[], Any],
-        patience: float,
+        attempt_timeout: float,
         deadline: float,
         *,
         growth: float = 1,
         is_read: bool = True,
     ) -> tuple[Reply, MemberId, float]:
-        """Retry an idempotent request. Each attempt multiplies its timeout, `patience`, by `growth`.
+        """Retry an idempotent request. Each attempt multiplies its timeout, `attempt_timeout`, by `growth`.
 
         Returns:
             (reply, member that replied, instant at which the successful attempt was sent).
@@ -367,8 +369,8 @@ class Router:
         sent_at = 0.0
 
         async def ask(remaining: float) -> Reply:
-            nonlocal asked, sent_at, patience
-            timeout, patience = min(patience, remaining), patience * growth
+            nonlocal asked, sent_at, attempt_timeout
+            timeout, attempt_timeout = min(attempt_timeout, remaining), attempt_timeout * growth
             asked, sent_at = self.owner(partition), self.clock.monotonic()
             return await self._ask(asked, request(), timeout)
 

@@ -181,7 +181,7 @@ class WriteBehind:
         failed_retries, lost_seconds = 0, 0.0
         outage: CacheError | None = None
         async with self._flushing[store.map]:
-            patient_until = clock.monotonic() + CONFIRM_TIMEOUT
+            confirm_deadline = clock.monotonic() + CONFIRM_TIMEOUT
             for ownership, key, entry in self._find(store.map, list(retries.aside)):
                 retries.note_version((ownership.partition, key), entry.hlc)
             for places in retries.round(list(self._places(store.map)), due_at):
@@ -189,7 +189,9 @@ class WriteBehind:
                 if failed_retries >= 2 and lost_seconds > store.config.delay and due_at < math.inf:
                     break  # Rows on which the store hangs must not delay new writes.
                 started_at = clock.monotonic()
-                batch = await self._confirmed(found, store.map, patient_until - clock.monotonic())
+                batch = await self._confirmed(
+                    found, store.map, confirm_deadline - clock.monotonic()
+                )
                 if replication.stalled or replication.awaits_dumps:
                     break
                 calls = _calls(store, batch)
@@ -239,9 +241,9 @@ class WriteBehind:
         return True
 
     async def _confirmed(
-        self, found: list[Waiting], map_name: str, patience: float
+        self, found: list[Waiting], map_name: str, timeout: float
     ) -> list[Waiting]:
-        """Return the writes in `found` that the replicas confirm within `patience` seconds.
+        """Return the writes in `found` that the replicas confirm within `timeout` seconds.
 
         An unconfirmed write may still be rolled back (`Ownership.abandon`), and the store would keep it.
         Later writes of a key are not awaited, so that a key that is written constantly is flushed too.
@@ -250,7 +252,7 @@ class WriteBehind:
         by_owner = {o: o.unconfirmed(queue) for o in dict.fromkeys(o for o, _, _ in found)}
         writes = [by_owner[ownership].get(key) for ownership, key, _ in found]
         if waited := [write for write in writes if write is not None and not write.done()]:
-            await asyncio.wait(waited, timeout=max(0.0, patience))
+            await asyncio.wait(waited, timeout=max(0.0, timeout))
         return [
             one
             for one, write in zip(found, writes, strict=True)

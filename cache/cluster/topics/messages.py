@@ -20,8 +20,8 @@ TOPIC_COLUMNS_MAX: Final = 65_536
 """Maximum messages or names per request. All subscriptions of a member must fit into one request."""
 
 
-class TellInterest(WireMessage, frozen=True, tag=100):
-    """Announces the sender's subscriptions. Answered by `InterestTold`."""
+class AnnounceInterest(WireMessage, frozen=True, tag=100):
+    """Announces the sender's subscriptions. Answered by `InterestAnnounced`."""
 
     is_first: bool
     """True for the full list of subscriptions, and False for changes only."""
@@ -34,7 +34,7 @@ class TellInterest(WireMessage, frozen=True, tag=100):
         require_equal_lengths(self.patterns, self.names, self.counts)
 
 
-class InterestTold(WireMessage, frozen=True, tag=101):
+class InterestAnnounced(WireMessage, frozen=True, tag=101):
     """Reply: whether the announcement was accepted. If not, the sender must send the full list."""
 
     accepted: bool

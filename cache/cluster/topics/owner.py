@@ -22,7 +22,7 @@ from cache.cluster.replication.ownership import Ownership, PendingWrite, after
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.topics.messages import Appended, AppendMessage, Place, ReadTopic, TopicSlice
-from cache.cluster.topics.ring import HOLE_PATIENCE, Ring, Slice
+from cache.cluster.topics.ring import HOLE_TIMEOUT, Ring, Slice
 from cache.cluster.topics.stored import (
     TOPIC_PREFIX,
     floors_key,
@@ -256,7 +256,7 @@ class TopicOwner:
             on_end=partial(self._leave, opened),
         )
         if found.waits:
-            reader.respond_within(HOLE_PATIENCE)
+            reader.respond_within(HOLE_TIMEOUT)
         opened.readers[reader] = message
         self._reader_count += 1
         return reader.future
@@ -299,7 +299,7 @@ class TopicOwner:
             if found:
                 reader.respond()
             elif found.waits:
-                reader.respond_within(HOLE_PATIENCE)
+                reader.respond_within(HOLE_TIMEOUT)
 
     def _reply(self, opened: _Open, message: ReadTopic) -> Reply:
         self._replication.serve(opened.ownership.partition)

@@ -9,7 +9,7 @@ first message and by its writer, and numbers its messages 1, 2, 3 … Segment an
 Rules:
 
 * A message becomes visible when every replica has it, so that a crash never undoes a message that was read.
-* A segment is read in order. A reader waits `HOLE_PATIENCE` seconds for a missing number, because replicas
+* A segment is read in order. A reader waits `HOLE_TIMEOUT` seconds for a missing number, because replicas
   merge in any order. Then the number counts as missed, as do evicted numbers (at or below the *floor*).
 * Segments are read one after the other, the oldest first.
 """
@@ -24,7 +24,7 @@ from sortedcontainers import SortedDict
 
 from cache.cluster.topics.messages import CURSOR_MAX, Place
 
-HOLE_PATIENCE: Final = 3.0
+HOLE_TIMEOUT: Final = 3.0
 """Seconds that readers wait for a missing message. After a split, replicas are offered once a second."""
 
 Segment = tuple[int, int]
@@ -58,7 +58,7 @@ class Slice:
     cursor: dict[Segment, int] = field(default_factory=dict)
     missed_after: int = 0
     waits: bool = False
-    """Whether the slice ends at a message that may still arrive. Read again after `HOLE_PATIENCE`."""
+    """Whether the slice ends at a message that may still arrive. Read again after `HOLE_TIMEOUT`."""
 
     def __bool__(self) -> bool:
         return bool(self.places or self.missed_after)
@@ -188,7 +188,7 @@ class Ring:
                     missed += skipped
                     number += skipped - 1
                 elif size_here is None:
-                    if now - segment.holes.setdefault(number, now) < HOLE_PATIENCE:
+                    if now - segment.holes.setdefault(number, now) < HOLE_TIMEOUT:
                         found.waits = True
                         return self._end(found, missed)
                     missed += 1

@@ -24,7 +24,12 @@ from cache.cluster.ids import MemberId
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.scope import Scope
 from cache.cluster.topics.interest import NAMES_MAX, Interest, Matcher, Name, compile_pattern
-from cache.cluster.topics.messages import TOPIC_COLUMNS_MAX, Deliver, InterestTold, TellInterest
+from cache.cluster.topics.messages import (
+    TOPIC_COLUMNS_MAX,
+    AnnounceInterest,
+    Deliver,
+    InterestAnnounced,
+)
 from cache.cluster.topics.outbox import Inbox, Outbox
 from cache.cluster.topics.subscription import Subscription
 from cache.cluster.transport.rpc import Peer, RpcEndpoint
@@ -114,7 +119,7 @@ class TopicService:
         self._late = metrics.counter("topics.late")
         metrics.gauge("topics.subscriptions", lambda: len(self._subscriptions()))
         metrics.gauge("topics.waiting", lambda: sum(len(o.outbox) for o in self._others.values()))
-        rpc.register(TellInterest, self._on_interest)
+        rpc.register(AnnounceInterest, self._on_interest)
         rpc.register(Deliver, self._on_deliver)
         membership.subscribe(self._on_members)
         self._on_members()
@@ -177,7 +182,7 @@ class TopicService:
         names = list(itertools.islice(other.unannounced, TOPIC_COLUMNS_MAX))
         for name in names:
             del other.unannounced[name]
-        message = TellInterest(
+        message = AnnounceInterest(
             is_first=is_first,
             patterns=[is_pattern for is_pattern, _ in names],
             names=[text for _, text in names],
@@ -194,11 +199,11 @@ class TopicService:
             other.is_first = other.is_first or is_first
             other.unannounced.update(dict.fromkeys(names))
             return False
-        assert isinstance(answer, InterestTold)
+        assert isinstance(answer, InterestAnnounced)
         other.is_first = other.is_first or not answer.accepted
         return True
 
-    def _on_interest(self, message: TellInterest, peer: Peer) -> Reply:
+    def _on_interest(self, message: AnnounceInterest, peer: Peer) -> Reply:
         if peer.member is None or peer.member == self.member:
             raise RemoteProtocolError("only other members have subscribers")
         if peer.member not in self._others:
@@ -209,7 +214,7 @@ class TopicService:
             raise RemoteProtocolError(f"more than {NAMES_MAX} topics and patterns")
         announced = zip(names, message.counts, strict=True)
         accepted = self.interest.learn(peer.member, announced, is_first=message.is_first)
-        return InterestTold(accepted=accepted)
+        return InterestAnnounced(accepted=accepted)
 
     # -- subscribing -------------------------------------------------------------------------------
 

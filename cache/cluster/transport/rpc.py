@@ -113,7 +113,7 @@ class RpcEndpoint:
         self._dead: dict[Address, None] = {}
         """Addresses of dead members, see `set_dead`."""
         self._inbound: dict[InboundConnection, None] = {}
-        self._newcomers: dict[InboundConnection, None] = {}
+        self._handshaking: dict[InboundConnection, None] = {}
         """Inbound streams whose handshake is not complete, in the order of their arrival."""
         self._clients: dict[InboundConnection, None] = {}
         self._closed = False
@@ -179,11 +179,11 @@ class RpcEndpoint:
         if self._closed:
             connection.end(Ending("this member is closed"))
             return connection
-        if len(self._newcomers) >= within_descriptors(self._config.limits.connections_max):
+        if len(self._handshaking) >= within_descriptors(self._config.limits.connections_max):
             self._context.connections_rejected.add()
-            self._context.warn("rpc.connection_rejected newcomers=%d", len(self._newcomers))
-            next(iter(self._newcomers)).end(Ending("too many streams without a handshake"))
-        self._inbound[connection] = self._newcomers[connection] = None
+            self._context.warn("rpc.connection_rejected newcomers=%d", len(self._handshaking))
+            next(iter(self._handshaking)).end(Ending("too many streams without a handshake"))
+        self._inbound[connection] = self._handshaking[connection] = None
         self._arm_keepalive()
         return connection
 
@@ -195,7 +195,10 @@ class RpcEndpoint:
         """
         limits = self._config.limits
         if caller.member:
-            if len(self._inbound) - len(self._newcomers) - len(self._clients) >= limits.members_max:
+            if (
+                len(self._inbound) - len(self._handshaking) - len(self._clients)
+                >= limits.members_max
+            ):
                 return f"{limits.members_max} members are connected (limits.members_max)"
         elif len(self._clients) + len(self._relayed) >= within_descriptors(limits.connections_max):
             return (
@@ -204,7 +207,7 @@ class RpcEndpoint:
             )
         else:
             self._clients[connection] = None
-        del self._newcomers[connection]
+        del self._handshaking[connection]
         return None
 
     def _end_replaced(self, connection: InboundConnection) -> None:
@@ -375,7 +378,7 @@ class RpcEndpoint:
         return Handshake(role, hello, self._key)
 
     def _forget_inbound(self, connection: InboundConnection) -> None:
-        for held in (self._inbound, self._newcomers, self._clients, self._relayed):
+        for held in (self._inbound, self._handshaking, self._clients, self._relayed):
             held.pop(connection, None)
 
     def _forget_link(self, link: Link) -> None:

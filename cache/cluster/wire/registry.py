@@ -103,12 +103,12 @@ from cache.cluster.replication.messages import (
 )
 from cache.cluster.shared_reads.messages import ShareMemory
 from cache.cluster.topics.messages import (
+    AnnounceInterest,
     Appended,
     AppendMessage,
     Deliver,
-    InterestTold,
+    InterestAnnounced,
     ReadTopic,
-    TellInterest,
     TopicSlice,
 )
 from cache.cluster.transport.messages import Hello, NoPlace, Proof, Refusal, Traced
@@ -183,7 +183,7 @@ Request = (
     | GetNear
     | NearPoll
     | ShareMemory
-    | TellInterest
+    | AnnounceInterest
     | Deliver
     | AppendMessage
     | ReadTopic
@@ -237,7 +237,7 @@ Reply = (
     | EntriesPage
     | NearValue
     | NearChanges
-    | InterestTold
+    | InterestAnnounced
     | Appended
     | TopicSlice
     | EntryChanges

@@ -162,13 +162,13 @@ class Database:
             # At a stricter level, a statement fails where it should wait for a row and read it again.
             isolation = "SET default_transaction_isolation = 'read committed'"
             # A server process that waits for a lock outlives its connection, and each retry would add one.
-            patience = f"SET lock_timeout = '{math.ceil(0.9 * self._timeout * 1000)}ms'"
+            lock_timeout = f"SET lock_timeout = '{math.ceil(0.9 * self._timeout * 1000)}ms'"
             # With "off", a crash of the server loses acknowledged writes. The other levels flush.
             flush = (
                 "SELECT set_config('synchronous_commit', 'on', false)"
                 " WHERE current_setting('synchronous_commit') = 'off'"
             )
-            settings = [isolation, patience, flush, KEEPALIVES, NO_TIMEOUTS]
+            settings = [isolation, lock_timeout, flush, KEEPALIVES, NO_TIMEOUTS]
             await self._run(connection, "; ".join(settings), None, self._timeout)
         except BaseException:
             await connection.close()

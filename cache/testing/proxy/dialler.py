@@ -117,8 +117,8 @@ class RemoteGuide:
         """Return how to dial a member."""
         return Route(**await self._ask(to=to, is_first=is_first))
 
-    async def _ask(self, **question: object) -> dict[str, Any]:  # Any: JSON
-        line = json.dumps({"index": self._index, **question}).encode() + b"\n"
+    async def _ask(self, **request: object) -> dict[str, Any]:  # Any: JSON
+        line = json.dumps({"index": self._index, **request}).encode() + b"\n"
         async with time_limit(ANSWER_TIMEOUT):
             reader, writer = await asyncio.open_connection(*parse_address(self._server))
             try:
@@ -160,14 +160,14 @@ class RouteServer:
         """Serve a request in a task."""
         self._scope.spawn(self._answer(json.loads(line), transport), name="answer")
 
-    async def _answer(self, question: dict[str, Any], transport: asyncio.Transport) -> None:
+    async def _answer(self, request: dict[str, Any], transport: asyncio.Transport) -> None:
         # Any: JSON
-        guide = LocalGuide(self._links, self._switch, question["index"])
+        guide = LocalGuide(self._links, self._switch, request["index"])
         answer: dict[str, Any]  # Any: JSON
-        if "listening" in question:
-            answer = {"switch": await guide.listening(Address(question["listening"]))}
+        if "listening" in request:
+            answer = {"switch": await guide.listening(Address(request["listening"]))}
         else:
-            route = await guide.route(Address(question["to"]), is_first=question["is_first"])
+            route = await guide.route(Address(request["to"]), is_first=request["is_first"])
             answer = {"state": route.state, "via": route.via}
         transport.write(json.dumps(answer).encode() + b"\n")
         transport.close()

@@ -1421,7 +1421,7 @@ async def test_a_reload_does_not_migrate_everything_into_the_first_new_worker(
     folder: Path, monkeypatch: pytest.MonkeyPatch, limit: str
 ) -> None:
     """The old workers keep serving until the other new ones have joined."""
-    monkeypatch.setattr("cache.cluster.leaving.STARTER_PATIENCE", 20.0)
+    monkeypatch.setattr("cache.cluster.leaving.STARTER_TIMEOUT", 20.0)
     old = await five_with_more_than_one_holds(folder, limit)
     async with AsyncExitStack() as stack:
         new = [await stack.enter_async_context(limited(folder, limit))]
@@ -1443,7 +1443,7 @@ async def test_a_reload_does_not_migrate_everything_into_the_first_new_worker(
 async def test_members_leave_with_a_warning_if_too_few_stay(
     folder: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("cache.cluster.leaving.STARTER_PATIENCE", 0.1)
+    monkeypatch.setattr("cache.cluster.leaving.STARTER_TIMEOUT", 0.1)
     first, *others, last = await five_with_more_than_one_holds(folder, "memory")
 
     await first.close()
@@ -1487,9 +1487,9 @@ async def test_a_worker_that_misses_the_holder_of_its_port_begins_no_cluster(
     config, join = ClusterConfig.local(bind=f"127.0.0.1:{ports[0]}"), MembershipService.join
     holder = socket.create_server(("127.0.0.1", ports[0]))
 
-    async def join_late(membership: MembershipService, patience: float) -> bool:
+    async def join_late(membership: MembershipService, timeout: float) -> bool:
         holder.close()
-        return await join(membership, patience)
+        return await join(membership, timeout)
 
     monkeypatch.setattr(MembershipService, "join", join_late)
     async with ClusterCache[int](config, "shop") as shop:

@@ -6,7 +6,7 @@ import itertools
 import pytest
 
 from cache.cluster import LimitsConfig
-from cache.cluster.replication.repair import SETTLE_PATIENCE
+from cache.cluster.replication.repair import SETTLE_TIMEOUT
 from cache.errors import NoQuorumError
 from cache.testing import TestCluster, cluster_test, run_cluster
 from tests.integration.inside import forbid_tunnels, node_of, run_on
@@ -378,7 +378,7 @@ async def test_a_copy_that_cannot_be_asked_holds_up_nothing_for_ever(cluster: Te
     cluster.cut(other, heir)
     await cluster.kill(owner)
 
-    await cluster.sleep(2 * SETTLE_PATIENCE)
+    await cluster.sleep(2 * SETTLE_TIMEOUT)
 
     assert 10 == await users.get(key)
 

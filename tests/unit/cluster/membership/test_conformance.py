@@ -22,7 +22,7 @@ from cache.cluster.membership.outputs import (
     StartExchange,
     StreamProbe,
 )
-from cache.cluster.membership.swim import NEWCOMERS_MAX, Swim
+from cache.cluster.membership.swim import NEW_MEMBERS_MAX, Swim
 from cache.cluster.wire.packets import Ack, Nack, Ping, PingRequest
 from tests.unit.cluster.membership.support import (
     ALIVE,
@@ -295,14 +295,14 @@ def test_a_stranger_is_answered_with_nothing_but_the_acknowledgement() -> None:
 def test_newcomers_of_one_packet_are_bounded() -> None:
     """S14: a packet of 64 KiB cannot fill the list; what is left out comes with the next one."""
     swim = a_swim(B)
-    crowd = [a_member(f"m{number:03}") for number in range(2 * NEWCOMERS_MAX)]
+    crowd = [a_member(f"m{number:03}") for number in range(2 * NEW_MEMBERS_MAX)]
 
     counts = []
     for at in (0.1, 0.2):
         swim.handle(a_packet(B, *map(an_update, crowd), an_update(replace(B, incarnation=1))), at)
         counts.append(len(swim.view.members.others()))
 
-    assert [1 + NEWCOMERS_MAX, 1 + 2 * NEWCOMERS_MAX] == counts
+    assert [1 + NEW_MEMBERS_MAX, 1 + 2 * NEW_MEMBERS_MAX] == counts
     assert [1] == [m.incarnation for m in swim.view.members.others() if m.id == B.id]
 
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from cache.cluster.ids import MemberId
-from cache.cluster.membership.lag import LAG_WINDOW, Lag, from_tenths, patience, to_tenths
+from cache.cluster.membership.lag import LAG_WINDOW, Lag, extra_wait, from_tenths, to_tenths
 from cache.cluster.membership.outputs import LoopStalled, MembersChanged, StreamProbe
 from cache.cluster.wire.packets import Ack, Ping, PingRequest
 from tests.unit.cluster.membership.simulation import Host, World
@@ -152,7 +152,7 @@ def test_an_answer_of_a_slow_member_ends_the_wait() -> None:
 @pytest.mark.parametrize("interval", [0.5, 1.0, 5.0])
 def test_whatever_a_member_claims_it_has_five_intervals_longer_at_most(interval: float) -> None:
     """A hostile claim delays the discovery of a death by a bounded time."""
-    waits = [patience(lag, interval) for lag in (0.0, 2.0, 3600.0)]
+    waits = [extra_wait(lag, interval) for lag in (0.0, 2.0, 3600.0)]
 
     assert [0.0, 2.0, 5 * interval] == waits
 

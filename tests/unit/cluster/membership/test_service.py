@@ -82,7 +82,7 @@ class Net:
             scope=scope,
         )
         self._services[service] = scope
-        await service.join(patience=0.0)
+        await service.join(timeout=0.0)
         service._driver.post(Exchanged([other.to_record() for other in known]))
         service._driver.flush()
         self.packets.clear()

@@ -33,12 +33,12 @@ class Siblings:
         return Inspected(msgpack.packb({GAUGE: port}))
 
 
-def port_among(siblings: Siblings, patience: float = 0.0) -> SharedPort:
+def port_among(siblings: Siblings, check_interval: float = 0.0) -> SharedPort:
     async def start(bind: Address) -> Address:
         raise OSError(errno.EADDRINUSE, "taken")
 
     rpc: Any = siblings  # Any: all that is used of an endpoint
-    return SharedPort(Address("127.0.0.1:6379"), start, lambda: SIBLINGS, rpc, patience)
+    return SharedPort(Address("127.0.0.1:6379"), start, lambda: SIBLINGS, rpc, check_interval)
 
 
 async def test_a_port_that_no_member_has_is_a_strangers() -> None:
@@ -69,6 +69,6 @@ async def test_nobody_is_asked_for_a_moment() -> None:
     siblings = Siblings(a=0, b=0)
 
     with pytest.raises(OSError, match="taken"):
-        await port_among(siblings, patience=60.0).open()
+        await port_among(siblings, check_interval=60.0).open()
 
     assert [] == siblings.asked

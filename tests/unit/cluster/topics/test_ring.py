@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cache.cluster.topics.messages import CURSOR_MAX, Place
-from cache.cluster.topics.ring import HOLE_PATIENCE, Ring, Segment, Slice
+from cache.cluster.topics.ring import HOLE_TIMEOUT, Ring, Segment, Slice
 
 A: Segment = (10, 1)
 B: Segment = (20, 2)
@@ -124,9 +124,9 @@ def test_a_missing_message_is_waited_for_before_it_is_missed() -> None:
     found = read(ring, {A: 1}, now=100.0)
     assert (False, True) == (bool(found), found.waits)
 
-    late = read(ring, {A: 1}, now=100.0 + HOLE_PATIENCE)
+    late = read(ring, {A: 1}, now=100.0 + HOLE_TIMEOUT)
     ring.put((*A, 2), 1)
-    in_time = read(ring, {A: 1}, now=100.0 + HOLE_PATIENCE)
+    in_time = read(ring, {A: 1}, now=100.0 + HOLE_TIMEOUT)
 
     assert [((*A, 3), 1)] == numbers(late)
     assert [((*A, 2), 0), ((*A, 3), 0)] == numbers(in_time)
@@ -177,7 +177,7 @@ def test_no_message_is_lost_or_given_twice(
         seen += found.places
         missed += sum(found.missed) + found.missed_after
     for now in range(100, 200):
-        found = read(ring, cursor, limit=limit, now=now * HOLE_PATIENCE)
+        found = read(ring, cursor, limit=limit, now=now * HOLE_TIMEOUT)
         cursor = found.cursor
         seen += found.places
         missed += sum(found.missed) + found.missed_after

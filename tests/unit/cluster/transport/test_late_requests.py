@@ -38,7 +38,7 @@ async def test_a_link_that_is_given_up_is_reset(
     caller, relay, server = [await endpoints.member() for _ in range(3)]
     relay.rpc.detours.members = lambda: [server.address]
     link = caller.rpc._dial(server.address, relay.address if route == "tunnel" else None)
-    await eventually(lambda: link.is_open and not server.rpc._newcomers)
+    await eventually(lambda: link.is_open and not server.rpc._handshaking)
     (inbound,) = server.rpc._inbound
     endings: list[Ending] = []
     monkeypatch.setattr(inbound, "on_end", endings.append)

@@ -46,7 +46,7 @@ TRAITS: Final = {
     # Leases, journals, locks and topics are not entries of a user's map.
     "RenewLoad NearPoll WatchEntries": Trait.NONE,
     "AcquireLock RenewLock ReleaseLock CheckLock": Trait.NONE,
-    "TellInterest Deliver AppendMessage ReadTopic": Trait.NONE,
+    "AnnounceInterest Deliver AppendMessage ReadTopic": Trait.NONE,
     # Replication works below the maps.
     "Replicate ReplicateEach CopyEntries Offer RetireBackup": Trait.NONE,
     "FetchDigests FetchBuckets FetchVersions FetchEntries": Trait.NONE,
