@@ -45,7 +45,7 @@ class Mutation:
 
 SAFEGUARDS: Final = "tests/integration/faults/test_safeguards.py"
 NEAR: Final = "tests/integration/structures/test_near_cache.py"
-NEAR_COPIES: Final = "tests/unit/cluster/near/test_copies.py"
+NEAR_ENTRIES: Final = "tests/unit/cluster/near/test_entries.py"
 LOCK_TESTS: Final = "tests/integration/structures/test_locks.py"
 INDEX_TESTS: Final = "tests/unit/cluster/queries/test_index.py"
 RELIABLE: Final = "tests/integration/structures/test_reliable_topics.py"
@@ -302,22 +302,22 @@ MUTATIONS: Final = (
     ),
     Mutation(
         "read near copies although their owner is silent",
-        "MapCopies.get",
+        "MapEntries.get",
         condition("verified_at", "bound"),
-        f"{NEAR_COPIES}::test_a_copy_is_as_old_as_the_request_that_brought_it",
+        f"{NEAR_ENTRIES}::test_a_copy_is_as_old_as_the_request_that_brought_it",
     ),
     Mutation(
         "keep a near copy that a write of this member overtook",
-        "NearCopies.install",
+        "NearEntries.install",
         never("is_outdated"),
-        f"{NEAR_COPIES}::test_a_write_through_this_member_beats_copies_and_fills",
+        f"{NEAR_ENTRIES}::test_a_write_through_this_member_beats_copies_and_fills",
     ),
     Mutation(
         "keep near copies of a former owner",
         "NearReader._on_table",
         instead(
             "leave",
-            "self.copies.leave([] and [partition for partition, (before, now) in pairs if before "
+            "self.entries.leave([] and [partition for partition, (before, now) in pairs if before "
             "!= now])",
         ),
         f"{NEAR}::test_copies_of_a_dead_owner_go_with_it[simulated]",

@@ -128,7 +128,7 @@ PURE: Final = (
     "cache.cluster.raft.founding",
     "cache.cluster.owner.builtin",
     "cache.cluster.queries.conditions",
-    "cache.cluster.near.copies",
+    "cache.cluster.near.entries",
     "cache.cluster.queries.index",
     "cache.cluster.stores.intents",
     "cache.cluster.entry_events.log",

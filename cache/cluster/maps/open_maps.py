@@ -80,7 +80,7 @@ class OpenMaps:
         if len(self._recent) > RECENT_MAX:
             self._recent.popitem(last=False)
             self.router.site.recent.keep(self._states)
-            self.near.copies.keep(self._states)
+            self.near.entries.keep(self._states)
         return state
 
     def stop(self) -> None:

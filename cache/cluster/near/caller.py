@@ -1,6 +1,6 @@
 """The caller's side of the near cache: fetches entries, and polls the journals of their owners.
 
-One poll is pending for each owner with entries here. `copies.py` decides whether an entry is fresh enough.
+One poll is pending for each owner with entries here. `entries.py` decides whether an entry is fresh enough.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final
 
-from cache.cluster.near.copies import MapCopies, NearCopies, Source
+from cache.cluster.near.entries import MapEntries, NearEntries, Source
 from cache.cluster.near.messages import GetNear, NearChanges, NearPoll, NearValue
 from cache.cluster.near.settings import NearCache
 from cache.cluster.partitions.table import Table
@@ -37,14 +37,14 @@ class NearReader:
     """Manages the near caches of one member or client."""
 
     def __init__(self, router: Router, scope: Scope, metrics: Metrics) -> None:
-        self.copies = NearCopies()
+        self.entries = NearEntries()
         self._router = router
         self._site = router.site
         self._clock = router.clock
         self._scope = scope
         self._closed = False
         self._site.on_table(self._on_table)
-        for name in self.copies.totals():
+        for name in self.entries.totals():
             metrics.gauge(f"near.{name}", partial(self._total, name))
 
     def open(self, map_name: str, settings: NearCache) -> NearMap:
@@ -55,43 +55,43 @@ class NearReader:
         """
         if self._router.config.read_quorum > 1:
             raise ConfigError("near_cache needs read_quorum=1, because it reads only the owner")
-        copies = self.copies.open(map_name, settings)
-        if copies.settings != settings:
+        entries = self.entries.open(map_name, settings)
+        if entries.settings != settings:
             raise ConfigError(
-                f"near_cache={settings}: map {map_name!r} has {copies.settings} on this node; "
+                f"near_cache={settings}: map {map_name!r} has {entries.settings} on this node; "
                 "handles of one map share their copies and need equal settings"
             )
-        self._router.on_write = self.copies.outdate
-        return NearMap(map_name, self._router, self.copies, partial(self.fetch, map_name, copies))
+        self._router.on_write = self.entries.outdate
+        return NearMap(map_name, self._router, self.entries, partial(self.fetch, map_name, entries))
 
     def _total(self, name: str) -> float:
-        return self.copies.totals()[name]
+        return self.entries.totals()[name]
 
     def close(self) -> None:
         """Remove all entries and stop caching."""
         self._closed = True
-        self.copies.clear()
+        self.entries.clear()
 
     async def fetch(
         self,
         map_name: str,
-        copies: MapCopies,
+        entries: MapEntries,
         partition: int,
         key: bytes,
         deadline: float | None = None,
     ) -> bytes | None:
         """Read a key from its owner and cache the value."""
-        fill = copies.begin(key)
+        fill = entries.begin(key)
         try:
             request = GetNear(map_name, partition, key)
             reply, owner, sent_at = await self._router.read_on_owner(partition, request, deadline)
         finally:
-            copies.end(key, fill)
+            entries.end(key, fill)
         assert isinstance(reply, NearValue)
         is_present_owner = owner == self._router.owner(partition)
         if owner != self._site.member and is_present_owner and not self._closed:
-            source = self.copies.install(
-                copies,
+            source = self.entries.install(
+                entries,
                 key,
                 fill,
                 reply,
@@ -106,8 +106,8 @@ class NearReader:
 
     async def _watch(self, source: Source) -> None:
         """Poll an owner's journal while the near cache has entries from that owner."""
-        while source.copy_count and self.copies.sources.get(source.owner) is source:
-            wait = self.copies.bound / POLLS_PER_BOUND
+        while source.entry_count and self.entries.sources.get(source.owner) is source:
+            wait = self.entries.bound / POLLS_PER_BOUND
             address = self._site.address_of(source.owner)
             if address is None:
                 break  # It left the table, and its partitions have other owners.
@@ -119,13 +119,13 @@ class NearReader:
                 await asyncio.sleep(min(wait, RETRY_INTERVAL))
                 continue
             assert isinstance(news, NearChanges)
-            self.copies.follow(source, news, sent_at=sent_at, now=self._clock.monotonic())
-        if self.copies.sources.get(source.owner) is source:
-            self.copies.forget(source.owner)
+            self.entries.follow(source, news, sent_at=sent_at, now=self._clock.monotonic())
+        if self.entries.sources.get(source.owner) is source:
+            self.entries.forget(source.owner)
 
     def _on_table(self, old: Table, new: Table) -> None:
         pairs = enumerate(zip(old.owners, new.owners, strict=False))
-        self.copies.leave([partition for partition, (before, now) in pairs if before != now])
+        self.entries.leave([partition for partition, (before, now) in pairs if before != now])
 
 
 class NearMap(NearReads):
@@ -135,15 +135,15 @@ class NearMap(NearReads):
         self,
         name: str,
         router: Router,
-        all_copies: NearCopies,
+        all_entries: NearEntries,
         fetch: Callable[[int, bytes, float | None], Awaitable[bytes | None]],
     ) -> None:
         self._router = router
         self._batches = Batches(name, router)
-        self._all_copies = all_copies
-        self._copies = all_copies.maps[name]
-        self.get = self._copies.get
-        self.peek = self._copies.peek
+        self._all_entries = all_entries
+        self._entries = all_entries.maps[name]
+        self.get = self._entries.get
+        self.peek = self._entries.peek
         self.fetch = fetch
 
     async def get_many(self, columns: Columns[K], share: float) -> Fetched[K]:
@@ -154,25 +154,28 @@ class NearMap(NearReads):
         now, serving = self._router.clock.monotonic(), self._router.site.serving
         found: dict[K, bytes | None] = {}
         for key, (encoded, partition) in columns.places().items():
-            if serving[partition] is None and (copy := self._copies.get(encoded, now)) is not None:
-                found[key] = copy
+            if (
+                serving[partition] is None
+                and (entry := self._entries.get(encoded, now)) is not None
+            ):
+                found[key] = entry
         asked = columns.at([place for place, key in enumerate(columns.keys) if key not in found])
         keys, values = await self._batches.get(asked, share)
         for encoded in asked.encoded:
-            self._copies.drop(encoded)
+            self._entries.drop(encoded)
         return [*found, *keys], [*found.values(), *values]
 
     def readings(self) -> dict[str, int]:
         """Return the near cache fields of `MapStats`."""
-        copies = self._copies
-        copies.count_peeked(self._router.clock.monotonic())
+        entries = self._entries
+        entries.count_peeked(self._router.clock.monotonic())
         return {
-            "near_hits": copies.hits,
-            "near_misses": copies.misses,
-            "near_unverified": copies.unverified,
-            "near_invalidations": copies.invalidations,
-            "near_overtaken": copies.overtaken,
-            "near_entries": copies.count,
-            "near_bytes": copies.size_bytes,
-            "near_gaps": self._all_copies.gaps,
+            "near_hits": entries.hits,
+            "near_misses": entries.misses,
+            "near_unverified": entries.unverified,
+            "near_invalidations": entries.invalidations,
+            "near_overtaken": entries.overtaken,
+            "near_entries": entries.count,
+            "near_bytes": entries.size_bytes,
+            "near_gaps": self._all_entries.gaps,
         }

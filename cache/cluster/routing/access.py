@@ -361,7 +361,7 @@ class MapAccess:
            unacknowledged ones.
 
         A value leaves `recent` before it is replaced, so a reader that finds it there began before the
-        replacement ended. For the near cache, see `MapCopies.peek`.
+        replacement ended. For the near cache, see `MapEntries.peek`.
         """
         near = self.near
         if near is None and not self._reads_here:

@@ -30,7 +30,7 @@ async def test_maps_that_are_empty_and_unused_are_forgotten(cluster: TestCluster
         assert ["kept"] == [name for copy in replication.replicas.values() for name in copy._maps]
         assert len(node._services.maps._states) <= RECENT_MAX + 1
         assert len(replication.recent._maps) <= 2 * (RECENT_MAX + 2)
-        assert len(node._services.maps.near.copies.maps) <= 2 * (RECENT_MAX + 2)
+        assert len(node._services.maps.near.entries.maps) <= 2 * (RECENT_MAX + 2)
         assert MAPS_MAX == len(replication.budget.usage._maps)
         await again.set("key", 2)
         assert 2 == await again.get("key")

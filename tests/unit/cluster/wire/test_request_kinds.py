@@ -12,7 +12,7 @@ from typing import Final, get_args
 from unittest.mock import Mock
 
 from cache.cluster.maps.owner import PIPELINED
-from cache.cluster.near.copies import NearCopies
+from cache.cluster.near.entries import NearEntries
 from cache.cluster.owner.answers import Handler
 from cache.cluster.owner.committed import read_committed
 from cache.cluster.stores.loading import Loading
@@ -86,7 +86,7 @@ def test_requests_that_need_a_value_load_it() -> None:
 
 def test_requests_that_write_invalidate_the_near_cache() -> None:
     def invalidates(kind: type) -> bool:
-        near, copies = NearCopies(), Mock()
+        near, copies = NearEntries(), Mock()
         near.maps["m"] = copies
         near.outdate(Mock(spec=kind, map="m", keys=[b"k"], others=[]))
         return bool(copies.method_calls)

@@ -12,7 +12,7 @@ was last verified. All times are on this member's clock:
 A change invalidates an entry if it has a higher sequence number. Invariants:
 
 * Every entry's source owns its partition according to this member's table; `leave` ensures this.
-* A source stands for one journal of one owner. `sources[owner].copy_count` = its number of entries.
+* A source stands for one journal of one owner. `sources[owner].entry_count` = its number of entries.
 * A fill is discarded if its source has advanced beyond the fill's sequence number, because a change in
   between may concern its key.
 * A fill is discarded if this member wrote the key during the read. Otherwise:
@@ -64,14 +64,14 @@ PEEKED_MAX: Final = 4096
 class Source:
     """This member's position in one journal of one owner."""
 
-    __slots__ = ("copy_count", "journal", "owner", "sequence", "verified_at")
+    __slots__ = ("entry_count", "journal", "owner", "sequence", "verified_at")
 
     def __init__(self, owner: MemberId, journal: int, sequence: int) -> None:
         self.owner = owner
         self.journal = journal
         self.sequence = sequence
         self.verified_at = -math.inf
-        self.copy_count = 0
+        self.entry_count = 0
 
 
 class NearEntry(NamedTuple):
@@ -127,7 +127,7 @@ class _Watched:
         self._inner.clear()
 
 
-class MapCopies:
+class MapEntries:
     """The near cache entries of one map."""
 
     def __init__(self, name: str, settings: NearCache, places: Places) -> None:
@@ -161,19 +161,19 @@ class MapCopies:
 
     def get(self, key: bytes, now: float, max_staleness: float | None = None) -> bytes | None:
         """Return the encoded value of a key if it is within the staleness bound and `max_staleness`."""
-        entry = self._store.get(key, now)
-        if entry is None:
+        stored = self._store.get(key, now)
+        if stored is None:
             self.misses += 1
             return None
-        copy = entry[0]
+        entry = stored[0]
         bound = self._bound
         if max_staleness is not None:
             if max_staleness <= 0:
                 return None
             bound = min(bound, max_staleness * (1 - DRIFT_MAX))
-        if copy.source.verified_at >= now - bound or copy.sent_at >= now - bound:
+        if entry.source.verified_at >= now - bound or entry.sent_at >= now - bound:
             self.hits += 1
-            return copy.value
+            return entry.value
         self.unverified += 1
         return None
 
@@ -187,16 +187,16 @@ class MapCopies:
         3. This thread reads the new `verified_at`.
         """
         entries = self._store.entries
-        entry = entries.get(key)
-        if entry is None or now >= entry[1]:
+        stored = entries.get(key)
+        if stored is None or now >= stored[1]:
             return None
-        copy = entry[0]
-        is_fresh = max(copy.source.verified_at, copy.sent_at) >= now - self._bound
-        entry = entries.get(key)
-        if not is_fresh or entry is None or entry[0] is not copy:
+        entry = stored[0]
+        is_fresh = max(entry.source.verified_at, entry.sent_at) >= now - self._bound
+        stored = entries.get(key)
+        if not is_fresh or stored is None or stored[0] is not entry:
             return None
         self._peeked.append(key)
-        return copy.value
+        return entry.value
 
     def begin(self, key: bytes) -> Fill:
         """Register a read of `key` that is being sent to its owner. Every `begin` needs an `end`."""
@@ -241,30 +241,30 @@ class MapCopies:
 
     # -- keeping -----------------------------------------------------------------------------
 
-    def copy_of(self, key: bytes) -> NearEntry | None:
+    def entry_of(self, key: bytes) -> NearEntry | None:
         """Return the entry of a key, however stale."""
-        entry = self._store.entries.get(key)
-        return None if entry is None else entry[0]
+        stored = self._store.entries.get(key)
+        return None if stored is None else stored[0]
 
     def drop(self, key: bytes) -> None:
         """Remove the entry of a key, if there is one."""
         if key in self._store.entries:
             self._store.delete(key, -math.inf)  # With this time, it does not count as expired.
 
-    def keep(self, key: bytes, copy: NearEntry, expires_at: float, now: float) -> bool:
+    def keep(self, key: bytes, entry: NearEntry, expires_at: float, now: float) -> bool:
         """Replace the entry of a key; return whether the new entry was stored."""
         self.count_peeked(now)
         self.drop(key)
         self._store.sweep(now)
         try:
-            tags = tuple(tags_of(copy.value))
+            tags = tuple(tags_of(entry.value))
         except CodecError:  # The reader gets this error when it decodes the value.
             return False
-        if expires_at <= now or len(key) + len(copy.value) > self._max_bytes:
+        if expires_at <= now or len(key) + len(entry.value) > self._max_bytes:
             return False
-        self._places.add(self, key, copy)
-        size = len(copy.value)
-        self._store.put(key, copy, expires_at=expires_at, now=now, tags=tags, value_bytes=size)
+        self._places.add(self, key, entry)
+        size = len(entry.value)
+        self._store.put(key, entry, expires_at=expires_at, now=now, tags=tags, value_bytes=size)
         return True
 
     def count_peeked(self, now: float) -> None:
@@ -285,27 +285,27 @@ class Places:
     """Finds the near cache entries of all maps by partition and digest. Holds one entry per digest."""
 
     def __init__(self) -> None:
-        self._places: dict[int, dict[int, tuple[MapCopies, bytes]]] = {}
+        self._places: dict[int, dict[int, tuple[MapEntries, bytes]]] = {}
 
-    def add(self, copies: MapCopies, key: bytes, copy: NearEntry) -> None:
+    def add(self, entries: MapEntries, key: bytes, entry: NearEntry) -> None:
         """Add an entry, evicting any other with the same digest."""
-        place = self._places.setdefault(copy.partition, {})
-        other = place.get(copy.digest)
+        place = self._places.setdefault(entry.partition, {})
+        other = place.get(entry.digest)
         if other is not None:
             other[0].drop(other[1])
-            place = self._places.setdefault(copy.partition, {})
-        place[copy.digest] = (copies, key)
-        copy.source.copy_count += 1
+            place = self._places.setdefault(entry.partition, {})
+        place[entry.digest] = (entries, key)
+        entry.source.entry_count += 1
 
-    def remove(self, copy: NearEntry) -> None:
+    def remove(self, entry: NearEntry) -> None:
         """Remove an entry."""
-        copy.source.copy_count -= 1
-        place = self._places[copy.partition]
-        del place[copy.digest]
+        entry.source.entry_count -= 1
+        place = self._places[entry.partition]
+        del place[entry.digest]
         if not place:
-            del self._places[copy.partition]
+            del self._places[entry.partition]
 
-    def named(self, partition: int, digest: int) -> list[tuple[MapCopies, bytes]]:
+    def named(self, partition: int, digest: int) -> list[tuple[MapEntries, bytes]]:
         """Return the entries that a change in a journal refers to."""
         place = self._places.get(partition)
         if place is None:
@@ -315,16 +315,16 @@ class Places:
         found = place.get(digest)
         return [] if found is None else [found]
 
-    def all(self) -> list[tuple[MapCopies, bytes]]:
+    def all(self) -> list[tuple[MapEntries, bytes]]:
         """Return all entries."""
         return [found for place in self._places.values() for found in place.values()]
 
 
-class NearCopies:
+class NearEntries:
     """The near cache entries of all maps on one member."""
 
     def __init__(self) -> None:
-        self.maps: dict[str, MapCopies] = {}
+        self.maps: dict[str, MapEntries] = {}
         self.sources: dict[MemberId, Source] = {}
         self.gaps = 0
         self._forgotten = dict.fromkeys(
@@ -333,20 +333,20 @@ class NearCopies:
         """The statistics of discarded maps."""
         self._places = Places()
 
-    def open(self, name: str, settings: NearCache) -> MapCopies:
+    def open(self, name: str, settings: NearCache) -> MapEntries:
         """Return the near cache of a map, creating it on first use."""
-        copies = self.maps.get(name)
-        if copies is None:
-            copies = self.maps[name] = MapCopies(name, settings, self._places)
-        return copies
+        entries = self.maps.get(name)
+        if entries is None:
+            entries = self.maps[name] = MapEntries(name, settings, self._places)
+        return entries
 
     def keep(self, map_names: Collection[str]) -> None:
         """Discard the maps that are not in `map_names`, when they outnumber the rest."""
         if len(self.maps) > 2 * len(map_names):
-            for copies in [self.maps.pop(one) for one in list(self.maps) if one not in map_names]:
+            for entries in [self.maps.pop(one) for one in list(self.maps) if one not in map_names]:
                 for name in self._forgotten:
-                    self._forgotten[name] += getattr(copies, name)
-                copies.outdate_all()
+                    self._forgotten[name] += getattr(entries, name)
+                entries.outdate_all()
 
     def outdate(self, request: object) -> None:
         """Invalidate the entries that a request of this member writes, if any.
@@ -356,31 +356,31 @@ class NearCopies:
         """
         match request:
             case Set() | Modify() | Execute() | EndLoad():
-                if copies := self.maps.get(request.map):
-                    copies.outdate(request.key)
+                if entries := self.maps.get(request.map):
+                    entries.outdate(request.key)
                     for key in request.others if isinstance(request, Execute) else ():
-                        copies.outdate(key)
+                        entries.outdate(key)
             case SetMany() | DeleteMany():
-                if copies := self.maps.get(request.map):
+                if entries := self.maps.get(request.map):
                     for key in request.keys:
-                        copies.outdate(key)
+                        entries.outdate(key)
             case ClearEntries():
-                if copies := self.maps.get(request.map):
-                    copies.outdate_all()
+                if entries := self.maps.get(request.map):
+                    entries.outdate_all()
             case InvalidateTags():
-                if copies := self.maps.get(request.map):
-                    copies.outdate_tags(request.tags)
+                if entries := self.maps.get(request.map):
+                    entries.outdate_tags(request.tags)
             case _:
                 pass
 
     @property
     def bound(self) -> float:
         """The smallest staleness bound of all maps, in seconds."""
-        return min(copies.settings.staleness_bound for copies in self.maps.values())
+        return min(entries.settings.staleness_bound for entries in self.maps.values())
 
     def install(
         self,
-        copies: MapCopies,
+        entries: MapEntries,
         key: bytes,
         fill: Fill,
         found: NearValue,
@@ -396,31 +396,31 @@ class NearCopies:
             The source if it is new. The caller must then start polling its journal.
         """
         if fill.is_outdated:
-            copies.overtaken += 1
+            entries.overtaken += 1
             return None
         if found.value is None:
-            copies.drop(key)  # Absence is not cached.
+            entries.drop(key)  # Absence is not cached.
             return None
         source = self.sources.get(owner)
         is_new = source is None or source.journal != found.journal
         if source is None or is_new:
             self.forget(owner)
             source = self.sources[owner] = Source(owner, found.journal, found.sequence)
-        held = copies.copy_of(key)
+        held = entries.entry_of(key)
         is_older = held is not None and held.source is source and held.sequence > found.sequence
         if found.sequence < source.sequence or is_older:
-            copies.overtaken += 1
+            entries.overtaken += 1
             return None
-        copy = NearEntry(
+        entry = NearEntry(
             value=found.value,
             source=source,
             sequence=found.sequence,
             sent_at=sent_at,
             partition=partition,
-            digest=copies.digest(key),
+            digest=entries.digest(key),
         )
         left = math.inf if found.ttl == NEVER else found.ttl * (1 - DRIFT_MAX)
-        copies.keep(key, copy, sent_at + left, now)
+        entries.keep(key, entry, sent_at + left, now)
         return source if is_new else None
 
     def follow(self, source: Source, news: NearChanges, *, sent_at: float, now: float) -> None:
@@ -444,34 +444,34 @@ class NearCopies:
     def _apply(self, source: Source, news: NearChanges) -> None:
         changes = zip(news.partitions, news.digests, strict=True)
         for sequence, (partition, digest) in enumerate(changes, start=source.sequence + 1):
-            for copies, key in self._places.named(partition, digest):
-                copy = copies.copy_of(key)
-                if copy is not None and copy.source is source and copy.sequence < sequence:
-                    copies.invalidations += 1
-                    copies.drop(key)
+            for entries, key in self._places.named(partition, digest):
+                entry = entries.entry_of(key)
+                if entry is not None and entry.source is source and entry.sequence < sequence:
+                    entries.invalidations += 1
+                    entries.drop(key)
 
     def _drop_older(self, source: Source, sequence: float) -> None:
-        for copies, key in self._places.all():
-            copy = copies.copy_of(key)
-            if copy is not None and copy.source is source and copy.sequence < sequence:
-                copies.drop(key)
+        for entries, key in self._places.all():
+            entry = entries.entry_of(key)
+            if entry is not None and entry.source is source and entry.sequence < sequence:
+                entries.drop(key)
 
     def leave(self, partitions: Iterable[int]) -> None:
         """Remove the entries of partitions whose owner has changed."""
         for partition in partitions:
-            for copies, key in self._places.named(partition, NEAR_ALL):
-                copies.drop(key)
+            for entries, key in self._places.named(partition, NEAR_ALL):
+                entries.drop(key)
 
     def forget(self, owner: MemberId) -> None:
         """Remove an owner's source and all its entries."""
         source = self.sources.pop(owner, None)
-        if source is not None and source.copy_count:
+        if source is not None and source.entry_count:
             self._drop_older(source, sequence=math.inf)
 
     def clear(self) -> None:
         """Remove all entries and sources, and invalidate pending reads."""
-        for copies in self.maps.values():
-            copies.outdate_all()
+        for entries in self.maps.values():
+            entries.outdate_all()
         self.sources.clear()
 
     def totals(self) -> Mapping[str, float]:
@@ -479,10 +479,10 @@ class NearCopies:
         maps = list(self.maps.values())
         return {
             **{
-                name: count + sum(getattr(copies, name) for copies in maps)
+                name: count + sum(getattr(entries, name) for entries in maps)
                 for name, count in self._forgotten.items()
             },
             "gaps": self.gaps,
-            "entries": sum(copies.count for copies in maps),
-            "bytes": sum(copies.size_bytes for copies in maps),
+            "entries": sum(entries.count for entries in maps),
+            "bytes": sum(entries.size_bytes for entries in maps),
         }

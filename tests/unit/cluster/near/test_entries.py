@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from cache.cluster.ids import MemberId
 from cache.cluster.maps.messages import ClearEntries, DeleteMany, InvalidateTags, Set
-from cache.cluster.near.copies import DRIFT_MAX, MapCopies, NearCopies, Source
+from cache.cluster.near.entries import DRIFT_MAX, MapEntries, NearEntries, Source
 from cache.cluster.near.journal import Journal
 from cache.cluster.near.messages import NEAR_ALL, NearChanges, NearValue
 from cache.cluster.near.settings import NearCache
@@ -31,12 +31,12 @@ PARTITION = 3
 class Near:
     """Copies of one map, and what a test says to them."""
 
-    copies: NearCopies = field(default_factory=NearCopies)
+    entries: NearEntries = field(default_factory=NearEntries)
     settings: NearCache = field(default_factory=lambda: NearCache(staleness_bound=BOUND))
 
     @property
-    def users(self) -> MapCopies:
-        return self.copies.open(MAP, self.settings)
+    def users(self) -> MapEntries:
+        return self.entries.open(MAP, self.settings)
 
     def fill(
         self,
@@ -53,7 +53,7 @@ class Near:
     ) -> Source | None:
         fill = self.users.begin(key)
         self.users.end(key, fill)
-        return self.copies.install(
+        return self.entries.install(
             self.users,
             key,
             fill,
@@ -74,7 +74,7 @@ class Near:
         sent_at: float = 0.0,
         now: float | None = None,
     ) -> None:
-        source = self.copies.sources[ADA]
+        source = self.entries.sources[ADA]
         news = NearChanges(
             journal=journal,
             sequence=source.sequence + len(changes) if sequence is None else sequence,
@@ -84,7 +84,7 @@ class Near:
             digests=[digest for _, digest in changes],
         )
         late = sent_at + kept if now is None else now
-        self.copies.follow(source, news, sent_at=sent_at, now=late)
+        self.entries.follow(source, news, sent_at=sent_at, now=late)
 
     def get(self, now: float, key: bytes = KEY, most: float | None = None) -> bytes | None:
         return self.users.get(key, now, most)
@@ -177,12 +177,12 @@ def test_a_copy_given_up_while_another_thread_looks_is_not_verified_by_what_foll
 ) -> None:
     """1. It finds a copy. 2. The loop's thread gives it up and notes what holds. 3. It reads that note."""
     near.fill(sent_at=0.0)
-    source = near.copies.sources[ADA]
+    source = near.entries.sources[ADA]
 
     class Interrupted:
         """A source; when it is looked at, the loop's thread comes first."""
 
-        copy_count = 1
+        entry_count = 1
 
         @property
         def verified_at(self) -> float:
@@ -242,7 +242,7 @@ def test_a_gap_gives_up_what_is_older_than_the_journal(near: Near) -> None:
     near.follow(sequence=9, is_complete=False)
 
     assert [None, b"one"] == [near.get(0.1), near.get(0.1, OTHER)]
-    assert 1 == near.copies.gaps
+    assert 1 == near.entries.gaps
 
 
 @pytest.mark.parametrize(
@@ -257,7 +257,7 @@ def test_an_answer_that_does_not_fit_gives_up_everything(
     near.follow(journal=journal, sequence=sequence)
 
     assert near.get(0.1) is None
-    assert {} == near.copies.sources
+    assert {} == near.entries.sources
 
 
 def test_an_owner_with_another_journal_is_followed_anew(near: Near) -> None:
@@ -275,11 +275,11 @@ def test_a_poll_about_a_forgotten_source_is_ignored(near: Near) -> None:
     """Its owner left, and came back, while the answer was on its way."""
     old = near.fill()
     assert old is not None
-    near.copies.forget(ADA)
+    near.entries.forget(ADA)
     near.fill(sent_at=0.0)
 
     news = NearChanges(7, 1, True, 0.0, [], [])
-    near.copies.follow(old, news, sent_at=9.0, now=9.0)
+    near.entries.follow(old, news, sent_at=9.0, now=9.0)
 
     assert near.get(9.0) is None
 
@@ -289,7 +289,7 @@ def test_a_partition_with_another_owner_loses_its_copies(near: Near) -> None:
     near.fill()
     near.fill(key=OTHER, partition=4)
 
-    near.copies.leave([PARTITION])
+    near.entries.leave([PARTITION])
 
     assert [None, b"one"] == [near.get(0.1), near.get(0.1, OTHER)]
 
@@ -332,12 +332,12 @@ def test_a_write_through_this_member_beats_copies_and_fills(near: Near, write: o
     near.fill(tagged)
     fill = near.users.begin(KEY)
 
-    near.copies.outdate(write)
+    near.entries.outdate(write)
 
     assert near.get(0.1) is None
     near.users.end(KEY, fill)
     old = NearValue(tagged, NEVER, 7, 5)
-    near.copies.install(
+    near.entries.install(
         near.users, KEY, fill, old, partition=PARTITION, owner=ADA, sent_at=0.0, now=0.0
     )
     assert near.get(0.1) is None
@@ -350,7 +350,7 @@ def test_tags_leave_other_copies_alone(near: Near) -> None:
     near.fill(with_tags(encode_value(1), ["team"]))
     near.fill(key=OTHER)
 
-    near.copies.outdate(InvalidateTags(MAP, [PARTITION], ["team"], 7))
+    near.entries.outdate(InvalidateTags(MAP, [PARTITION], ["team"], 7))
 
     assert [None, b"one"] == [near.get(0.1), near.get(0.1, OTHER)]
 
@@ -379,10 +379,10 @@ def test_bounds_hold_and_every_copy_is_accounted_for(policy: str) -> None:
         near.fill(value, key=key, owner=owner, sequence=number, partition=rng.randrange(3))
         assert near.users.count <= 8
         assert near.users.size_bytes <= 100
-        assert near.users.count == sum(s.copy_count for s in near.copies.sources.values())
-    near.copies.clear()
+        assert near.users.count == sum(s.entry_count for s in near.entries.sources.values())
+    near.entries.clear()
     assert (0, 0) == (near.users.count, near.users.size_bytes)
-    assert [] == near.copies._places.all()
+    assert [] == near.entries._places.all()
 
 
 def test_keys_with_one_digest_do_not_share_a_place(near: Near) -> None:
@@ -431,7 +431,7 @@ class Twin:
             return
         key, fill, reply, sent_at = self.fills.pop(0)
         self.near.users.end(key, fill)  # type: ignore[arg-type]  # a Fill
-        self.near.copies.install(
+        self.near.entries.install(
             self.near.users,
             key,
             fill,  # type: ignore[arg-type]  # a Fill
@@ -443,7 +443,7 @@ class Twin:
         )
 
     def poll(self) -> None:
-        source = self.near.copies.sources.get(ADA)
+        source = self.near.entries.sources.get(ADA)
         if source is None or self.polls:
             return
         changes = self.journal.since(7, source.sequence)
@@ -460,7 +460,7 @@ class Twin:
     def told(self) -> None:
         if self.polls:
             source, news, sent_at = self.polls.pop(0)
-            self.near.copies.follow(source, news, sent_at=sent_at, now=self.now)
+            self.near.entries.follow(source, news, sent_at=sent_at, now=self.now)
 
     def check(self, key: bytes, written_here: dict[bytes, int]) -> None:
         value = self.near.get(self.now, key)
@@ -513,4 +513,4 @@ def test_the_twin_reads_near() -> None:
     twin.told()
 
     assert b"0" == twin.near.get(0.3, b"sa")
-    assert math.isclose(0.0, twin.near.copies.sources[ADA].verified_at)
+    assert math.isclose(0.0, twin.near.entries.sources[ADA].verified_at)
