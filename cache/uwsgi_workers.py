@@ -135,6 +135,9 @@ class _WorkerStop:
             ):
                 del self._pipes[number]  # A mule's script can run handlers of its own.
         is_serving = uwsgi.mule_id() or self._is_serving()
+        if not is_serving and hasattr(library, "uwsgi_python_atexit"):
+            # uWSGI skips this function, and so `atexit`, if the import fails. A second call does nothing.
+            ctypes.CDLL(None)["__cxa_atexit"](library.uwsgi_python_atexit, None, None)
         self._catch_signals()
         watch(self, _WorkerStop._in_child)
         threading.Thread(

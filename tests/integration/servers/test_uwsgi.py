@@ -233,6 +233,15 @@ async def test_a_stop_during_the_import_keeps_the_entries(folder: Path) -> None:
         assert await server.count_after_exit() == 1
 
 
+async def test_a_failed_import_keeps_the_entries(folder: Path) -> None:
+    """The worker of a broken deploy may have taken the entries before the error."""
+    (folder / "app.py").write_text(APPLICATION + "shop.incr('n'); import missing")
+    async with serving(folder, "--master --lazy-apps") as server:
+        await server.until_logged("no app loaded")
+
+        assert await server.count_after_exit() == 1
+
+
 async def test_the_documented_hook_ends_a_worker_that_has_not_opened_the_cache(
     folder: Path,
 ) -> None:
