@@ -14,6 +14,7 @@ import signal
 import sys
 import threading
 import time
+import traceback
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import suppress
 from types import ModuleType
@@ -134,7 +135,26 @@ def call_at_sigterm(leave: Leave, *, is_member: bool = True, is_worker: bool = F
         _leave_before_kill(leave, worker)
     elif handler is signal.SIG_DFL and threading.current_thread() is threading.main_thread():
         signal.signal(signal.SIGTERM, _SigtermHandler(leave))
+    if is_member:
+        _repeat_missed_sigterm()
     return signal.getsignal(signal.SIGTERM) is not signal.SIG_DFL
+
+
+def _repeat_missed_sigterm() -> None:
+    """Send SIGTERM again if it reached this worker of gunicorn before the worker had set its handlers.
+
+    The handler that the worker inherited from its master only queues the signal. The worker would take the
+    entries, and keep them until its kill. Only the stack of the main thread refers to that queue.
+    """
+    for frame, _ in traceback.walk_stack(sys._getframe()):
+        if frame.f_code.co_qualname != "Arbiter.spawn_worker":
+            continue
+        if getattr(frame.f_locals.get("worker"), "pid", None) == os.getpid():
+            queued = getattr(frame.f_locals["self"], "SIG_QUEUE", [])
+            if not isinstance(queued, list):  # Older versions use a list.
+                queued = [queued.get_nowait() for _ in range(queued.qsize())]
+            if signal.SIGTERM in queued:
+                os.kill(os.getpid(), signal.SIGTERM)
 
 
 @functools.cache  # Runs once for each worker, however many caches start in it.

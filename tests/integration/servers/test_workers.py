@@ -66,6 +66,23 @@ def post_worker_init(worker):
     SyncApp(app).submit(work)
     has_begun.wait()
 """
+STOPPING_HOOK: Final = """
+import os, signal
+
+graceful_timeout = 900
+
+def post_fork(server, worker):
+    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+    os.kill(worker.ppid, signal.SIGTERM)
+    signal.sigwait([signal.SIGTERM])
+    signal.raise_signal(signal.SIGTERM)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
+
+def post_worker_init(worker):
+    from flask_app import prices
+
+    prices.set("apple", 3)
+"""
 
 
 @pytest.fixture
@@ -216,3 +233,15 @@ async def test_a_busy_worker_of_gunicorn_dumps_before_its_kill(hook: str, runtim
             os.kill(worker, signal.SIGTERM)
             await eventually(has_dumped, within=20, what="a dump")
             request.cancel()
+
+
+@pytest.mark.processes
+async def test_a_worker_of_gunicorn_obeys_a_stop_that_precedes_its_handlers(runtime: Path) -> None:
+    """The worker would otherwise take the entries, and keep them until its kill."""
+    config = runtime / "hooks.py"
+    config.write_text(STOPPING_HOOK)
+
+    async with serving("gunicorn", runtime, "--workers=1", f"--config={config}") as server:
+        await asyncio.wait_for(server.process.wait(), 20)
+
+    assert ".dump" in {path.suffix for path in files(runtime)}
