@@ -335,8 +335,9 @@ class LoopEngine:
         if self._is_member and thread.is_too_late():
             # The member would load the dump, remove it, and never write a new one.
             raise ClosedError(
-                "this process is exiting; register exit handlers that use the cache after opening it, and"
-                " join threads that use it"
+                "this process is exiting, and its member has left. End requests within half of the server's"
+                " graceful timeout, join threads that use the cache, and register exit handlers after"
+                " opening it"
             )
         has_stores = self._connected is not None and self._connected._has_stores
         (thread.adopt_storing if has_stores else thread.adopt)(self.root)

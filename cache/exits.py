@@ -25,12 +25,12 @@ from cache.forks import watch
 from cache.threads import thread_library, wait_readable
 from cache.uwsgi_workers import call_at_worker_stop, running_uwsgi
 
-HANDLER_PATIENCE: Final = 2.0
+HANDLER_TIMEOUT: Final = 2.0
 """Seconds for which the SIGTERM handler blocks the main thread. The thread then continues, because it may
 hold a lock that the member needs to leave.
 """
 
-THREAD_PATIENCE: Final = 2.0
+THREADS_TIMEOUT: Final = 2.0
 """Seconds for which threads may delay the exit after uvicorn's shutdown, before the member leaves."""
 
 CHECK_INTERVAL: Final = 0.25
@@ -136,25 +136,45 @@ def call_at_sigterm(leave: Leave, *, is_member: bool = True, is_worker: bool = F
     elif handler is signal.SIG_DFL and threading.current_thread() is threading.main_thread():
         signal.signal(signal.SIGTERM, _SigtermHandler(leave))
     if is_member:
-        _repeat_missed_sigterm()
+        repeat_missed_sigterm()  # Under gevent, the member's greenlet cannot see this stack.
     return signal.getsignal(signal.SIGTERM) is not signal.SIG_DFL
 
 
-def _repeat_missed_sigterm() -> None:
-    """Send SIGTERM again if it reached this worker of gunicorn before the worker had set its handlers.
+def repeat_missed_sigterm() -> None:
+    """Deliver a SIGTERM that this worker of gunicorn has missed during its start.
 
-    The handler that the worker inherited from its master only queues the signal. The worker would take the
-    entries, and keep them until its kill. Only the stack of the main thread refers to that queue.
+    The worker would otherwise take the entries, and keep them until its kill. There are two causes:
+
+    * The handler that it inherited from its master only queues the signal.
+    * uvloop holds back a signal that came before the loop ran, until the next signal arrives.
     """
-    for frame, _ in traceback.walk_stack(sys._getframe()):
-        if frame.f_code.co_qualname != "Arbiter.spawn_worker":
-            continue
-        if getattr(frame.f_locals.get("worker"), "pid", None) == os.getpid():
-            queued = getattr(frame.f_locals["self"], "SIG_QUEUE", [])
-            if not isinstance(queued, list):  # Older versions use a list.
-                queued = [queued.get_nowait() for _ in range(queued.qsize())]
-            if signal.SIGTERM in queued:
-                os.kill(os.getpid(), signal.SIGTERM)
+    arbiter, worker = _find_gunicorn()
+    if worker is None:
+        return
+    queued = getattr(arbiter, "SIG_QUEUE", [])
+    if not isinstance(queued, list):  # Older versions use a list.
+        queued = [queued.get_nowait() for _ in range(queued.qsize())]
+    if signal.SIGTERM in queued:
+        queued.clear()
+        os.kill(os.getpid(), signal.SIGTERM)
+    # Only the `asgi` worker has this handler, which does nothing.
+    if hasattr(worker, "handle_winch_signal") and worker.loop and not worker.loop.is_closed():
+        worker.loop.call_soon_threadsafe(os.kill, os.getpid(), signal.SIGWINCH)
+
+
+def _find_gunicorn() -> tuple[Any, Any]:  # Any: objects of gunicorn
+    """Return this process's copy of gunicorn's master and its worker, or None for both.
+
+    Only a frame on the main thread's stack refers to them.
+    """
+    if "gunicorn.arbiter" in sys.modules:
+        for top in sys._current_frames().values():
+            for frame, _ in traceback.walk_stack(top):
+                if frame.f_code.co_qualname == "Arbiter.spawn_worker":
+                    worker = frame.f_locals.get("worker")
+                    if getattr(worker, "pid", None) == os.getpid():
+                        return frame.f_locals["self"], worker
+    return None, None
 
 
 @functools.cache  # Runs once for each worker, however many caches start in it.
@@ -201,7 +221,7 @@ class _UvicornSignals(list[int]):
         return iter(())
 
     def _leave_if_held(self) -> None:
-        time.sleep(THREAD_PATIENCE)
+        time.sleep(THREADS_TIMEOUT)
         if not all(one.daemon or one is threading.main_thread() for one in threading.enumerate()):
             self._leave()
 
@@ -256,7 +276,7 @@ class _SigtermHandler:
             except RuntimeError:  # Python 3.12 starts no thread once the interpreter exits.
                 self._leave_and_exit()
             else:
-                thread.join(HANDLER_PATIENCE)
+                thread.join(HANDLER_TIMEOUT)
 
     def _leave_and_exit(self) -> None:
         try:
@@ -265,5 +285,5 @@ class _SigtermHandler:
             self._has_left = True
             os.kill(os.getpid(), signal.SIGTERM)
             # The main thread may be stuck in C code, and the first process of a container ignores the signal.
-            time.sleep(HANDLER_PATIENCE)
+            time.sleep(HANDLER_TIMEOUT)
             os._exit(128 + signal.SIGTERM)

@@ -37,6 +37,7 @@ from cache.cluster.node import Node
 from cache.cluster.scope import Scope
 from cache.durations import DEFAULT
 from cache.errors import CacheError, ClosedError, NoQuorumError, UnavailableError
+from cache.exits import repeat_missed_sigterm
 from cache.forks import watch
 from cache.interface import Cache, CacheStats, ConnectedCache
 from cache.keys import Key, Ttl
@@ -484,6 +485,7 @@ class ClusterCache(OpenedCache[V, Node]):
         if self._instance is not None:
             self._instance.starting = node
         await node.start()
+        repeat_missed_sigterm()
         node._scope.spawn_if_open(_compare_memory_limits(node), name="compare_limits")
 
     async def _start_beside(self, config: ClusterConfig, error: OSError) -> Node:

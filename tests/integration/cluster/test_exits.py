@@ -142,7 +142,7 @@ HELD: Final = """
 import cache.exits
 from cache.cluster import Node
 
-cache.exits.THREAD_PATIENCE = 0
+cache.exits.THREADS_TIMEOUT = 0
 closed = threading.Event()
 
 async def close(node, close=Node.close):

@@ -16,6 +16,7 @@ from typing import Any, Final
 import aiohttp
 import pytest
 
+import cache
 from tests.integration.waiting import eventually
 from tests.ports import free_port
 
@@ -71,17 +72,26 @@ import os, signal
 
 graceful_timeout = 900
 
-def post_fork(server, worker):
+def stop():
     signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
-    os.kill(worker.ppid, signal.SIGTERM)
+    os.kill(os.getppid(), signal.SIGTERM)
     signal.sigwait([signal.SIGTERM])
     signal.raise_signal(signal.SIGTERM)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
-
+"""
+STOPS_BEFORE_THE_HANDLERS: Final = """
+def post_fork(server, worker):
+    stop()
+"""
+STOPS_BEFORE_THE_LOOP: Final = """
+def post_worker_init(worker):
+    stop()
+"""
+STARTING_HOOK: Final = """
 def post_worker_init(worker):
     from flask_app import prices
 
-    prices.set("apple", 3)
+    prices.get("apple")
 """
 
 
@@ -144,10 +154,10 @@ class Server:
 
 
 @asynccontextmanager
-async def serving(name: str, runtime: Path, *options: str) -> AsyncIterator[Server]:
+async def serving(command: list[str], runtime: Path, *options: str) -> AsyncIterator[Server]:
     port = free_port()
     log = runtime.with_suffix(".log")
-    arguments = [argument.format(port=port) for argument in SERVERS[name]]
+    arguments = [argument.format(port=port) for argument in command]
     with log.open("wb") as output:
         process = await asyncio.create_subprocess_exec(
             *(sys.executable, *arguments, *options),
@@ -173,7 +183,7 @@ async def serving(name: str, runtime: Path, *options: str) -> AsyncIterator[Serv
 @pytest.mark.parametrize("name", list(SERVERS))
 async def test_the_workers_of_a_server_share_one_cache(name: str, runtime: Path) -> None:
     """A write is read through each worker, survives the kill of one, and a restart."""
-    async with serving(name, runtime) as server:
+    async with serving(SERVERS[name], runtime) as server:
 
         def is_whole(answer: dict[str, Any]) -> bool:
             return bool(answer["members"] == WORKERS and answer["whole"])
@@ -201,7 +211,7 @@ async def test_the_workers_of_a_server_share_one_cache(name: str, runtime: Path)
             "only what nobody was left to take"
         )
 
-    async with serving(name, runtime) as server:
+    async with serving(SERVERS[name], runtime) as server:
         found = [(await server.ask("GET", f"/prices/k{number}"))["price"] for number in range(KEYS)]
 
         assert found == list(range(KEYS)), "the next workers have it"
@@ -224,7 +234,7 @@ async def test_a_busy_worker_of_gunicorn_dumps_before_its_kill(hook: str, runtim
     async def has_dumped() -> bool:
         return any(path.suffix == ".dump" for path in files(runtime))
 
-    async with serving("gunicorn", runtime, "--workers=1", f"--config={config}") as server:
+    async with serving(SERVERS["gunicorn"], runtime, "--workers=1", f"--config={config}") as server:
         await server.ask("PUT", "/prices/apple?price=3")
         worker = (await server.ask("GET", "/health"))["worker"]
         async with asyncio.TaskGroup() as tasks:
@@ -236,12 +246,29 @@ async def test_a_busy_worker_of_gunicorn_dumps_before_its_kill(hook: str, runtim
 
 
 @pytest.mark.processes
-async def test_a_worker_of_gunicorn_obeys_a_stop_that_precedes_its_handlers(runtime: Path) -> None:
+@pytest.mark.parametrize(
+    ("worker_class", "framework", "hooks"),
+    [
+        ("sync", "flask", STOPS_BEFORE_THE_HANDLERS + STARTING_HOOK),
+        ("gevent", "flask", STOPS_BEFORE_THE_HANDLERS + STARTING_HOOK),
+        ("uvicorn.workers.UvicornWorker", "fastapi", STOPS_BEFORE_THE_HANDLERS),
+        ("asgi", "fastapi", STOPS_BEFORE_THE_LOOP),
+    ],
+    ids=["sync", "gevent", "uvicorn", "asgi"],
+)
+async def test_a_starting_worker_of_gunicorn_obeys_a_stop(
+    worker_class: str, framework: str, hooks: str, runtime: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The worker would otherwise take the entries, and keep them until its kill."""
-    config = runtime / "hooks.py"
-    config.write_text(STOPPING_HOOK)
+    monkeypatch.setenv("XDG_RUNTIME_DIR", str(runtime))
+    url, config = f"cluster://siblings/{framework}-shop", runtime / "hooks.py"
+    config.write_text(STOPPING_HOOK + hooks)
+    command = ["-m", "gunicorn", "--bind", "127.0.0.1:{port}", f"{framework}_app:app"]
+    async with cache.open(url) as shop:
+        await shop.set("apple", 3)
 
-    async with serving("gunicorn", runtime, "--workers=1", f"--config={config}") as server:
-        await asyncio.wait_for(server.process.wait(), 20)
+    async with serving(command, runtime, f"-k{worker_class}", f"--config={config}") as server:
+        await asyncio.wait_for(server.process.wait(), 30)
 
-    assert ".dump" in {path.suffix for path in files(runtime)}
+    async with cache.open(url) as shop:
+        assert 3 == await shop.get("apple")
