@@ -96,7 +96,7 @@ class Leaving:
         await self._until_room((clock.monotonic() + deadline) / 2)
         self._dumps.begin_leave()
         self._membership.announce_leaving()
-        await self._until_taken(deadline)
+        relied_on = await self._until_taken(deadline)
         is_last = not self._has_successor()
         dumped = await self._dump()
         if dumped is None:  # No member or dump takes the queues.
@@ -113,8 +113,7 @@ class Leaving:
         await self._consensus.close_sessions(FAREWELL_TIMEOUT)
         # Successors now accept writes without notifying this member, whose table stays as it is.
         self._replication.retire()
-        remaining = max(remaining, await self._until_replicated(deadline))
-        remaining = max(remaining, await self._until_spared(deadline))
+        remaining = max(remaining, relied_on, await self._until_replicated(deadline))
         if (remaining or queued) and not is_last:
             logger.warning(
                 "leaving.incomplete partitions=%d queued=%d: not handed over within leave_timeout=%g s",
@@ -163,21 +162,26 @@ class Leaving:
             *(len(staying), needed),
         )
 
-    async def _until_taken(self, deadline: float) -> None:
-        """Wait until this member is no longer needed, no member can replace it, or the deadline passes."""
+    async def _until_taken(self, deadline: float) -> int:
+        """Wait until this member is no longer needed, no member can replace it, or the deadline passes.
+
+        Returns:
+            The number of partitions whose write quorum may still rely on this backup at `deadline`.
+        """
         clock = self._replication.clock
         starter_deadline = min(deadline, clock.monotonic() + STARTER_TIMEOUT)
         # Poll, because several unrelated events can end the wait.
         while clock.monotonic() < deadline:
             if not self._is_needed():
-                if await self._is_answered():
-                    return
+                if await self._is_answered() and await self._is_spared(deadline):
+                    return 0
             elif not self._has_successor():
                 # A process that is starting may take the data. Once starts are held, no other can appear.
                 is_held = self._finder.hold_starts(self._membership.addresses())
                 if is_held or clock.monotonic() >= starter_deadline:
-                    return
+                    return 0
             await asyncio.sleep(DRAIN_POLL_INTERVAL)
+        return sum(map(len, self._backups().values()))
 
     async def _until_replicated(self, deadline: float) -> int:
         """Wait until the backups have the writes that a lower write quorum has acknowledged without them.
@@ -197,38 +201,32 @@ class Leaving:
             late.update(one.partition for one, write in writes if now() >= write.deadline)
         return 0
 
-    async def _until_spared(self, deadline: float) -> int:
-        """Wait until no acknowledged write needs this backup for its write quorum.
+    async def _is_spared(self, deadline: float) -> bool:
+        """Return whether no acknowledged write needs this backup for its write quorum.
 
         Otherwise a single crash after the leave could lose a write that slower backups still lack.
-
-        Returns:
-            The number of partitions whose owners still relied on this backup at `deadline`.
         """
-        now = self._replication.clock.monotonic
-        spared: dict[MemberId, list[int]] = {}
+        backups = self._backups()
+        timeout = max(ANSWER_TIMEOUT, deadline - self._replication.clock.monotonic())
 
-        async def ask(owner: MemberId, partitions: list[int]) -> None:
-            timeout = max(ANSWER_TIMEOUT, deadline - now())
+        async def agrees(owner: MemberId, partitions: list[int]) -> bool:
             with suppress(CacheError):
                 if address := self._replication.address_of(owner):
-                    await self._replication.rpc.call(
-                        address, RetireBackup(partitions), timeout=timeout
-                    )
-                    spared[owner] = partitions
+                    request = RetireBackup(partitions)
+                    await self._replication.rpc.call(address, request, timeout=timeout)
+                    return True
+            return False
 
-        def waiting() -> dict[MemberId, list[int]]:
-            return {one: held for one, held in self._backups().items() if spared.get(one) != held}
-
-        while self._replication.has_lower_quorum and waiting():
-            await asyncio.gather(*(ask(*pair) for pair in waiting().items()))
-            if now() >= deadline:
-                return sum(map(len, waiting().values()))
-            await asyncio.sleep(DRAIN_POLL_INTERVAL)
-        return 0
+        if not backups:
+            return True
+        answers = await asyncio.gather(*(agrees(*pair) for pair in backups.items()))
+        # An owner may have died or lost another backup while the others responded.
+        return all(answers) and backups == self._backups() and not self._is_needed()
 
     def _backups(self) -> dict[MemberId, list[int]]:
-        """Return the partitions of which this member is a backup, for each owner that stays."""
+        """Return, for each owner that stays, the partitions whose write quorum may rely on this backup."""
+        if not self._replication.has_lower_quorum:
+            return {}
         table, staying = self._replication.partitions.table, self._staying()
         backups: dict[MemberId, list[int]] = {}
         for partition, row in enumerate(table.rows):

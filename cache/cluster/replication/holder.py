@@ -311,7 +311,7 @@ class Holder:
         ownerships = [replication.owned.get(partition) for partition in message.partitions]
         for ownership in filter(None, ownerships):
             ownership.retire(peer.member)
-        if not all(ownership and ownership.can_spare_a_backup for ownership in ownerships):
+        if not all(ownership and ownership.can_spare_retiring for ownership in ownerships):
             raise UnavailableError(f"{replication.member} still relies on the leaving backup")
         return Done()
 

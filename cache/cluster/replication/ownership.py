@@ -441,6 +441,16 @@ class Ownership:
         )
 
     @property
+    def can_spare_retiring(self) -> bool:
+        """Whether the retiring backups may leave.
+
+        A backup that was removed for being slow has left `waiting`, but still lacks the writes.
+        """
+        staying = len({*self.row.replicas} - {*self.retiring})
+        is_short = bool(self.row.joining) and staying < (self.quorum_of or 0)
+        return self.can_spare_a_backup and not is_short
+
+    @property
     def serving(self) -> bool:
         """Whether operations may run here now."""
         return self.settled and not self.frozen and self.fence <= self.epoch

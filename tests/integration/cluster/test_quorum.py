@@ -318,6 +318,35 @@ def test_a_backup_without_a_replacement_stays_until_the_others_have_its_writes(
     run_cluster(scene, size=3, replica_count=3, write_quorum=2, partition_count=8)
 
 
+@pytest.mark.parametrize("fault", ["the owner dies", "the slow backup is removed"])
+def test_a_leaving_backup_outlasts_a_fault_during_its_wait(fault: str) -> None:
+    """Only the leaving backup has the owner's write, and new tables reach that backup late."""
+
+    async def scene(cluster: TestCluster) -> None:
+        counts, node = cluster.member(1).map("counts"), node_of(cluster, 1)
+        key = next(key for key in range(100) if node.map("counts").owner_of(key) == node.id)
+        forbid_tunnels(cluster)
+        cluster.link(0, 2, latency=0.15)
+        cluster.link(1, 0, bandwidth=30_000)
+        await counts.set(key, bytes(45_000))
+
+        async with asyncio.TaskGroup() as group:
+            leaving = group.create_task(cluster.remove_member(2))
+            await cluster.sleep(0.6)
+            if fault == "the slow backup is removed":
+                slow, owned = cluster.member(0).id, node.partition_table().owned_by(node.id)
+                coordinator = node_of(cluster, 0)._services.partitions
+                coordinator._coordinator.strike(owned, slow)
+                await run_on(cluster, 0, coordinator._wake.set)
+                await leaving
+            await cluster.kill(1)
+
+        assert leaving.result()["complete"]
+        assert await cluster.member(0).holds("counts", key)
+
+    run_cluster(scene, size=3, replica_count=3, write_quorum=2, partition_count=2)
+
+
 async def strike(cluster: TestCluster, index: int, by: int) -> None:
     """Let an owner report that it cannot reach a member, and wait until all follow."""
     struck, owner = cluster.member(index).id, node_of(cluster, by)

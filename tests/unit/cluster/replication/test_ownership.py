@@ -73,6 +73,19 @@ async def test_no_backup_is_spared_while_a_merge_is_unconfirmed() -> None:
     assert ownership.can_spare_a_backup
 
 
+async def test_no_backup_retires_while_a_removed_one_catches_up() -> None:
+    """The leaving backup may not have the table yet that removed the other one."""
+    ownership = owning(B, C)
+    row = ownership.row
+    ownership.retire(B)
+
+    ownership.update(Row(row.epoch, row.replicas[:2], (C,)))
+    assert not ownership.can_spare_retiring
+
+    ownership.update(row)
+    assert ownership.can_spare_retiring
+
+
 async def test_whoever_watches_a_write_is_told_once_also_if_it_is_over() -> None:
     """With None for a write that stands, with the error for one that may not."""
     told: list[object] = []
