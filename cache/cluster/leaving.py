@@ -16,9 +16,11 @@ from cache.cluster.discovery.finder import Finder
 from cache.cluster.dumps.service import Dumps
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.maps.owner import MapOwner
+from cache.cluster.membership.members import MemberState
 from cache.cluster.membership.messages import StreamPing
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.replication.messages import RetireBackup
+from cache.cluster.replication.ownership import Unconfirmed
 from cache.cluster.replication.repair import Repair
 from cache.cluster.replication.service import ReplicationService
 from cache.errors import CacheError
@@ -194,12 +196,17 @@ class Leaving:
         now, owned = self._replication.clock.monotonic, self._replication.owned.values()
         late: set[int] = set()
         while self._replication.has_lower_quorum:
-            writes = [(one, write) for one in owned for write in one.pending if write.waiting]
+            writes = [(one, write) for one in owned for write in one.pending if self._awaits(write)]
             if not writes or now() >= deadline:
                 return len(late.union(one.partition for one, _ in writes))
             await asyncio.sleep(DRAIN_POLL_INTERVAL)
             late.update(one.partition for one, write in writes if now() >= write.deadline)
         return 0
+
+    def _awaits(self, write: Unconfirmed) -> bool:
+        """Return whether a holder may still confirm. Below the member quorum, no table drops a leaver."""
+        holders = map(self._membership.member, write.waiting)
+        return any(one is None or one.state is not MemberState.LEFT for one in holders)
 
     async def _is_spared(self, deadline: float) -> bool:
         """Return whether no acknowledged write needs this backup for its write quorum.

@@ -137,6 +137,22 @@ def test_a_leave_is_incomplete_if_a_backup_lacks_a_write_after_a_timeout(
     run_cluster(scenario, size=0, partition_count=1, write_quorum=1, **settings)
 
 
+def test_a_leaving_owner_waits_for_no_backup_that_has_left(tmp_path: Path) -> None:
+    """Below the member quorum, no table removes that backup."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await add_hosts(cluster, tmp_path, 2)
+        owner = await cluster.owner_of(0)
+        cluster.link(owner, 1 - owner, bandwidth=200_000)
+        await cluster.member(owner).map("shop").set("large", bytes(1_000_000))
+
+        receipts = await asyncio.gather(*map(cluster.remove_member, range(2)))
+
+        assert (True, 1) == (receipts[owner]["complete"], receipts[owner]["dumped"])
+
+    run_cluster(scenario, size=0, partition_count=1, write_quorum=1, member_quorum=2)
+
+
 def test_a_leaving_member_does_not_serve_a_partition_that_went_to_a_dump(tmp_path: Path) -> None:
     """The coordinator has promoted its incomplete replica, in which a counter would restart."""
 
