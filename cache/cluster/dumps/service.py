@@ -273,8 +273,8 @@ class Dumps:
         self._members_changed = asyncio.Event()
         self._leaving_since: float = math.inf
         """Version of the table at which this member began to leave."""
-        self._held: set[int] = set()
-        """Partitions that this member has held completely at some time since it began to leave."""
+        self._held: dict[int, set[str]] = {}
+        """Partitions held completely at some time in the leave, with the dumps that may have later writes."""
         self._loaded = metrics.counter("dumps.entries_loaded")
         self._written = metrics.counter("dumps.entries_written")
         replication.rpc.register(FetchProgress, self._on_fetch_progress)
@@ -865,6 +865,7 @@ class Dumps:
         if self._folder is not None:
             partitions.expects_dumps = True
             partitions.subscribe(lambda old, new: self._follow(new))
+            partitions.subscribe(self._note_leavers)
             self._follow(partitions.table)
 
     def _follow(self, table: Table) -> None:
@@ -877,7 +878,24 @@ class Dumps:
             if row.lost > self._leaving_since:
                 self._replication.set_awaiting_dumps(awaits=True)
             else:
-                self._held.add(partition)
+                self._held.setdefault(partition, set())
+
+    def _note_leavers(self, old: Table, new: Table) -> None:
+        """Record the replicas that leave a full stop before this backup. Stop serving if it is promoted.
+
+        A backup may lack acknowledged writes: under a lower write quorum, or because the table that removed
+        it has not arrived. Its own dump must therefore not count as the latest one.
+        """
+        if not all(member.leaving for member in self._others()):
+            return
+        me, gone = self._replication.member, old.addresses.keys() - new.addresses.keys()
+        left = {one for one in gone if (member := self._membership.member(one)) and member.leaving}
+        for partition, names in self._held.items():
+            row = old.rows[partition]
+            if row.owner != me and (ahead := left.intersection(row.replicas)):
+                names.update(map(_dump_name, ahead))
+                if new.rows[partition].owner == me:
+                    self._replication.set_awaiting_dumps(awaits=True)
 
     async def write(self) -> int | None:
         """Stop serving and dump all replicas; return the number of entries, or None if no dump was written.
@@ -918,14 +936,13 @@ class Dumps:
         if self._is_only_host:  # All dumps are in this folder, so the next start waits for nobody.
             everything = list(range(len(table.rows)))
             return everything, End(everything)
-        owned = [partition for partition in table.owned_by(me) if partition in self._held]
+        owned = [p for p in table.owned_by(me) if p in self._held and not self._held[p]]
         shares: dict[tuple[tuple[str, ...], str | None], list[int]] = {}
         for partition in sorted(self._held):
             row = table.rows[partition]
             if self._stage is Stage.DUMPING and me in row.replicas:
-                shares.setdefault((tuple(map(_dump_name, row.replicas)), None), []).append(
-                    partition
-                )
+                names = (*map(_dump_name, row.replicas), *sorted(self._held[partition]))
+                shares.setdefault((names, None), []).append(partition)
             if row.owner not in (me, None):
                 shares.setdefault(((), row.owner), []).append(partition)
         return owned, End(

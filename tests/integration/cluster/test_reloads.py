@@ -114,6 +114,43 @@ def test_a_full_stop_keeps_the_writes_that_a_backup_still_lacks(tmp_path: Path) 
     run_cluster(scenario, size=0, partition_count=1, write_quorum=1)
 
 
+@pytest.mark.parametrize(
+    "settings", [{}, {"write_quorum": 1, "operation_timeout": 0.5}], ids=["removed", "overdue"]
+)
+def test_a_backup_that_outlasts_its_owner_in_a_full_stop_waits_for_its_dump(
+    settings: dict[str, Any], tmp_path: Path
+) -> None:
+    """The owner waits for that backup no longer, but the backup's own table still promotes it."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await add_hosts(cluster, tmp_path, 2)
+        owner = await cluster.owner_of(0)
+        backup, shop = 1 - owner, cluster.member(owner).map("shop")
+        node = node_of(cluster, backup)
+        cluster.link(owner, backup, bandwidth=30_000)
+        await shop.set("large", bytes(80_000))
+        assert 1 == await shop.incr("n")
+        await cluster.sleep(settings.get("operation_timeout", 0.0) + 0.1)
+
+        await run_on(cluster, backup, node._services.dumps.begin_leave)
+        await run_on(cluster, backup, node._services.membership.announce_leaving)
+        await cluster.remove_member(owner)
+        assert node.partition_table().rows[0].owner == node.id
+        serving = [*node._services.replication.serving]
+        await cluster.remove_member(backup)
+        cluster.mend(owner, backup)
+
+        async def count(index: int, delay: float) -> int:
+            await cluster.sleep(delay)
+            member = await cluster.restart(index)
+            return int(await member.map("shop").incr("n"))
+
+        assert [2, 3] == sorted(await asyncio.gather(count(backup, 0.0), count(owner, 2.0)))
+        assert [None] == serving
+
+    run_cluster(scenario, size=0, partition_count=1, **settings)
+
+
 @pytest.mark.parametrize("timeout", ["leave_timeout", "operation_timeout"])
 def test_a_leave_is_incomplete_if_a_backup_lacks_a_write_after_a_timeout(
     timeout: str, tmp_path: Path
