@@ -64,7 +64,8 @@ class Handover:
             return []
         released = []
         for ownership in frozen:
-            if any(pending.waiting for pending in ownership.pending):
+            is_overdue = self._replication.has_overdue_write(ownership.partition)
+            if is_overdue or any(pending.waiting for pending in ownership.pending):
                 self._thaw(ownership)
             else:
                 released.append(ownership)

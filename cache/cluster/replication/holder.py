@@ -311,7 +311,8 @@ class Holder:
         ownerships = [replication.owned.get(partition) for partition in message.partitions]
         for ownership in filter(None, ownerships):
             ownership.retire(peer.member)
-        if not all(ownership and ownership.can_spare_retiring for ownership in ownerships):
+        is_overdue = any(map(replication.has_overdue_write, message.partitions))
+        if is_overdue or not all(one and one.can_spare_retiring for one in ownerships):
             raise UnavailableError(f"{replication.member} still relies on the leaving backup")
         return Done()
 

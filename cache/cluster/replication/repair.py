@@ -476,16 +476,16 @@ class Repair:
             ownership = self._replication.owned[partition]
             for holder in ownership.row.replicas[1:]:
                 by_holder.setdefault(holder, []).append(ownership)
-        needs_repair = list(self._replication.needs_repair)  # Later ones wait for the next round.
+        needs_repair = dict(self._replication.needs_repair)  # Later ones wait for the next round.
         failed: dict[int, None] = {}
         for holder, owned in by_holder.items():
             for start in range(0, len(owned), DIGEST_BATCH):
                 batch = owned[start : start + DIGEST_BATCH]
                 if not await self._compare_with(holder, batch):
                     failed.update((ownership.partition, None) for ownership in batch)
-        for partition in needs_repair:
-            if partition not in failed:
-                self._replication.needs_repair.pop(partition, None)
+        for partition, since in needs_repair.items():
+            if partition not in failed and self._replication.needs_repair[partition] == since:
+                del self._replication.needs_repair[partition]
 
     async def _compare_with(self, holder: MemberId, batch: Sequence[Ownership]) -> bool:
         address = self._replication.address_of(holder)

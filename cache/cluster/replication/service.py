@@ -106,8 +106,8 @@ class ReplicationService:
         self.unconfirmed: dict[Unconfirmed, None] = {}
         """Writes that wait for other replicas. `Commits` maintains them."""
         self.unconfirmed_count = 0  # Counts every write of a batch.
-        self.needs_repair: dict[int, None] = {}
-        """Partitions with a write that some replicas may lack. `Repair` compares them soon."""
+        self.needs_repair: dict[int, float] = {}
+        """When each partition last gave up a write that some replicas may lack. `Repair` compares it soon."""
         self.on_repair_needed: Callable[[], None] = lambda: None
         self.on_serving: ServingHook | None = None
         self._table_hooks: list[Callable[[Table, Table], None]] = []
@@ -277,6 +277,10 @@ class ReplicationService:
                 f"{self.unconfirmed_count} writes of {self.member} wait for other replicas "
                 "(limits.pending_writes_max)"
             )
+
+    def has_overdue_write(self, partition: int) -> bool:
+        """Return whether a backup may lack an acknowledged write that is no longer pending."""
+        return self.has_lower_quorum and partition in self.needs_repair
 
     def check_write_quorum(self, ownership: Ownership) -> None:
         """Raise `NoQuorumError` if the table lists fewer replicas than the write quorum."""

@@ -347,6 +347,30 @@ def test_a_leaving_backup_outlasts_a_fault_during_its_wait(fault: str) -> None:
     run_cluster(scene, size=3, replica_count=3, write_quorum=2, partition_count=2)
 
 
+@pytest.mark.parametrize("leaver", ["the owner", "the fast backup"])
+def test_a_leave_waits_for_a_write_that_is_overdue_on_a_backup(leaver: str) -> None:
+    """The write timed out before the owner reported the slow backup, so it is no longer pending."""
+
+    async def scene(cluster: TestCluster) -> None:
+        index_of = {member.id: member.index for member in cluster.members}
+        owner, fast, slow = map(
+            index_of.__getitem__, node_of(cluster, 0).partition_table().rows[0].replicas
+        )
+        for source in (owner, fast):
+            cluster.link(source, slow, bandwidth=30_000)
+        await cluster.member(owner).map("shop").set("large", bytes(60_000))
+        await cluster.sleep(0.6)
+
+        receipt = await cluster.remove_member(owner if leaver == "the owner" else fast)
+
+        assert receipt["complete"]
+        assert 2 == len(await cluster.copies("shop", "large"))
+
+    run_cluster(
+        scene, size=3, replica_count=3, write_quorum=2, partition_count=1, operation_timeout=0.5
+    )
+
+
 async def strike(cluster: TestCluster, index: int, by: int) -> None:
     """Let an owner report that it cannot reach a member, and wait until all follow."""
     struck, owner = cluster.member(index).id, node_of(cluster, by)

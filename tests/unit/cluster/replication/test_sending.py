@@ -52,7 +52,7 @@ class Scene:
         self.calls: list[tuple[Any, asyncio.Future[Reply]]] = []  # Any: a request
         self.address: Address | None = ADDRESS
         self.struck: list[MemberId] = []
-        self.late, self.doubtful = DelayedTtls(), dict[int, None]()
+        self.late, self.doubtful = DelayedTtls(), dict[int, float]()
         self.owned: dict[int, Ownership] = {}
         for partition in range(partitions):
             replica = PartitionReplica(tombstone_lifetime=60.0)
