@@ -213,7 +213,7 @@ MUTATIONS: Final = (
     Mutation(
         "leave without waiting for the hand-over",
         "Leaving._until_taken",
-        never("deadline"),
+        never("monotonic deadline"),
         "tests/integration/cluster/test_leave.py::test_a_leave_with_one_copy_loses_nothing[simulated]",
     ),
     Mutation(
