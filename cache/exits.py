@@ -1,8 +1,9 @@
 """Shuts down the member of a blocking application gracefully when Python skips `atexit`.
 
-Python skips it in three cases: SIGTERM without a handler, a child of `multiprocessing` or Celery, and a
-worker of uvicorn, which raises SIGTERM again after its own shutdown. A member would then lose its entries.
-gunicorn also kills a worker that stays busy. uWSGI has further cases, which `uwsgi_workers.py` handles.
+Python skips it in four cases: SIGTERM without a handler, a child of `multiprocessing` or Celery, a dirty
+worker of gunicorn, and a worker of uvicorn, which raises SIGTERM again after its own shutdown. A member would
+then lose its entries. gunicorn also kills a worker that stays busy. uWSGI has further cases, which
+`uwsgi_workers.py` handles.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ import traceback
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import suppress
 from types import ModuleType
-from typing import Any, Final, Protocol
+from typing import Any, Final, NoReturn, Protocol
 
 from cache.errors import ConfigError
 from cache.forks import watch
@@ -132,7 +133,11 @@ def call_at_sigterm(leave: Leave, *, is_member: bool = True, is_worker: bool = F
         # uvicorn has no setting for this.
         server._captured_signals = _UvicornSignals(leave, server._captured_signals)
     elif is_member and callable(handler) and hasattr(worker, "max_requests"):
-        _leave_before_kill(leave, worker)
+        _leave_before_kill(leave, worker, pid=os.getpid(), timeout=worker.cfg.graceful_timeout)
+    elif is_member and hasattr(worker, "app_paths") and worker.pid == os.getpid():  # a dirty worker
+        timeout = min(worker.cfg.graceful_timeout, worker.cfg.dirty_graceful_timeout)
+        _leave_before_kill(leave, worker, pid=os.getpid(), timeout=timeout)
+        _leave_before_os_exit(leave, pid=os.getpid())
     elif handler is signal.SIG_DFL and threading.current_thread() is threading.main_thread():
         signal.signal(signal.SIGTERM, _SigtermHandler(leave))
     if is_member:
@@ -177,9 +182,11 @@ def _find_gunicorn() -> tuple[Any, Any]:  # Any: objects of gunicorn
     return None, None
 
 
-@functools.cache  # Runs once for each worker, however many caches start in it.
-def _leave_before_kill(leave: Leave, worker: Any) -> None:  # Any: as above
-    """Call `leave` if this worker of gunicorn still runs half of its graceful timeout after SIGTERM.
+@functools.cache  # Runs once for each process, however many caches start in it.
+def _leave_before_kill(
+    leave: Leave, worker: Any, *, pid: int, timeout: float
+) -> None:  # Any: as above
+    """Call `leave` if this worker of gunicorn, or its forked child, still runs `timeout / 2` after SIGTERM.
 
     One open connection keeps a worker until gunicorn kills it. The other workers have handed their entries to
     it by then. A handler in Python would not run while the worker waits for a socket, so `faulthandler`
@@ -190,16 +197,36 @@ def _leave_before_kill(leave: Leave, worker: Any) -> None:  # Any: as above
     def wait_and_leave() -> None:
         while not wait_readable(stopped, timeout=CHECK_INTERVAL):
             # A worker that has served `max_requests` also clears `alive`, but no graceful timeout follows.
-            if not worker.alive and worker.nr < worker.max_requests:
+            is_used_up = hasattr(worker, "max_requests") and worker.nr >= worker.max_requests
+            # A child may have inherited `alive` from an old worker, and may outlive that reload.
+            if not worker.alive and not is_used_up and worker.pid == pid:
                 break
-        time.sleep(worker.cfg.graceful_timeout / 2)
-        leave(task_timeout=worker.cfg.graceful_timeout / 4)  # The member gets the last quarter.
+        time.sleep(timeout / 2)
+        leave(task_timeout=timeout / 4)  # The member gets the last quarter.
 
     stopped, stop = os.pipe()
     os.set_blocking(stop, False)
     faulthandler.register(signal.SIGTERM, stop, all_threads=False, chain=True)
     os.register_at_fork(after_in_child=lambda: faulthandler.unregister(signal.SIGTERM))
     threading.Thread(target=wait_and_leave, name="cache.exit", daemon=True).start()
+
+
+@functools.cache  # Runs once for each process.
+def _leave_before_os_exit(leave: Leave, *, pid: int) -> None:
+    """Call `leave` before `os._exit`, with which gunicorn ends a dirty worker.
+
+    gunicorn has no hook that runs in that process at its end, or after a failed start.
+    """
+    exit_at_once = os._exit
+
+    def leave_and_exit(status: int) -> NoReturn:
+        try:
+            if os.getpid() == pid:
+                leave()
+        finally:
+            exit_at_once(status)
+
+    os._exit = leave_and_exit
 
 
 class _UvicornSignals(list[int]):

@@ -93,6 +93,35 @@ def post_worker_init(worker):
 
     prices.get("apple")
 """
+DIRTY_HOOK: Final = """
+import signal, threading
+
+dirty_apps, dirty_workers, dirty_graceful_timeout = ["gunicorn.dirty:DirtyApp"], 1, 1
+
+def dirty_worker_init(worker):
+    from flask_app import prices
+
+    prices.set("apple", 3)
+    {ending}
+"""
+FORKING_HOOK: Final = """
+import multiprocessing, os, signal, threading
+
+graceful_timeout = 1
+
+def post_worker_init(worker):
+    from flask_app import prices
+
+    def work():
+        prices.set("apple", 3)
+        os.kill(os.getppid(), signal.SIGTERM)
+        os.kill(os.getpid(), signal.SIGTERM)
+        threading.Event().wait()
+
+    child = multiprocessing.get_context("fork").Process(target=work)
+    child.start()
+    child.join()
+"""
 
 
 @pytest.fixture
@@ -104,6 +133,13 @@ def runtime() -> Iterator[Path]:
 
 def files(folder: Path) -> list[Path]:
     return [path for path in folder.rglob("*") if not path.is_dir()]
+
+
+async def until_dumped(runtime: Path) -> None:
+    async def has_dumped() -> bool:
+        return any(path.suffix == ".dump" for path in files(runtime))
+
+    await eventually(has_dumped, within=20, what="a dump")
 
 
 def has_answered(answer: dict[str, Any]) -> bool:  # Any: JSON
@@ -231,9 +267,6 @@ async def test_a_busy_worker_of_gunicorn_dumps_before_its_kill(hook: str, runtim
     async def is_held() -> bool:
         return (runtime / "held").exists()
 
-    async def has_dumped() -> bool:
-        return any(path.suffix == ".dump" for path in files(runtime))
-
     async with serving(SERVERS["gunicorn"], runtime, "--workers=1", f"--config={config}") as server:
         await server.ask("PUT", "/prices/apple?price=3")
         worker = (await server.ask("GET", "/health"))["worker"]
@@ -241,8 +274,37 @@ async def test_a_busy_worker_of_gunicorn_dumps_before_its_kill(hook: str, runtim
             request = tasks.create_task(server.ask("GET", "/hold"))
             await eventually(is_held, within=90, what="a busy worker")
             os.kill(worker, signal.SIGTERM)
-            await eventually(has_dumped, within=20, what="a dump")
+            await until_dumped(runtime)
             request.cancel()
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize(
+    "ending",
+    [
+        "raise ImportError",
+        "signal.raise_signal(signal.SIGTERM); threading.Event().wait()",
+    ],
+    ids=["os._exit", "busy"],
+)
+async def test_a_dirty_worker_of_gunicorn_dumps(ending: str, runtime: Path) -> None:
+    """It skips `atexit`, and the other workers hand their entries to it at a reload."""
+    config = runtime / "hooks.py"
+    config.write_text(DIRTY_HOOK.format(ending=ending))
+
+    async with serving(SERVERS["gunicorn"], runtime, "--workers=1", f"--config={config}"):
+        await until_dumped(runtime)
+
+
+@pytest.mark.processes
+async def test_the_child_of_a_busy_worker_of_gunicorn_dumps_before_its_kill(runtime: Path) -> None:
+    """systemd sends SIGTERM to both, and the child has inherited a handler that does not end it."""
+    config = runtime / "hooks.py"
+    config.write_text(FORKING_HOOK)
+    command = ["-m", "gunicorn", "--bind", "127.0.0.1:{port}", "flask_app:app"]
+
+    async with serving(command, runtime, "--timeout=900", f"--config={config}"):
+        await until_dumped(runtime)
 
 
 @pytest.mark.processes
