@@ -884,17 +884,21 @@ class Dumps:
         """Record the replicas that leave a full stop before this backup. Stop serving if it is promoted.
 
         A backup may lack acknowledged writes: under a lower write quorum, or because the table that removed
-        it has not arrived. Its own dump must therefore not count as the latest one.
+        it has not arrived. Its own dump must therefore not count as the latest one. The same holds for a
+        backup that was promoted after a crash, until it has queried the other replicas.
         """
         if not all(member.leaving for member in self._others()):
             return
         me, gone = self._replication.member, old.addresses.keys() - new.addresses.keys()
         left = {one for one in gone if (member := self._membership.member(one)) and member.leaving}
         for partition, names in self._held.items():
-            row = old.rows[partition]
-            if row.owner != me and (ahead := left.intersection(row.replicas)):
+            row, ownership = old.rows[partition], self._replication.owned.get(partition)
+            ahead = left.intersection(row.replicas)
+            if row.owner == me:
+                ahead.intersection_update(ownership.skipped if ownership else ())
+            if ahead:
                 names.update(map(_dump_name, ahead))
-                if new.rows[partition].owner == me:
+                if ownership is not None:
                     self._replication.set_awaiting_dumps(awaits=True)
 
     async def write(self) -> int | None:

@@ -392,6 +392,7 @@ class Ownership:
         "retiring",
         "row",
         "settled",
+        "skipped",
         "store_calls",
         "stores_resume_at",
     )
@@ -409,6 +410,8 @@ class Ownership:
         """True during a handover, when the partition is not served."""
         self.settled = True
         """False after a promotion, until the surviving replicas have been compared."""
+        self.skipped: tuple[MemberId, ...] = ()
+        """The holders that the table dropped before that comparison. They may have had later writes."""
         self.held_by = row.replicas[1:]
         """The holders as a tuple, by which writes to different partitions are batched."""
         self.holders: dict[MemberId, None] = dict.fromkeys(self.held_by)

@@ -274,6 +274,7 @@ class Repair:
         }
         for ownership, left in list(self._unasked.items()):
             for holder in [one for one in left if one not in ownership.row.holders]:
+                ownership.skipped += (holder,)
                 self._mark_queried(ownership, holder)
         for ownership in owned.values():
             if not ownership.settled and ownership not in self._unasked:

@@ -58,6 +58,18 @@ async def add_hosts(cluster: TestCluster, folder: Path, count: int) -> None:
     await cluster.wait_for_convergence()
 
 
+async def count_at_starts(
+    cluster: TestCluster, first: int, second: int, key: str = "n"
+) -> list[int]:
+    """Restart two hosts 2 s apart, let each increment `key` when it serves, and return the sorted sums."""
+
+    async def count(index: int, delay: float) -> int:
+        await cluster.sleep(delay)
+        return int(await (await cluster.restart(index)).map("shop").incr(key))
+
+    return sorted(await asyncio.gather(count(first, 0.0), count(second, 2.0)))
+
+
 def test_two_hosts_with_every_partition_wait_for_the_last_write_of_the_third(
     tmp_path: Path,
 ) -> None:
@@ -105,11 +117,7 @@ def test_a_full_stop_keeps_the_writes_that_a_backup_still_lacks(tmp_path: Path) 
         receipts = await asyncio.gather(*map(cluster.remove_member, range(2)))
         assert receipts[owner]["complete"]
 
-        async def count(index: int, delay: float) -> int:
-            await cluster.sleep(delay)
-            return int(await (await cluster.restart(index)).map("shop").incr("n"))
-
-        assert [2, 3] == sorted(await asyncio.gather(count(backup, 0.0), count(owner, 2.0)))
+        assert [2, 3] == await count_at_starts(cluster, backup, owner)
 
     run_cluster(scenario, size=0, partition_count=1, write_quorum=1)
 
@@ -140,15 +148,46 @@ def test_a_backup_that_outlasts_its_owner_in_a_full_stop_waits_for_its_dump(
         await cluster.remove_member(backup)
         cluster.mend(owner, backup)
 
-        async def count(index: int, delay: float) -> int:
-            await cluster.sleep(delay)
-            member = await cluster.restart(index)
-            return int(await member.map("shop").incr("n"))
-
-        assert [2, 3] == sorted(await asyncio.gather(count(backup, 0.0), count(owner, 2.0)))
+        assert [2, 3] == await count_at_starts(cluster, backup, owner)
         assert [None] == serving
 
     run_cluster(scenario, size=0, partition_count=1, **settings)
+
+
+def test_a_promoted_backup_waits_for_the_dump_of_a_replica_that_it_could_not_query(
+    tmp_path: Path,
+) -> None:
+    """The owner crashes just before a full stop. The slow backup is promoted, stops last and starts first."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await add_hosts(cluster, tmp_path, 3)
+        index_of = {member.id: member.index for member in cluster.members}
+        owner, slow, fast = map(
+            index_of.__getitem__, node_of(cluster, 0).partition_table().rows[0].replicas
+        )
+        shop, node = cluster.member(owner).map("shop"), node_of(cluster, slow)
+        await shop.set("n", 0)
+        await cluster.sleep(0.02)
+        for source in (owner, fast):
+            cluster.link(source, slow, bandwidth=40_000)
+        await shop.set("large", bytes(70_000))
+        assert 1 == await shop.incr("n")
+
+        await cluster.kill(owner)
+        await cluster.sleep(0.1)
+        assert not node._services.replication.owned[0].settled
+        await run_on(cluster, slow, node._services.dumps.begin_leave)
+        await run_on(cluster, slow, node._services.membership.announce_leaving)
+        await cluster.remove_member(fast)
+        assert node.partition_table().rows[0].replicas == (node.id,)
+        serving = [*node._services.replication.serving]
+        await cluster.remove_member(slow)
+        cluster.mend(fast, slow)
+
+        assert [2, 3] == await count_at_starts(cluster, slow, fast)
+        assert [None] == serving
+
+    run_cluster(scenario, size=0, partition_count=1, replica_count=3, write_quorum=2)
 
 
 @pytest.mark.parametrize("timeout", ["leave_timeout", "operation_timeout"])
