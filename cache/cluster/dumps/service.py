@@ -930,7 +930,7 @@ class Dumps:
         elif self._folder is not None and not self._is_only_host:
             if not is_last:
                 await self._write(self._folder, {})
-            elif others or self._config.peers:
+            elif others or self._this_run or self._config.peers:
                 await self.write()
         self.discard()
 

@@ -190,6 +190,28 @@ def test_a_promoted_backup_waits_for_the_dump_of_a_replica_that_it_could_not_que
     run_cluster(scenario, size=0, partition_count=1, replica_count=3, write_quorum=2)
 
 
+def test_a_host_without_peers_and_entries_that_outlasts_a_full_stop_waits_for_the_dumps(
+    tmp_path: Path,
+) -> None:
+    """The first host needs no `peers`, because the others name it."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await add_hosts(cluster, tmp_path, 2)
+        node, shop = node_of(cluster, 0), cluster.member(1).map("shop")
+        assert not node.config.peers
+        key = next(key for key in COUNTERS if node.map("shop").owner_of(key) != node.id)
+        assert 1 == await shop.incr(key)
+
+        await run_on(cluster, 0, node._services.dumps.begin_leave)
+        await run_on(cluster, 0, node._services.membership.announce_leaving)
+        await cluster.remove_member(1)
+        await cluster.remove_member(0)
+
+        assert [2, 3] == await count_at_starts(cluster, 0, 1, key)
+
+    run_cluster(scenario, size=0, partition_count=2, replica_count=1)
+
+
 @pytest.mark.parametrize("timeout", ["leave_timeout", "operation_timeout"])
 def test_a_leave_is_incomplete_if_a_backup_lacks_a_write_after_a_timeout(
     timeout: str, tmp_path: Path
