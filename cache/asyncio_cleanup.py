@@ -19,6 +19,27 @@ Code outside the library may swallow a cancellation. On Python 3.11, `asyncio.wa
 arrives at the same time.
 """
 
+Running = tuple[asyncio.AbstractEventLoop, asyncio.Task[Any] | None] | None  # Any: a task's result
+"""The event loop that runs in a thread, and its current task. None means that no loop runs."""
+
+
+def swap_running(new: Running) -> Running:
+    """Make `new` the running loop and task of this thread; return the previous ones.
+
+    From Python 3.14 on, a thread has one current task for all loops. No task of another loop can run
+    until that task is set aside.
+    """
+    old: Running = None
+    if (loop := asyncio._get_running_loop()) is not None:
+        old = loop, asyncio.current_task(loop)
+        if old[1] is not None:
+            asyncio._leave_task(loop, old[1])
+    loop, task = new or (None, None)
+    asyncio._set_running_loop(loop)
+    if loop is not None and task is not None:
+        asyncio._enter_task(loop, task)
+    return old
+
 
 async def cancel_and_wait(tasks: Collection[asyncio.Task[object]]) -> None:
     """End all `tasks` except the current one. Their owner must remove each from `tasks` when it is done."""

@@ -19,6 +19,7 @@ import gevent
 import greenlet
 from gevent.selectors import GeventSelector
 
+from cache.asyncio_cleanup import swap_running
 from cache.errors import ConfigError
 
 
@@ -39,13 +40,12 @@ def green_runner() -> Iterator[asyncio.Runner]:
     otherwise seem to run on that loop, so both are exchanged whenever this greenlet pauses or continues.
     """
     own = greenlet.getcurrent()
-    aside = (asyncio._get_running_loop(), sys.get_asyncgen_hooks())
-    asyncio._set_running_loop(None)
+    aside = (swap_running(None), sys.get_asyncgen_hooks())
 
     def exchange() -> None:
         nonlocal aside
-        (loop, hooks), aside = aside, (asyncio._get_running_loop(), sys.get_asyncgen_hooks())
-        asyncio._set_running_loop(loop)
+        running, hooks = aside
+        aside = (swap_running(running), sys.get_asyncgen_hooks())
         sys.set_asyncgen_hooks(*hooks)
 
     def trace(event: str, pair: tuple[Any, Any]) -> None:  # Any: the origin and the target greenlet

@@ -23,6 +23,7 @@ from contextlib import suppress
 from random import Random
 from typing import Any, Final, TypeVar
 
+from cache.asyncio_cleanup import swap_running
 from cache.cluster.environment import Environment
 from cache.cluster.ids import Address, format_address, parse_address
 from cache.storage import Identity, Storage
@@ -239,14 +240,14 @@ class World:
             SimulationTimeout: `limit` virtual seconds passed.
             AssertionError: a process had an exception that nobody caught.
         """
-        before = events._get_running_loop()
+        before = swap_running(None)
         try:
             task = self._main.loop.create_task(main, name="main")
             self.kernel.run(task.done, limit=limit)
             errors = [(p, e) for p in self._processes for e in p.loop.errors]
         finally:
             self._end()
-            events._set_running_loop(before)
+            swap_running(before)
         result = task.result()
         if errors:
             process, context = errors[0]

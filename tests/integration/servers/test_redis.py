@@ -884,9 +884,10 @@ async def test_another_threads_loop_is_refused(
 
 
 FORKING = """
-import asyncio, os, sys
+import os, sys, warnings
 import cache
 
+warnings.filterwarnings("ignore", "This process .* is multi-threaded")
 shared = cache.SyncCache.open(sys.argv[1])
 shared.set("who", "parent")
 child = os.fork()

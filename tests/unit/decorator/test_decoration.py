@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import sys
 from collections.abc import AsyncIterator, Iterator
 from typing import Any
 
@@ -185,7 +186,8 @@ async def test_it_looks_like_the_function_it_wraps() -> None:
     assert inspect.signature(decorated) == inspect.signature(profile)
     assert decorated.__wrapped__ is profile
     assert inspect.iscoroutinefunction(decorated.__call__)
-    assert asyncio.iscoroutinefunction(decorated)
+    if sys.version_info < (3, 14):  # Later versions deprecate this function.
+        assert asyncio.iscoroutinefunction(decorated)
     assert inspect.iscoroutinefunction(decorated)
     assert "profile" in repr(decorated)
 
