@@ -326,6 +326,9 @@ class Swim:
         awareness, gossip = self.view.awareness, self._gossip
         interval = awareness.scale(gossip.probe_interval)
         self._timers.probe_at = now + interval
+        if (local := self.view.local).leaving:
+            # A short cut can swallow all gossip of the announcement, and the leave waits for the others.
+            self.view.broadcast(local, local.id, now)
         target = self.view.members.next_probe()
         if target is None:
             self._probe = None

@@ -6,7 +6,8 @@ from unittest.mock import patch
 
 import pytest
 
-from cache.cluster import ConsistentConfig
+from cache.cluster import ClusterConfig, ConsistentConfig, GossipConfig
+from cache.cluster.membership.swim import SECOND_EXCHANGE_DELAY
 from cache.cluster.partitions.service import RELEASE_BATCH
 from cache.cluster.partitions.table import Table
 from cache.cluster.replication.handover import THAW_TIMEOUT
@@ -32,6 +33,30 @@ async def test_a_leave_with_one_copy_loses_nothing(cluster: TestCluster) -> None
     assert receipt["remaining"] == 0
     for member in cluster.members:
         assert await member.map("users").get_many(list(KEYS)) == KEYS
+
+
+@pytest.mark.parametrize("leavers", [[0], [2], [0, 1, 2]])
+def test_a_leave_outlasts_a_cut_that_swallows_its_announcement(
+    leavers: list[int], tmp_path: Path
+) -> None:
+    """The cut is too short for a suspicion, and the next exchange of member lists is too late."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        for index in range(3):
+            await cluster.add_member(dump_dir=str(tmp_path / str(index)))
+        await cluster.member(0).map("users").set_many({key: key for key in range(20)})
+        await cluster.sleep(3 * SECOND_EXCHANGE_DELAY)
+
+        cluster.isolate(leavers[-1])
+        leaving = asyncio.gather(*map(cluster.remove_member, leavers))
+        await cluster.sleep(0.6)
+        cluster.heal()
+
+        for receipt in await leaving:
+            assert receipt["complete"]
+            assert receipt["seconds"] < ClusterConfig().leave_timeout
+
+    run_cluster(scenario, size=0, replica_count=1, partition_count=3, gossip=GossipConfig())
 
 
 @cluster_test(size=3, replica_count=2)
