@@ -16,7 +16,7 @@ import threading
 import time
 from collections.abc import Callable
 from types import ModuleType
-from typing import Final
+from typing import Any, Final
 
 from cache.errors import ConfigError
 from cache.forks import watch
@@ -30,6 +30,12 @@ DEFAULT_MERCY: Final = 60
 
 CHECK_INTERVAL: Final = 0.01
 """Seconds between checks whether the worker has imported the application, or has finished a timer's job."""
+
+DEFAULT_LIFETIME_MIN: Final = 10
+"""Seconds before which uWSGI recycles no worker, without `min-worker-lifetime`."""
+
+RECYCLING_CHECK_INTERVAL: Final = 0.5
+"""Seconds between checks whether a worker with threads has reached a limit such as `max-requests`."""
 
 OPTIONS_WITHOUT_ATEXIT: Final = (
     *("skip-atexit", "skip-atexit-teardown"),
@@ -88,12 +94,23 @@ def _will_fork(uwsgi: ModuleType) -> bool:
     return bool(master == os.getpid() or not (master or uwsgi.worker_id() or uwsgi.numproc == 1))
 
 
-def _mercy(uwsgi: ModuleType) -> int:
-    """Return the seconds between uWSGI's request to stop and its kill."""
-    value = uwsgi.opt.get("worker-reload-mercy", b"")
+def _number(uwsgi: ModuleType, option: str, default: int = 0) -> int:
+    value = uwsgi.opt.get(option, b"")
     last = value[-1] if isinstance(value, list) else value
     digits = re.match(rb"\d+", last)
-    return int(digits[0]) if digits else DEFAULT_MERCY
+    return int(digits[0]) if digits else default
+
+
+def _recycling_limits(uwsgi: ModuleType) -> dict[str, int]:
+    """Return the figures of `uwsgi.workers()` at which uWSGI replaces this worker."""
+    limits = {
+        "delta_requests": _number(uwsgi, "max-requests"),
+        "rss": _number(uwsgi, "reload-on-rss") * 2**20,
+        "vsz": _number(uwsgi, "reload-on-as") * 2**20,
+    }
+    if limits["delta_requests"]:
+        limits["delta_requests"] += (uwsgi.worker_id() - 1) * _number(uwsgi, "max-requests-delta")
+    return {name: limit for name, limit in limits.items() if limit}
 
 
 class _WorkerStop:
@@ -153,7 +170,10 @@ class _WorkerStop:
         return self._status().startswith((b"busy", b"sig"))
 
     def _status(self) -> bytes:
-        return bytes(self._uwsgi.workers()[self._uwsgi.worker_id() - 1]["status"])
+        return bytes(self._figures()["status"])
+
+    def _figures(self) -> dict[str, Any]:  # Any: numbers and bytes of uWSGI
+        return dict(self._uwsgi.workers()[self._uwsgi.worker_id() - 1])
 
     def _catch_signals(self) -> None:
         for number, pipe in self._pipes.items():
@@ -174,17 +194,39 @@ class _WorkerStop:
                 if wait_readable(self._stopped, timeout=CHECK_INTERVAL):
                     self._leave_and_exit()
             self._catch_signals()  # uWSGI has replaced the handlers after the import.
-        wait_readable(self._reloaded, self._stopped)
+        self._wait_for_stop()
         if self._uwsgi.mule_id():  # uWSGI's handler would exit amid its script, which can deadlock.
             self._leave_and_exit()
         # The other workers hand their entries to a busy one, so its kill would lose them all.
-        deadline = time.monotonic() + _mercy(self._uwsgi) / 2
+        deadline = time.monotonic() + _number(self._uwsgi, "worker-reload-mercy", DEFAULT_MERCY) / 2
         if not threading._SHUTTING_DOWN:  # type: ignore[attr-defined]  # It is private.
             self._stop_after_requests(deadline)
         if wait_readable(self._stopped, timeout=max(0, deadline - time.monotonic())):
             time.sleep(REQUEST_TIMEOUT)
         if self._is_busy():
             self._leave_and_exit()
+
+    def _wait_for_stop(self) -> None:
+        """Wait for a signal, or until uWSGI recycles this worker.
+
+        uWSGI recycles a worker at the end of a request that exceeds a limit. It sends no signal, and its
+        master kills the worker if another thread stays busy. This method therefore repeats uWSGI's check.
+        """
+        uwsgi = self._uwsgi
+        limits = _recycling_limits(uwsgi)
+        if not (limits and uwsgi.cores > 1 and uwsgi.masterpid() and uwsgi.worker_id()):
+            wait_readable(self._reloaded, self._stopped)
+            return
+        lifetime_min = _number(uwsgi, "min-worker-lifetime", DEFAULT_LIFETIME_MIN)
+        early_requests = None
+        while not wait_readable(self._reloaded, self._stopped, timeout=RECYCLING_CHECK_INTERVAL):
+            figures = self._figures()
+            if time.time() - figures["last_spawn"] < lifetime_min:
+                early_requests = figures["requests"]
+            elif figures["requests"] != early_requests and any(
+                figures[name] >= limit for name, limit in limits.items()
+            ):
+                return
 
     def _stop_after_requests(self, deadline: float) -> None:
         # A spare signal runs uWSGI's handler, so that repeats of the others stay without effect.

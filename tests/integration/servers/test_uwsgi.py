@@ -283,6 +283,25 @@ async def test_a_member_leaves_before_the_mercy_of_a_reload_ends(path: str, fold
         assert await server.get("/incr") == 2
 
 
+@pytest.mark.parametrize("limit", ["max-requests", "reload-on-rss", "reload-on-as"])
+async def test_a_member_leaves_before_the_mercy_of_a_recycled_worker_ends(
+    limit: str, folder: Path
+) -> None:
+    """uWSGI sends no signal here. The paused master kills no worker that a loaded machine delays."""
+    options = f"--master --threads 2 --{limit} 1 --min-worker-lifetime 0 --worker-reload-mercy 1"
+    async with serving(folder, options) as server:
+        request = asyncio.create_task(server.get("/hold"))
+        await server.until_held(1)
+        server.process.send_signal(signal.SIGSTOP)
+
+        assert await server.get("/incr") == 2
+        await server.until_logged("is done. Seeya!")
+        assert await asyncio.wait_for(request, 30) is None
+
+        server.process.kill()
+        assert await server.count_after_exit() == 2
+
+
 async def test_sigterm_ends_a_forked_child_and_not_its_worker(folder: Path) -> None:
     async with serving(folder, "--master") as server:
         await server.get("/incr")
