@@ -110,7 +110,7 @@ NO_DUMP: Final = (
     f"it does not begin with {FIRST_LINE!r}; it is damaged, or another version or program wrote it"
 )
 
-SETTLE_TIMEOUT: Final = 1.0
+PENDING_WRITES_TIMEOUT: Final = 1.0
 """Seconds that pending writes get to finish before the dump is written."""
 
 
@@ -910,7 +910,7 @@ class Dumps:
             return None
         self._stage = Stage.DUMPING
         self._replication.retire()
-        until = self._clock.monotonic() + SETTLE_TIMEOUT
+        until = self._clock.monotonic() + PENDING_WRITES_TIMEOUT
         while self._replication.unconfirmed and self._clock.monotonic() < until:  # noqa: ASYNC110
             await asyncio.sleep(PROGRESS_INTERVAL)
         return await self._write(self._folder, self._replication.replicas)

@@ -59,10 +59,10 @@ class MemoryBudget:
         self.full_bytes = math.inf if limit is None else FULL_FACTOR * limit
         """Memory use above which writes are rejected."""
         self._held: Counter[MemberId] = Counter()
-        self.replica_count = 1
+        self.replicas_per_member = 1
         """The largest number of replicas that any member holds."""
         self.share = math.inf
-        """Bytes that one partition adds to its pools: the limit divided by `replica_count`."""
+        """Bytes that one partition adds to its pools: the limit divided by `replicas_per_member`."""
 
     def is_full(self) -> bool:
         """Return whether writes must wait for memory.
@@ -80,12 +80,12 @@ class MemoryBudget:
         self._held = +self._held  # Removes members without replicas.
         self.expect(max(self._held.values(), default=1))
 
-    def expect(self, replica_count: int) -> None:
-        """Assume that this member holds `replica_count` replicas, until the next table arrives."""
-        self.replica_count = replica_count
+    def expect(self, replicas_per_member: int) -> None:
+        """Assume that this member holds `replicas_per_member` replicas, until the next table arrives."""
+        self.replicas_per_member = replicas_per_member
         self.accounts.clear()
         if self.usage.limit is not None:
-            self.share = self.usage.limit / replica_count
+            self.share = self.usage.limit / replicas_per_member
             latest_writes = len(self._held) * self._value_bytes_max
             self.full_bytes = FULL_FACTOR * self.usage.limit + latest_writes
 
@@ -119,10 +119,10 @@ class MemoryBudget:
         for scope, is_count, limit in limits:
             account = self.accounts.get((scope, is_count))
             if account is None:
-                if _load(replica, scope, is_count=is_count) * self.replica_count <= limit:
+                if _load(replica, scope, is_count=is_count) * self.replicas_per_member <= limit:
                     continue
                 account = _Account(
-                    scope, limit / self.replica_count, placed(), partition, is_count=is_count
+                    scope, limit / self.replicas_per_member, placed(), partition, is_count=is_count
                 )
                 self.accounts[scope, is_count] = account
             for other in evicted:

@@ -1383,7 +1383,7 @@ async def five_with_more_than_one_holds(folder: Path, limit: str) -> list[Node]:
     await asyncio.gather(*(one.start() for one in workers))
 
     async def is_balanced() -> bool:
-        return all(one._services.replication.budget.replica_count == 8 for one in workers)
+        return all(one._services.replication.budget.replicas_per_member == 8 for one in workers)
 
     await eventually(is_balanced, within=15.0, what="balanced partitions")
     await workers[0].map("shop").set_many(dict.fromkeys(KEYS, bytes(8000)))

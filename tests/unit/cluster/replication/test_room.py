@@ -40,7 +40,7 @@ def test_the_share_is_that_of_the_member_with_the_most_copies(
 
         held = Counter(holder for row in table.rows for holder in row.holders)
         most = max(held.values(), default=1)
-        assert (most, LIMIT / most) == (room.replica_count, room.share)
+        assert (most, LIMIT / most) == (room.replicas_per_member, room.share)
 
 
 def test_without_a_limit_a_share_has_no_end() -> None:
