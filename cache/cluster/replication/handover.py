@@ -2,6 +2,8 @@
 
 In both cases only the coordinator knows the current owner. This member does not serve those partitions until
 the coordinator has responded.
+
+An owner also decides here when a backup may leave without a replacement, see `RetireBackup`.
 """
 
 from __future__ import annotations
@@ -13,8 +15,13 @@ from typing import Final
 
 from cache.asyncio_cleanup import time_limit
 from cache.cluster.partitions.table import Table
+from cache.cluster.replication.messages import RetireBackup
 from cache.cluster.replication.ownership import Ownership
 from cache.cluster.replication.service import ReplicationService
+from cache.cluster.transport.rpc import Peer
+from cache.cluster.wire.messages import Done
+from cache.cluster.wire.registry import Reply
+from cache.errors import RemoteProtocolError, UnavailableError
 
 DRAIN_TIMEOUT: Final = 1.0
 """Seconds beyond the round trip for pending writes to finish. After that, the handover is postponed."""
@@ -43,6 +50,7 @@ class Handover:
         self._replication = replication
         self._reclaiming = False
         replication.partitions.set_releaser(self.release)
+        replication.rpc.register(RetireBackup, self._on_retire_backup)
 
     async def release(self, partitions: Sequence[int]) -> list[int]:
         """Stop serving `partitions`; return those whose writes have all reached every replica.
@@ -106,6 +114,19 @@ class Handover:
         if ownership.frozen:
             ownership.frozen = False
             self._replication.refresh_serving(ownership.partition)
+
+    def _on_retire_backup(self, message: RetireBackup, peer: Peer) -> Reply:
+        """Let new writes wait for all holders, and agree once the earlier writes have reached them."""
+        replication = self._replication
+        if peer.member is None:
+            raise RemoteProtocolError("a client holds no backups, so it cannot retire one")
+        ownerships = [replication.owned.get(partition) for partition in message.partitions]
+        for ownership in filter(None, ownerships):
+            ownership.mark_retiring(peer.member)
+        is_overdue = any(map(replication.has_overdue_write, message.partitions))
+        if is_overdue or not all(one and one.can_spare_retiring for one in ownerships):
+            raise UnavailableError(f"{replication.member} still relies on the leaving backup")
+        return Done()
 
     def fenced(self) -> None:
         """Find the owner or obtain a later epoch, after a replica has rejected this member's epoch."""

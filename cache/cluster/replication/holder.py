@@ -36,7 +36,6 @@ from cache.cluster.replication.messages import (
     Replicated,
     ReplicatedEach,
     ReplicateEach,
-    RetireBackup,
     Versions,
 )
 from cache.cluster.replication.operations import Numbers, fitted
@@ -46,7 +45,7 @@ from cache.cluster.replication.service import ReplicationService
 from cache.cluster.replication.transit import expiring_keys, is_expiring
 from cache.cluster.transport.failures import exception_to_failure
 from cache.cluster.transport.rpc import Peer
-from cache.cluster.wire.messages import Done, Failure
+from cache.cluster.wire.messages import Failure
 from cache.cluster.wire.registry import Reply
 from cache.errors import (
     CacheError,
@@ -54,7 +53,6 @@ from cache.errors import (
     NotOwnerError,
     OverloadedError,
     RemoteProtocolError,
-    UnavailableError,
 )
 from cache.metrics import Metrics
 
@@ -86,7 +84,6 @@ class Holder:
         rpc.register(FetchBuckets, self._on_fetch_buckets)
         rpc.register(FetchVersions, self._on_fetch_versions)
         rpc.register(FetchEntries, self._on_fetch_entries)
-        rpc.register(RetireBackup, self._on_retire_backup)
 
     def _on_replicate(self, message: Replicate, peer: Peer) -> Reply:
         replication, partition, entries = self._replication, message.partition, message.entries
@@ -303,18 +300,6 @@ class Holder:
         chunk_bytes, now = self._replication.config.chunk_bytes, self._replication.clock.monotonic
         entries: list[EntryRecord] = next(chunks(replica, message.keys, chunk_bytes, now), [])
         return Entries(entries=entries, operations=self._operations(replica, entries))
-
-    def _on_retire_backup(self, message: RetireBackup, peer: Peer) -> Reply:
-        replication = self._replication
-        if peer.member is None:
-            raise RemoteProtocolError("a client holds no backups, so it cannot retire one")
-        ownerships = [replication.owned.get(partition) for partition in message.partitions]
-        for ownership in filter(None, ownerships):
-            ownership.retire(peer.member)
-        is_overdue = any(map(replication.has_overdue_write, message.partitions))
-        if is_overdue or not all(one and one.can_spare_retiring for one in ownerships):
-            raise UnavailableError(f"{replication.member} still relies on the leaving backup")
-        return Done()
 
     def _operations(
         self, replica: PartitionReplica, entries: list[EntryRecord]

@@ -480,7 +480,7 @@ class Ownership:
             for holder in [one for one in before if one not in self.holders]:
                 self.release(holder)
 
-    def retire(self, backup: MemberId) -> None:
+    def mark_retiring(self, backup: MemberId) -> None:
         """Let new writes wait for all holders until the table drops `backup`."""
         if backup in self.row.holders and backup not in self.retiring:
             self.retiring += (backup,)

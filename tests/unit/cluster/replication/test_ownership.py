@@ -77,7 +77,7 @@ async def test_no_backup_retires_while_a_removed_one_catches_up() -> None:
     """The leaving backup may not have the table yet that removed the other one."""
     ownership = owning(B, C)
     row = ownership.row
-    ownership.retire(B)
+    ownership.mark_retiring(B)
 
     ownership.update(Row(row.epoch, row.replicas[:2], (C,)))
     assert not ownership.can_spare_retiring
