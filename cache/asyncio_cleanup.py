@@ -1,6 +1,7 @@
 """Waits, timeouts and clean-up for tasks and futures whose callers may be cancelled.
 
 The library uses `time_limit` in place of `asyncio.timeout`. They are the same from Python 3.11.3 on.
+`swap_running` lets several event loops share one thread, under gevent and in simulations.
 """
 
 from __future__ import annotations

@@ -175,7 +175,7 @@ class Leaving:
         # Poll, because several unrelated events can end the wait.
         while clock.monotonic() < deadline:
             if not self._is_needed():
-                if await self._is_answered() and await self._is_spared(deadline):
+                if await self._is_answered() and await self._retire_backups(deadline):
                     return 0
             elif not self._has_successor():
                 # A process that is starting may take the data. Once starts are held, no other can appear.
@@ -196,22 +196,28 @@ class Leaving:
         now, owned = self._replication.clock.monotonic, self._replication.owned.values()
         late: set[int] = set()
         while self._replication.has_lower_quorum:
-            writes = [(one, write) for one in owned for write in one.pending if self._awaits(write)]
+            writes = [
+                (one, write) for one in owned for write in one.pending if self._is_awaited(write)
+            ]
             if not writes or now() >= deadline:
                 return len(late.union(one.partition for one, _ in writes))
             await asyncio.sleep(DRAIN_POLL_INTERVAL)
             late.update(one.partition for one, write in writes if now() >= write.deadline)
         return 0
 
-    def _awaits(self, write: Unconfirmed) -> bool:
-        """Return whether a holder may still confirm. Below the member quorum, no table drops a leaver."""
+    def _is_awaited(self, write: Unconfirmed) -> bool:
+        """Return whether `write` waits for a holder that has not left.
+
+        A holder that has left can stay in `waiting`, because no table removes it below the member quorum.
+        """
         holders = map(self._membership.member, write.waiting)
         return any(one is None or one.state is not MemberState.LEFT for one in holders)
 
-    async def _is_spared(self, deadline: float) -> bool:
-        """Return whether no acknowledged write needs this backup for its write quorum.
+    async def _retire_backups(self, deadline: float) -> bool:
+        """Ask the owners to stop relying on this member's backups; return whether all have agreed.
 
-        Otherwise a single crash after the leave could lose a write that slower backups still lack.
+        The owners' new writes then wait for all holders. Without the agreement, a single crash after the
+        leave could lose an acknowledged write that slower backups still lack.
         """
         backups = self._backups()
         timeout = max(ANSWER_TIMEOUT, deadline - self._replication.clock.monotonic())

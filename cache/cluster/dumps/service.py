@@ -865,6 +865,7 @@ class Dumps:
         if self._folder is not None:
             partitions.expects_dumps = True
             partitions.subscribe(lambda old, new: self._follow(new))
+            # `Repair` follows a table earlier, so `Ownership.skipped` is up to date for this subscriber.
             partitions.subscribe(self._note_leavers)
             self._follow(partitions.table)
 
