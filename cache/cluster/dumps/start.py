@@ -20,9 +20,9 @@ class Phase(enum.Enum):
     """The condition that a starting member waits for, or the result of its start."""
 
     LOADING = enum.auto()
-    """A member is loading dumps, or may be writing one."""
+    """A member is loading dumps or may be writing one, or a live member has not responded in this round."""
     AWAITING_MEMBER = enum.auto()
-    """A process that has not responded may hold entries."""
+    """A process that is not a member has locked a dump in this folder."""
     AWAITING_HOST = enum.auto()
     """The latest entries of some partitions may be on a host that has not started."""
     MERGING = enum.auto()
@@ -39,8 +39,8 @@ class Start:
     Args:
         known: the other data members at the time of the join.
         is_only_host: whether all members are siblings, which start in turn and so form a single cluster.
-        absent_deadline: the end of the wait for members and hosts that may never respond.
-        busy_deadline: the end of the wait for members that load or merge, and so will finish.
+        absent_deadline: the end of the wait for processes and hosts that may never join.
+        busy_deadline: the end of the wait for live members, which will finish or be declared dead.
     """
 
     def __init__(
@@ -125,7 +125,7 @@ class Start:
         rules = (
             (any(one.is_loading for one in members.values()), Phase.LOADING),
             (Stage.SERVING in stages, Phase.COMPLETE),
-            (is_silent, Phase.AWAITING_MEMBER),
+            (is_silent, Phase.LOADING),
             (Stage.MIGRATING in stages and not self.saw_dumping, Phase.COMPLETE),
             (not is_restart, Phase.AWAITING_MEMBER if is_folder_busy else Phase.COMPLETE),
             (len(recovered(members)) < self._partition_count, Phase.AWAITING_HOST),

@@ -190,6 +190,30 @@ def test_a_promoted_backup_waits_for_the_dump_of_a_replica_that_it_could_not_que
     run_cluster(scenario, size=0, partition_count=1, replica_count=3, write_quorum=2)
 
 
+def test_a_host_that_stalls_while_it_loads_is_awaited_beyond_join_timeout(tmp_path: Path) -> None:
+    """It misses a progress request, but it stays a member."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await add_hosts(cluster, tmp_path, 2)
+        await cluster.member(1).map("shop").incr("n")
+        for index in range(2):
+            await cluster.remove_member(index)
+        bring = Dumps._bring_one
+
+        async def stall_and_bring(dumps: Dumps, dump: Any) -> int:  # Any: a private class
+            if dump.path.parent.name == "1":
+                await cluster.sleep(0.5)
+                cluster.cut(1, 0)
+                await cluster.sleep(1.3)
+                cluster.heal()
+            return await bring(dumps, dump)
+
+        with patch.object(Dumps, "_bring_one", stall_and_bring):
+            assert [2, 3] == await count_at_starts(cluster, 0, 1)
+
+    run_cluster(scenario, size=0, partition_count=1, join_timeout=3.0)
+
+
 def test_a_host_without_peers_and_entries_that_outlasts_a_full_stop_waits_for_the_dumps(
     tmp_path: Path,
 ) -> None:

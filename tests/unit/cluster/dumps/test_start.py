@@ -61,8 +61,8 @@ def play(start: Start, members: str, now: float = 0.0, *, is_folder_busy: bool =
 
 
 ROUNDS: Final = {
-    Phase.LOADING: "loading, empty loading, empty serving loading",
-    Phase.AWAITING_MEMBER: "empty silent, all silent, empty migrating silent",
+    Phase.LOADING: "loading, empty loading, empty serving loading, empty silent, all silent,"
+    " empty migrating silent",
     Phase.AWAITING_HOST: "note, half empty, empty half, backup rest, handed, handed dumping, empty dumping,"
     " empty migrating dumping",
     Phase.MERGING: "all moving, all ahead",
@@ -80,13 +80,14 @@ def test_a_round_ends_in_the_first_phase_that_applies(members: str, phase: Phase
 
 @pytest.mark.parametrize("mine", ["empty", "note", "half", "all", "backup", "loading"])
 def test_every_round_of_three_members_is_safe_and_ends(mine: str) -> None:
-    """The order of the responses has no effect, and only work under way extends the wait."""
+    """The order of the responses has no effect, and only work that may be under way extends the wait."""
     for first, second in combinations_with_replacement([*MEMBERS, "silent"], 2):
         words, members = {mine, first, second}, f"{mine} {first} {second}"
         early, late, last = (play(begin(OTHER, THIRD), members, now) for now in (0, ABSENT, BUSY))
 
         assert "handed" in words or early is play(begin(OTHER, THIRD), f"{mine} {second} {first}")
-        assert ("loading" in words) == (early is Phase.LOADING)
+        may_load = "loading" in words or ("silent" in words and "serving" not in words)
+        assert may_load == (early is Phase.LOADING)
         assert late is (Phase.INCOMPLETE if early.name.startswith("AWAITING") else early)
         assert last is (early if early is Phase.COMPLETE else Phase.INCOMPLETE)
         if early is Phase.COMPLETE and "serving" not in words:
