@@ -76,6 +76,7 @@ def reset_stream(stream: asyncio.Transport) -> None:
     3. The cut heals. The old owner applies the request as the newest write, which wins the merge.
     """
     if not stream.is_closing() and (sock := stream.get_extra_info("socket")) is not None:
-        with suppress(OSError):
+        # uvloop closes the socket of a cancelled connect without marking the stream, and raises ValueError.
+        with suppress(OSError, ValueError):
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, NO_LINGER)
     stream.abort()

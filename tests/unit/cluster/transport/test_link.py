@@ -13,6 +13,7 @@ from cache.cluster.client.messages import Drain
 from cache.cluster.ids import Address
 from cache.cluster.maps.messages import Get, Value
 from cache.cluster.transport.handshake import Side
+from cache.cluster.transport.link import Link
 from cache.cluster.transport.messages import Hello
 from cache.cluster.transport.rpc import Peer
 from cache.cluster.transport.sockets import SocketTransport
@@ -105,6 +106,32 @@ async def test_next_call_after_a_refusal_tries_anew(endpoints: Endpoints) -> Non
     late.rpc.register(Get, _echo)
 
     assert await caller.rpc.call(address, GET, timeout=5) == Value(b"key")
+
+
+async def test_a_connect_that_times_out_as_it_completes_is_replaced(
+    endpoints: Endpoints, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A blocked event loop causes this. uvloop then closes the socket without notifying the link."""
+    server, client = await endpoints.member(), endpoints.client()
+    server.rpc.register(Get, _echo)
+    limits: list[asyncio.Timeout] = []
+    connection_made = Link.connection_made
+
+    def record_limit(seconds: float) -> asyncio.Timeout:
+        limits.append(asyncio.timeout(seconds))
+        return limits[-1]
+
+    def expire_and_connect(link: Link, stream: asyncio.BaseTransport) -> None:
+        limits[-1].reschedule(0)
+        connection_made(link, stream)
+
+    with monkeypatch.context() as patched:
+        patched.setattr("cache.cluster.transport.link.time_limit", record_limit)
+        patched.setattr(Link, "connection_made", expire_and_connect)
+        with pytest.raises(UnavailableError, match="handshake timed out"):
+            await client.rpc.call(server.address, GET, timeout=5)
+    assert limits[-1].expired()
+    assert await client.rpc.call(server.address, GET, timeout=5) == Value(b"key")
 
 
 async def test_bad_address_is_unavailable(endpoints: Endpoints) -> None:
