@@ -54,7 +54,7 @@ from cache.cluster.replication.transit import TRANSIT_MAX, is_expiring
 from cache.cluster.transport.rpc import Peer
 from cache.cluster.waiters import wait_for_event
 from cache.cluster.wire.registry import Reply
-from cache.errors import CacheError, UnavailableError
+from cache.errors import CacheError, NotOwnerError, UnavailableError
 from cache.metrics import Metrics
 
 logger = logging.getLogger(__name__)
@@ -237,11 +237,22 @@ class Repair:
     async def _compare(
         self, address: Address, batch: Sequence[Ownership], *, timeout: float = CALL_TIMEOUT
     ) -> list[_Unequal]:
-        """Return the partitions of `batch` whose replica at `address` differs from the local one."""
+        """Return the partitions of `batch` whose replica at `address` differs from the local one.
+
+        The replica may have accepted a later epoch from a side of a split that has vanished since. No write
+        may ever reveal that, so a rejection requests later epochs. The coordinator ignores the request if
+        this member's table is merely outdated.
+        """
         message = FetchDigests(
             partitions=[owned.partition for owned in batch], epochs=[owned.epoch for owned in batch]
         )
-        answer = await self._measure(address, message, timeout)
+        table = self._replication.partitions.table
+        try:
+            answer = await self._measure(address, message, timeout)
+        except NotOwnerError:
+            if self._replication.partitions.table is table:
+                await self._replication.partitions.report_fenced(message.partitions)
+            raise
         assert isinstance(answer, Digests)
         theirs = {partition: (count, digest) for partition, count, digest in answer.digests}
         found = [(owned, *theirs.get(owned.partition, (0, 0))) for owned in batch]

@@ -12,6 +12,7 @@ from cache.cluster.discovery.callback import PeersFunction
 from cache.cluster.maps.messages import Modification, Modify, Outcomes, Set, SetMany, Value
 from cache.cluster.membership.members import MemberState
 from cache.cluster.partitions.messages import PushTable
+from cache.cluster.partitions.table import TableVersion, epoch_of
 from cache.cluster.replication.entries import Entry
 from cache.cluster.replication.handover import THAW_TIMEOUT
 from cache.cluster.replication.messages import EntryRecord, FetchDigests, Offer, Replicate
@@ -666,6 +667,31 @@ async def test_an_owner_whose_epoch_is_refused_gets_a_later_one(cluster: TestClu
 
     assert epoch + 1 < node.partition_table().rows[partition].epoch
     assert [3, 3, 3] == [await member.map("users").get(KEY) for member in cluster.members]
+
+
+@pytest.mark.parametrize("fenced", ["the next backup", "the backup"])
+def test_an_owner_whose_comparison_is_refused_gets_a_later_epoch(fenced: str) -> None:
+    """No write reveals the epoch of the vanished side. A refused copy would hold up the backup's leave."""
+
+    async def scene(cluster: TestCluster) -> None:
+        partition, owner, backup = await _placed(cluster)
+        node = node_of(cluster, owner)
+        index = backup if fenced == "the backup" else 3 - owner - backup
+        epoch = epoch_of(TableVersion(node.partition_table().id.version + 5, node.id))
+        vanished = FetchDigests(partitions=[partition], epochs=[epoch])
+        handler = node_of(cluster, index)._rpc._handlers[FetchDigests]
+        await run_on(cluster, index, lambda: handler(vanished, Peer(node.id, None)))
+
+        async def is_renewed() -> bool:
+            return node.partition_table().rows[partition].epoch >= epoch
+
+        if index != backup:
+            assert (await cluster.remove_member(backup))["complete"]
+
+        await cluster.eventually(is_renewed, within=5.0, what="a later epoch")
+        assert 2 == len(await cluster.copies("users", KEY))
+
+    run_cluster(scene, size=3, partition_count=1, anti_entropy_interval=0.2)
 
 
 @cluster_test("simulated", size=2, partition_count=32)
