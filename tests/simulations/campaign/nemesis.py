@@ -198,9 +198,10 @@ class Nemesis:
             return False
         if len(self._paused) + 1 >= len(self.cluster.members):
             return False
+        is_last_holder = index not in self._paused and await self._has_the_only_replica(index)
         self._paused[index] = self._paused.get(index, 0) + 1
         # As many members stall as hold each write, so all replicas of a key may be declared dead.
-        dividing = len(self._paused) >= self._holders()
+        dividing = is_last_holder or len(self._paused) >= self._holders()
         if dividing:
             self._begin_division()
         began_at = self.cluster.now()
@@ -214,6 +215,13 @@ class Nemesis:
             return True
         await self._unpause(index)
         return True
+
+    async def _has_the_only_replica(self, index: int) -> bool:
+        """Return whether this member has the last replica of a partition, as it may right after a kill."""
+        member = self.cluster.member(index)
+        rows = (await member.inspect("table"))["rows"]
+        running = {one.id for one in self.cluster.members}
+        return any(running.intersection(replicas) == {member.id} for _, replicas, _ in rows)
 
     async def _unpause(self, index: int) -> None:
         if not self._paused[index]:
