@@ -411,8 +411,7 @@ class Sender:
             ownership.pending.pop(pending, None)
             why = f": {error}" if isinstance(error, UNSENDABLE) else " in time"
             pending.fail(IndeterminateError(f"the replica on {holder} did not confirm{why}"))
-            self._replication.needs_repair[ownership.partition] = self._clock.monotonic()
-            self._replication.on_repair_needed()
+            self._replication.request_repair(ownership.partition)
             return
         if not isinstance(error, (OverloadedError, ReroutedError)):
             self._report_unreachable(holder)

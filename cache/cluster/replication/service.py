@@ -278,6 +278,11 @@ class ReplicationService:
                 "(limits.pending_writes_max)"
             )
 
+    def request_repair(self, partition: int) -> None:
+        """Compare the replicas of an owned partition soon, because some may lack a write."""
+        self.needs_repair[partition] = self.clock.monotonic()
+        self.on_repair_needed()
+
     def has_overdue_write(self, partition: int) -> bool:
         """Return whether a backup may lack an acknowledged write that is no longer pending."""
         return self.has_lower_quorum and partition in self.needs_repair
@@ -346,6 +351,8 @@ class ReplicationService:
                 if ownership is None:
                     self._take_over(partition, old, new)
                 elif row != ownership.row or ownership.frozen:
+                    if row.epoch != ownership.epoch:  # A backup may have rejected writes.
+                        self.request_repair(partition)
                     ownership.update(row)
             elif ownership is not None:
                 del self.owned[partition]

@@ -669,6 +669,26 @@ async def test_an_owner_whose_epoch_is_refused_gets_a_later_one(cluster: TestClu
     assert [3, 3, 3] == [await member.map("users").get(KEY) for member in cluster.members]
 
 
+def test_a_backup_that_rejects_an_acknowledged_write_gets_it_with_the_later_epoch() -> None:
+    """The quorum is met before the rejection arrives, and no periodic comparison is due."""
+
+    async def scene(cluster: TestCluster) -> None:
+        partition, owner, late = await _placed(cluster)
+        node = node_of(cluster, owner)
+        epoch = node.partition_table().rows[partition].epoch
+        vanished = FetchDigests(partitions=[partition], epochs=[epoch + 1])
+        handler = node_of(cluster, late)._rpc._handlers[FetchDigests]
+        await run_on(cluster, late, lambda: handler(vanished, Peer(node.id, None)))
+        cluster.link(late, owner, latency=0.05)
+
+        await cluster.member(owner).map("users").set("bob", 3)
+
+        await cluster.eventually(lambda: cluster.member(late).holds("users", "bob"), within=5.0)
+
+    settings = {"replica_count": 3, "write_quorum": 2, "anti_entropy_interval": 600.0}
+    run_cluster(scene, size=3, partition_count=1, **settings)
+
+
 @pytest.mark.parametrize("fenced", ["the next backup", "the backup"])
 def test_an_owner_whose_comparison_is_refused_gets_a_later_epoch(fenced: str) -> None:
     """No write reveals the epoch of the vanished side. A refused copy would hold up the backup's leave."""

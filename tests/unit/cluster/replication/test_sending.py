@@ -52,7 +52,7 @@ class Scene:
         self.calls: list[tuple[Any, asyncio.Future[Reply]]] = []  # Any: a request
         self.address: Address | None = ADDRESS
         self.struck: list[MemberId] = []
-        self.late, self.doubtful = DelayedTtls(), dict[int, float]()
+        self.late, self.doubtful = DelayedTtls(), dict[int, None]()
         self.owned: dict[int, Ownership] = {}
         for partition in range(partitions):
             replica = PartitionReplica(tombstone_lifetime=60.0)
@@ -66,8 +66,7 @@ class Scene:
             owned=self.owned,
             delayed_ttls=self.late,
             round_trips=RoundTrips(),
-            needs_repair=self.doubtful,
-            on_repair_needed=lambda: None,
+            request_repair=self.doubtful.setdefault,
             callers=Callers(),
             origin=1,
             hlc=hlc,
