@@ -685,8 +685,14 @@ def test_a_backup_that_rejects_an_acknowledged_write_gets_it_with_the_later_epoc
 
         await cluster.eventually(lambda: cluster.member(late).holds("users", "bob"), within=5.0)
 
-    settings = {"replica_count": 3, "write_quorum": 2, "anti_entropy_interval": 600.0}
-    run_cluster(scene, size=3, partition_count=1, **settings)
+    run_cluster(
+        scene,
+        size=3,
+        partition_count=1,
+        replica_count=3,
+        write_quorum=2,
+        anti_entropy_interval=600.0,
+    )
 
 
 @pytest.mark.parametrize("fenced", ["the next backup", "the backup"])
