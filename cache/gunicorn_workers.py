@@ -1,0 +1,130 @@
+"""Lets a member leave gracefully before gunicorn ends its worker.
+
+gunicorn kills a worker that stays busy or has missed SIGTERM, and it ends a dirty worker with `os._exit`.
+The other workers have handed their entries to that worker by then, so all would be lost.
+"""
+
+from __future__ import annotations
+
+import faulthandler
+import functools
+import os
+import signal
+import sys
+import threading
+import time
+import traceback
+from collections.abc import Hashable
+from typing import Any, Final, NoReturn, Protocol
+
+from cache.threads import wait_readable
+
+CHECK_INTERVAL: Final = 0.25
+"""Seconds between checks whether a worker of gunicorn has been told to stop."""
+
+
+class Leave(Hashable, Protocol):
+    """The function that closes the apps and caches of this process."""
+
+    def __call__(self, task_timeout: float | None = None) -> None:
+        """See `LoopThread.exit`."""
+
+
+def call_before_kill(leave: Leave) -> bool:
+    """Call `leave` before gunicorn ends this process; return False if gunicorn does not handle its stop."""
+    # The application may have replaced gunicorn's handler for SIGTERM.
+    aborter = signal.getsignal(signal.SIGABRT)
+    worker: Any = getattr(aborter, "__self__", None)  # Any: an object of gunicorn
+    if callable(signal.getsignal(signal.SIGTERM)) and hasattr(worker, "max_requests"):
+        _leave_before_kill(leave, worker, pid=os.getpid(), timeout=worker.cfg.graceful_timeout)
+        return True
+    if hasattr(worker, "app_paths") and worker.pid == os.getpid():  # a dirty worker
+        timeout = min(worker.cfg.graceful_timeout, worker.cfg.dirty_graceful_timeout)
+        _leave_before_kill(leave, worker, pid=os.getpid(), timeout=timeout)
+        _leave_before_os_exit(leave, pid=os.getpid())
+        return True
+    return False
+
+
+def repeat_missed_sigterm() -> None:
+    """Deliver a SIGTERM that this worker of gunicorn has missed during its start.
+
+    The worker would otherwise take the entries, and keep them until its kill. There are two causes:
+
+    * The handler that it inherited from its master only queues the signal.
+    * uvloop holds back a signal that came before the loop ran, until the next signal arrives.
+    """
+    arbiter, worker = _find_gunicorn()
+    if worker is None:
+        return
+    queued = getattr(arbiter, "SIG_QUEUE", [])
+    if not isinstance(queued, list):  # Older versions use a list.
+        queued = [queued.get_nowait() for _ in range(queued.qsize())]
+    if signal.SIGTERM in queued:
+        queued.clear()
+        os.kill(os.getpid(), signal.SIGTERM)
+    # Only the `asgi` worker has this handler, which does nothing.
+    if hasattr(worker, "handle_winch_signal") and worker.loop and not worker.loop.is_closed():
+        worker.loop.call_soon_threadsafe(os.kill, os.getpid(), signal.SIGWINCH)
+
+
+def _find_gunicorn() -> tuple[Any, Any]:  # Any: objects of gunicorn
+    """Return this process's copy of gunicorn's master and its worker, or None for both.
+
+    Only a frame on the main thread's stack refers to them.
+    """
+    if "gunicorn.arbiter" in sys.modules:
+        for top in sys._current_frames().values():
+            for frame, _ in traceback.walk_stack(top):
+                if frame.f_code.co_qualname == "Arbiter.spawn_worker":
+                    worker = frame.f_locals.get("worker")
+                    if getattr(worker, "pid", None) == os.getpid():
+                        return frame.f_locals["self"], worker
+    return None, None
+
+
+@functools.cache  # Runs once for each process, however many caches start in it.
+def _leave_before_kill(
+    leave: Leave, worker: Any, *, pid: int, timeout: float
+) -> None:  # Any: as above
+    """Call `leave` if this worker of gunicorn, or its forked child, still runs `timeout / 2` after SIGTERM.
+
+    One open connection keeps a worker until gunicorn kills it. The other workers have handed their entries to
+    it by then. A handler in Python would not run while the worker waits for a socket, so `faulthandler`
+    sets one in C. That writes a traceback to a pipe, and then calls gunicorn's. The pipe misses a signal
+    that came earlier, or that went to a later handler of the application. Only `worker.alive` shows those.
+    """
+
+    def wait_and_leave() -> None:
+        while not wait_readable(stopped, timeout=CHECK_INTERVAL):
+            # A worker that has served `max_requests` also clears `alive`, but no graceful timeout follows.
+            is_used_up = hasattr(worker, "max_requests") and worker.nr >= worker.max_requests
+            # A child may have inherited `alive` from an old worker, and may outlive that reload.
+            if not worker.alive and not is_used_up and worker.pid == pid:
+                break
+        time.sleep(timeout / 2)
+        leave(task_timeout=timeout / 4)  # The member gets the last quarter.
+
+    stopped, stop = os.pipe()
+    os.set_blocking(stop, False)
+    faulthandler.register(signal.SIGTERM, stop, all_threads=False, chain=True)
+    os.register_at_fork(after_in_child=lambda: faulthandler.unregister(signal.SIGTERM))
+    threading.Thread(target=wait_and_leave, name="cache.exit", daemon=True).start()
+
+
+@functools.cache  # Runs once for each process.
+def _leave_before_os_exit(leave: Leave, *, pid: int) -> None:
+    """Call `leave` before `os._exit`, with which gunicorn ends a dirty worker.
+
+    gunicorn has no hook that runs in that process at its end, or after a failed start.
+    """
+    exit_at_once = os._exit
+
+    def leave_and_exit(status: int) -> NoReturn:
+        try:
+            if os.getpid() == pid:
+                leave()
+        finally:
+            exit_at_once(status)
+
+    os._exit = leave_and_exit
