@@ -112,9 +112,9 @@ class Leaving:
         remaining = 0 if is_safe else self._remaining_with_data()
         queued = 0 if is_safe else self._behind.waiting()
         voting = len(self._consensus.voting(with_state=True))
-        await self._consensus.close_sessions(FAREWELL_TIMEOUT)
-        # Successors now accept writes without notifying this member, whose table stays as it is.
+        # No dump would have a later write. Successors also accept writes without notifying this member.
         self._replication.retire()
+        await self._consensus.close_sessions(FAREWELL_TIMEOUT)
         remaining = max(remaining, relied_on, await self._until_replicated(deadline))
         if (remaining or queued) and not is_last:
             logger.warning(

@@ -11,7 +11,7 @@ from cache.cluster.membership.swim import SECOND_EXCHANGE_DELAY
 from cache.cluster.partitions.service import RELEASE_BATCH
 from cache.cluster.partitions.table import Table
 from cache.cluster.replication.handover import THAW_TIMEOUT
-from cache.errors import CacheError
+from cache.errors import CacheError, NotOwnerError
 from cache.testing import TestCluster, cluster_test, run_cluster
 from tests.integration.inside import node_of, run_on
 
@@ -119,6 +119,26 @@ def test_copies_outlive_a_member_that_takes_everything_and_hangs(tmp_path: Path,
 
     settings = ConsistentConfig(votes=False)  # As workers have: no vote keeps them here.
     run_cluster(scenario, size=size, replica_count=2, dump_dir=str(tmp_path), consistent=settings)
+
+
+@pytest.mark.sim
+def test_an_empty_member_accepts_no_write_after_it_has_skipped_its_dump(tmp_path: Path) -> None:
+    """It still closes its consensus sessions then, which can take a second."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        node = node_of(cluster, 0)
+
+        async def write(timeout: float) -> None:
+            with pytest.raises(NotOwnerError):
+                await node.map("users").set("late", 1)
+
+        with patch.object(node._services.consensus, "close_sessions", side_effect=write) as closing:
+            receipt = await cluster.remove_member(0)
+
+        closing.assert_awaited_once()
+        assert (True, 0) == (receipt["complete"], receipt["dumped"])
+
+    run_cluster(scenario, size=1, partition_count=4, dump_dir=str(tmp_path))
 
 
 @pytest.mark.slow
