@@ -84,6 +84,8 @@ class Leaving:
         self._through = map_owner.through
         self._consensus = consensus
         self._dumps = dumps
+        self._has_silent_successors = False
+        """Whether the leave timed out while it waited for a response, so that no other replica counts."""
 
     async def hand_over(self) -> DrainReceipt:
         """Migrate all replicas within `config.leave_timeout`, then leave the cluster."""
@@ -172,10 +174,12 @@ class Leaving:
         """
         clock = self._replication.clock
         starter_deadline = min(deadline, clock.monotonic() + STARTER_TIMEOUT)
+        is_answered = True
         # Poll, because several unrelated events can end the wait.
         while clock.monotonic() < deadline:
             if not self._is_needed():
-                if await self._is_answered() and await self._retire_backups(deadline):
+                is_answered = await self._is_answered()
+                if is_answered and await self._retire_backups(deadline):
                     return 0
             elif not self._has_successor():
                 # A process that is starting may take the data. Once starts are held, no other can appear.
@@ -183,6 +187,7 @@ class Leaving:
                 if is_held or clock.monotonic() >= starter_deadline:
                     return 0
             await asyncio.sleep(DRAIN_POLL_INTERVAL)
+        self._has_silent_successors = not is_answered
         return sum(map(len, self._backups().values()))
 
     async def _until_replicated(self, deadline: float) -> int:
@@ -284,7 +289,8 @@ class Leaving:
 
     def _listed(self) -> list[int]:
         """Return the partitions held here that lack an owner or replicas among the staying members."""
-        table, staying = self._replication.partitions.table, self._staying()
+        table = self._replication.partitions.table
+        staying = {} if self._has_silent_successors else self._staying()
         wanted = min(self._replication.config.replica_count, len(staying))
         return [
             partition

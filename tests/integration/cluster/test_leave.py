@@ -87,9 +87,13 @@ async def test_the_coordinator_can_leave(cluster: TestCluster) -> None:
 
 
 @pytest.mark.sim
-@pytest.mark.parametrize("size", [2, 3])
-def test_copies_outlive_a_member_that_takes_everything_and_hangs(tmp_path: Path, size: int) -> None:
-    """All others leave. They notice that the last one died with what it took, and write dumps."""
+@pytest.mark.parametrize(
+    ("size", "leave_timeout", "is_complete"), [(2, 20.0, True), (3, 20.0, True), (2, 0.5, False)]
+)
+def test_copies_outlive_a_member_that_takes_everything_and_hangs(
+    tmp_path: Path, size: int, leave_timeout: float, is_complete: bool
+) -> None:
+    """All others leave. They write dumps when the last one counts as dead, or at their timeout."""
     last = size - 1
 
     async def scenario(cluster: TestCluster) -> None:
@@ -113,12 +117,19 @@ def test_copies_outlive_a_member_that_takes_everything_and_hangs(tmp_path: Path,
         successor = await cluster.restart(last)
 
         for receipt in (task.result() for task in leaving):
-            assert receipt["complete"]
             assert receipt["dumped"]
+            assert is_complete == receipt["complete"]
         assert KEYS == await successor.map("users").get_many(list(KEYS))
 
     settings = ConsistentConfig(votes=False)  # As workers have: no vote keeps them here.
-    run_cluster(scenario, size=size, replica_count=2, dump_dir=str(tmp_path), consistent=settings)
+    run_cluster(
+        scenario,
+        size=size,
+        replica_count=2,
+        leave_timeout=leave_timeout,
+        dump_dir=str(tmp_path),
+        consistent=settings,
+    )
 
 
 @pytest.mark.sim
