@@ -114,7 +114,7 @@ class Leaving:
         remaining = 0 if is_safe else self._remaining_with_data()
         queued = 0 if is_safe else self._behind.waiting()
         voting = len(self._consensus.voting(with_state=True))
-        # No dump would have a later write. Successors also accept writes without notifying this member.
+        # Stop serving: no dump would keep a later write, and successors write without telling this member.
         self._replication.retire()
         await self._consensus.close_sessions(FAREWELL_TIMEOUT)
         remaining = max(remaining, relied_on, await self._until_replicated(deadline))

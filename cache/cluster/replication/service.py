@@ -107,7 +107,7 @@ class ReplicationService:
         """Writes that wait for other replicas. `Commits` maintains them."""
         self.unconfirmed_count = 0  # Counts every write of a batch.
         self.needs_repair: dict[int, float] = {}
-        """When each partition last gave up a write that some replicas may lack. `Repair` compares it soon."""
+        """The instant of the last `request_repair` for each partition that `Repair` has yet to compare."""
         self.on_repair_needed: Callable[[], None] = lambda: None
         self.on_serving: ServingHook | None = None
         self._table_hooks: list[Callable[[Table, Table], None]] = []
