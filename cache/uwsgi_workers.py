@@ -8,13 +8,17 @@ from __future__ import annotations
 
 import faulthandler
 import functools
+import math
 import os
 import re
 import signal
+import struct
 import sys
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
 from types import ModuleType
 from typing import Any, Final
 
@@ -31,8 +35,14 @@ DEFAULT_MERCY: Final = 60
 CHECK_INTERVAL: Final = 0.01
 """Seconds between checks whether the worker has imported the application, or has finished a timer's job."""
 
-DEFAULT_LIFETIME_MIN: Final = 10
-"""Seconds before which uWSGI recycles no worker, without `min-worker-lifetime`."""
+WORKER_HEAD: Final = struct.Struct("2iQl")
+"""The first fields of `struct uwsgi_worker`: `id`, `pid`, `status` and `last_spawn`."""
+
+KILL_TIME_OFFSET: Final = struct.calcsize(WORKER_HEAD.format + "4Q2lQi3Q3iPQiQ3iBl")
+"""The position of `no_mercy_at` in that structure, in all versions 2.0."""
+
+WORKER_BYTES_MAX: Final = 1024
+"""An upper bound for the size of that structure."""
 
 RECYCLING_CHECK_INTERVAL: Final = 0.5
 """Seconds between checks whether a worker with threads has reached a limit such as `max-requests`."""
@@ -101,16 +111,27 @@ def _number(uwsgi: ModuleType, option: str, default: int = 0) -> int:
     return int(digits[0]) if digits else default
 
 
-def _recycling_limits(uwsgi: ModuleType) -> dict[str, int]:
-    """Return the figures of `uwsgi.workers()` at which uWSGI replaces this worker."""
-    limits = {
-        "delta_requests": _number(uwsgi, "max-requests"),
-        "rss": _number(uwsgi, "reload-on-rss") * 2**20,
-        "vsz": _number(uwsgi, "reload-on-as") * 2**20,
-    }
-    if limits["delta_requests"]:
-        limits["delta_requests"] += (uwsgi.worker_id() - 1) * _number(uwsgi, "max-requests-delta")
-    return {name: limit for name, limit in limits.items() if limit}
+def _find_kill_time(uwsgi: ModuleType) -> int | None:
+    """Return the address of the time at which the master kills this worker, or None if it is unknown.
+
+    uWSGI has no function for that time. It keeps a record of each worker in anonymous shared memory. This
+    function recognises the record by the figures that `uwsgi.workers()` reports. It needs Linux.
+    """
+    import ctypes  # noqa: PLC0415  # Only workers of uWSGI need it.
+
+    if not (uwsgi.masterpid() and uwsgi.worker_id() and uwsgi.version_info[:2] == (2, 0)):
+        return None
+    own = uwsgi.workers()[uwsgi.worker_id() - 1]
+    head = WORKER_HEAD.pack(own["id"], own["pid"], 0, own["last_spawn"])
+    with suppress(OSError):
+        maps = Path("/proc/self/maps").read_bytes()
+        # uWSGI's mappings are the oldest, so they come last. The application may unmap its own at any time.
+        for bounds in reversed(re.findall(rb"^(\w+)-(\w+) rw-s .* /dev/zero", maps, re.MULTILINE)):
+            start, end = (int(bound, 16) for bound in bounds)
+            size = min(end - start, (uwsgi.numproc + 1) * WORKER_BYTES_MAX)
+            if (position := ctypes.string_at(start, size).find(head)) >= 0:
+                return start + position + KILL_TIME_OFFSET
+    return None
 
 
 class _WorkerStop:
@@ -142,6 +163,11 @@ class _WorkerStop:
         )
         self._exit_at_once = ctypes.cast(library.end_me, address).value
         self._exit_after_requests = ctypes.cast(library.gracefully_kill, address).value
+        self._mercy = _number(uwsgi, "worker-reload-mercy", DEFAULT_MERCY)
+        self._now = ctypes.PYFUNCTYPE(ctypes.c_long)(("uwsgi_now", library))
+        found = _find_kill_time(uwsgi)
+        self._kill_time = ctypes.c_long.from_address(found) if found else ctypes.c_long()
+        """The second of uWSGI's clock after which the master kills this worker, or 0."""
         (self._reloaded, reload), (self._stopped, stop) = os.pipe(), os.pipe()
         self._pipes = dict.fromkeys([signal.SIGINT, signal.SIGQUIT, signal.SIGTERM], stop)
         self._pipes[signal.SIGHUP] = reload
@@ -175,6 +201,10 @@ class _WorkerStop:
     def _figures(self) -> dict[str, Any]:  # Any: numbers and bytes of uWSGI
         return dict(self._uwsgi.workers()[self._uwsgi.worker_id() - 1])
 
+    def _seconds_to_kill(self) -> float:
+        """Return the time until the master kills this worker. It is infinite until a stop has begun."""
+        return self._kill_time.value - self._now() if self._kill_time.value else math.inf
+
     def _catch_signals(self) -> None:
         for number, pipe in self._pipes.items():
             os.set_blocking(pipe, False)
@@ -191,14 +221,15 @@ class _WorkerStop:
         """Wait for a signal, and let uWSGI end the worker. Leave from this thread if it stays busy."""
         if not was_serving:
             while not self._is_serving():
-                if wait_readable(self._stopped, timeout=CHECK_INTERVAL):
+                is_stopped = wait_readable(self._stopped, timeout=CHECK_INTERVAL)
+                if is_stopped or self._seconds_to_kill() <= self._mercy / 2:
                     self._leave_and_exit()
             self._catch_signals()  # uWSGI has replaced the handlers after the import.
         self._wait_for_stop()
         if self._uwsgi.mule_id():  # uWSGI's handler would exit amid its script, which can deadlock.
             self._leave_and_exit()
         # The other workers hand their entries to a busy one, so its kill would lose them all.
-        deadline = time.monotonic() + _number(self._uwsgi, "worker-reload-mercy", DEFAULT_MERCY) / 2
+        deadline = time.monotonic() + min(self._seconds_to_kill(), self._mercy) - self._mercy / 2
         if not threading._SHUTTING_DOWN:  # type: ignore[attr-defined]  # It is private.
             self._stop_after_requests(deadline)
         if wait_readable(self._stopped, timeout=max(0, deadline - time.monotonic())):
@@ -207,25 +238,15 @@ class _WorkerStop:
             self._leave_and_exit()
 
     def _wait_for_stop(self) -> None:
-        """Wait for a signal, or until uWSGI recycles this worker.
+        """Wait for a signal, or until the master has set a time for the kill.
 
-        uWSGI recycles a worker at the end of a request that exceeds a limit. It sends no signal, and its
-        master kills the worker if another thread stays busy. This method therefore repeats uWSGI's check.
+        That time shows two stops that no signal reports. A reload may have begun before the cache was opened.
+        uWSGI also recycles a worker at the end of a request that exceeds a limit, and the master kills that
+        worker if another thread stays busy.
         """
-        uwsgi = self._uwsgi
-        limits = _recycling_limits(uwsgi)
-        if not (limits and uwsgi.cores > 1 and uwsgi.masterpid() and uwsgi.worker_id()):
-            wait_readable(self._reloaded, self._stopped)
-            return
-        lifetime_min = _number(uwsgi, "min-worker-lifetime", DEFAULT_LIFETIME_MIN)
-        early_requests = None
-        while not wait_readable(self._reloaded, self._stopped, timeout=RECYCLING_CHECK_INTERVAL):
-            figures = self._figures()
-            if time.time() - figures["last_spawn"] < lifetime_min:
-                early_requests = figures["requests"]
-            elif figures["requests"] != early_requests and any(
-                figures[name] >= limit for name, limit in limits.items()
-            ):
+        interval = RECYCLING_CHECK_INTERVAL if self._uwsgi.cores > 1 else None
+        while self._seconds_to_kill() == math.inf:
+            if wait_readable(self._reloaded, self._stopped, timeout=interval):
                 return
 
     def _stop_after_requests(self, deadline: float) -> None:

@@ -42,6 +42,14 @@ def hold():
         time.sleep(0.02)
     return shop.incr("n")
 
+def open_late():
+    global shop
+    pathlib.Path(f"held-{{os.getpid()}}").touch()
+    while not os.path.exists("signalled"):
+        time.sleep(0.02)
+    shop = cache.SyncCache.open({URL!r}, directory=os.path.abspath("members"))
+    return hold()
+
 def stop_a_child():
     child = multiprocessing.get_context("fork").Process(target=hold_child)
     child.start()
@@ -83,12 +91,13 @@ def submit():
     time.sleep(90)
 
 if os.environ["AT_IMPORT"]:
-    {{"start": shop.start, "hold": hold}}[os.environ["AT_IMPORT"]]()
+    {{"start": lambda: shop.start(), "hold": hold, "late": open_late}}[os.environ["AT_IMPORT"]]()
 
 def application(request, start_response):
     actions = {{"/hold": hold, "/incr": lambda: shop.incr("n"), "/fork": stop_a_child}}
     actions["/block"] = block
     actions["/job"] = job
+    actions["/late"] = open_late
     actions["/submit"] = submit
     answer = actions[request["PATH_INFO"]]()
     start_response("200 OK", [])
@@ -145,6 +154,16 @@ class Server:
 
         await asyncio.wait_for(self.process.wait(), 50)
         return await asyncio.to_thread(read)
+
+
+async def until_in_state(pid: int, state: str) -> None:
+    """Wait until a process sleeps ("S"), or has ended and waits for its parent ("Z")."""
+    stat = Path(f"/proc/{pid}/stat")
+
+    async def is_in_state() -> bool:
+        return (await asyncio.to_thread(stat.read_text)).rpartition(")")[2].split()[0] == state
+
+    await eventually(is_in_state, within=50, what=f"process {pid} in state {state}")
 
 
 @asynccontextmanager
@@ -281,6 +300,35 @@ async def test_a_member_leaves_before_the_mercy_of_a_reload_ends(path: str, fold
         await request
 
         assert await server.get("/incr") == 2
+
+
+@pytest.mark.parametrize(
+    ("options", "at_import"),
+    [("", ""), ("--threads 2", ""), ("--lazy-apps", "late")],
+    ids=["request", "request with threads", "import"],
+)
+async def test_a_cache_that_opens_after_a_reload_has_begun_leaves_before_the_kill(
+    options: str, at_import: str, folder: Path
+) -> None:
+    """Django opens its backend at the first call. The paused master kills no worker."""
+    with SyncCache.open(URL, directory=str(folder / "members"), blocking="allow") as shop:
+        shop.set("apple", 3)
+    (folder / "no member").touch()
+    options = f"--master --worker-reload-mercy 4 {options}"
+    async with serving(folder, options, at_import=at_import) as server:
+        request = asyncio.create_task(server.get("/late"))
+        await server.until_held(1)
+        server.process.send_signal(signal.SIGHUP)
+        await server.until_logged("...gracefully killing workers...")
+        await until_in_state(server.process.pid, "S")  # It has signalled the worker.
+        server.process.send_signal(signal.SIGSTOP)
+
+        (folder / "signalled").touch()
+        await until_in_state(server.held_workers()[0], "Z")
+        request.cancel()
+
+    with SyncCache.open(URL, directory=str(folder / "members"), blocking="allow") as shop:
+        assert shop.get("apple") == 3
 
 
 @pytest.mark.parametrize("limit", ["max-requests", "reload-on-rss", "reload-on-as"])
