@@ -24,8 +24,9 @@ from weakref import WeakSet
 
 from cache.asyncio_cleanup import time_limit
 from cache.errors import ClosedError, ConfigError, IndeterminateError, WrongLoopError
-from cache.exits import call_at_child_exit, call_before_pools_stop, is_child_exiting
+from cache.exits import call_at_child_exit, call_before_pools_stop, is_child_exiting, is_pool_child
 from cache.forks import watch
+from cache.pool_children import call_after_parent, wait_for_children
 from cache.threads import late_lock, running_loop, thread_library
 from cache.uwsgi_workers import check_thread_can_run, running_uwsgi
 
@@ -113,6 +114,24 @@ class LoopThread:
             assert self._loop is not None, "the thread said that it was ready"
             return self._loop
 
+    def loop_for_member(self) -> asyncio.AbstractEventLoop:
+        """Like `loop`, for a member that is about to start.
+
+        Raises:
+            ClosedError: nothing would close the member. It would load the dump and never write a new one.
+        """
+        if not self._is_too_late():
+            if is_pool_child():
+                call_after_parent(self.exit_early)
+            loop = self.loop()
+            if not self._is_too_late():  # An exit that begins from now on finds the loop.
+                return loop
+        raise ClosedError(
+            "this process is exiting, or the parent of its pool is, and the member has left. End requests"
+            " within half of the server's graceful timeout, join threads that use the cache, and register"
+            " exit handlers after opening it"
+        )
+
     def _run(self, opening: AbstractContextManager[asyncio.Runner], ready: threading.Event) -> None:
         stopped = self._stopped
         try:
@@ -187,12 +206,18 @@ class LoopThread:
                 "package"
             )
 
-    def is_too_late(self) -> bool:
+    def _is_too_late(self) -> bool:
         """Return whether nothing would close a cache that starts now."""
         return self.has_exited or (is_child_exiting() and not self.is_ending)
 
-    def exit(self, task_timeout: float | None = None) -> None:
-        """Stop because the process ends. Nothing would close a cache that starts after this.
+    def exit(self) -> None:
+        """Stop because the process ends. Nothing would close a cache that starts after this."""
+        self._finish_work()
+        self.has_exited = True
+        self.stop()
+
+    def exit_early(self, task_timeout: float | None = None) -> None:
+        """Like `exit`, while the application still runs. The members in its process pools leave, too.
 
         Args:
             task_timeout: the longest wait for running tasks, if a kill would otherwise precede the dump.
@@ -201,9 +226,10 @@ class LoopThread:
             with contextlib.suppress(RuntimeError):  # The loop was closed already.
                 for worker in list(self._workers):
                     loop.call_soon_threadsafe(loop.call_later, task_timeout, worker._hurry)
-        self._finish_work()
-        self.has_exited = True
-        self.stop()
+        try:
+            self.exit()
+        finally:
+            wait_for_children(EXIT_TIMEOUT + STOP_MARGIN)
 
     def stop(self) -> None:
         """Close the adopted caches and stop the thread. A later call of `loop` starts a new one."""

@@ -318,7 +318,7 @@ class LoopEngine:
             self._leave_at_sigterm()
 
     def _leave_at_sigterm(self) -> bool:
-        return not self._is_member or call_at_sigterm(loop_thread().exit)
+        return not self._is_member or call_at_sigterm(loop_thread().exit_early)
 
     def _in_child(self) -> None:
         self._given_loop = None  # That loop belongs to the parent.
@@ -332,22 +332,16 @@ class LoopEngine:
             if loop is not None and not loop.is_closed():
                 return loop
         thread = loop_thread()
-        if self._is_member and thread.is_too_late():
-            # The member would load the dump, remove it, and never write a new one.
-            raise ClosedError(
-                "this process is exiting, and its member has left. End requests within half of the server's"
-                " graceful timeout, join threads that use the cache, and register exit handlers after"
-                " opening it"
-            )
         has_stores = self._connected is not None and self._connected._has_stores
         (thread.adopt_storing if has_stores else thread.adopt)(self.root)
+        loop = thread.loop_for_member() if self._is_member else thread.loop()
         if not self._leave_at_sigterm() and not self._has_warned:
             self._has_warned = True
             logger.warning(
                 "cache.no_sigterm_handler: SIGTERM will end this member like a crash; open the cache in the"
                 " main thread, for example in wsgi.py"
             )
-        return thread.loop()
+        return loop
 
     def _check_may_wait(self, loop: asyncio.AbstractEventLoop) -> None:
         running, connected = running_loop(), self._connected

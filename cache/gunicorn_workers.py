@@ -27,7 +27,7 @@ class Leave(Hashable, Protocol):
     """The function that closes the apps and caches of this process."""
 
     def __call__(self, task_timeout: float | None = None) -> None:
-        """See `LoopThread.exit`."""
+        """See `LoopThread.exit_early`."""
 
 
 def call_before_kill(leave: Leave) -> bool:

@@ -74,12 +74,9 @@ class SyncApp:
                 location = self.app._location
                 lender = location.source if isinstance(location, OnCluster) else None
                 may_join = self._is_worker or isinstance(lender, ClusterCache)
-                call_at_sigterm(
-                    thread.exit,
-                    is_member=lender is not None and may_join,
-                    is_worker=self._is_worker,
-                )
-                loop = thread.loop()
+                is_member = lender is not None and may_join
+                call_at_sigterm(thread.exit_early, is_member=is_member, is_worker=self._is_worker)
+                loop = thread.loop_for_member() if is_member else thread.loop()
                 is_worker = self._is_worker and not (thread.is_ending or IS_INSPECTED.get())
                 is_worker = is_worker and (is_requested or not self._only_submits())
                 try:

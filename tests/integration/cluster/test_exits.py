@@ -19,8 +19,10 @@ PRELUDE: Final = """
 import asyncio, multiprocessing, os, signal, sys, threading
 from cache import SyncCache
 
+URL = "cluster://siblings/shop?replica_count=1&directory="
+
 def open_shop():
-    return SyncCache.open("cluster://siblings/shop?replica_count=1&directory=" + sys.argv[1])
+    return SyncCache.open(URL + sys.argv[1])
 """
 
 TERMINATED: Final = """
@@ -230,6 +232,54 @@ def work(work=work):
     threading.Event().wait()
 """
 
+POOL: Final = """
+from concurrent.futures import ProcessPoolExecutor
+
+shop = open_shop()
+pool = ProcessPoolExecutor(1, multiprocessing.get_context("{method}"))
+count = "import cache; cache.SyncCache.shared(%r).incr('n')" % (URL + sys.argv[1])
+child = pool.submit(os.getpid).result()
+"""
+
+LEAVES_EARLY: Final = """
+from cache.background import loop_thread
+
+def count_in_pool():
+    print(type(pool.submit(exec, count).exception()).__name__)
+
+shop.incr("n")
+{before}
+loop_thread().exit_early()
+count_in_pool()
+os.kill(child, signal.SIGKILL)
+"""
+
+ORPHANED: Final = """
+from cache.background import loop_thread
+
+def count_and_kill():
+    shop.incr("n")
+    thread = loop_thread()._thread
+    os.kill(os.getppid(), signal.SIGKILL)
+    thread.join(60)
+    os._exit(0)
+
+shop = open_shop()
+multiprocessing.get_context("fork").Pool(1).apply(count_and_kill)
+"""
+
+TERMINATED_WITH_POOL: Final = """
+pool.submit(exec, count).result()
+
+def kill_child_too(_, raise_signal=signal.raise_signal):
+    os.kill(child, signal.SIGKILL)
+    raise_signal(signal.SIGTERM)
+
+signal.raise_signal = kill_child_too
+os.kill(os.getpid(), signal.SIGTERM)
+threading.Event().wait()
+"""
+
 
 @pytest.fixture
 def run() -> Iterator[Run]:
@@ -288,6 +338,34 @@ def test_a_process_of_celery_hands_its_entries_back_after_the_applications_handl
 ) -> None:
     """Celery's pool runs neither `atexit` nor the finalizers of `multiprocessing`."""
     assert (0, "1 202") == run("import celery.signals" + CHILD + CELERY)
+
+
+@pytest.mark.parametrize("method", ["fork", "forkserver"])
+def test_sigterm_lets_the_members_in_a_pool_leave_with_their_parent(run: Run, method: str) -> None:
+    """The end of a container kills the child, which gets no SIGTERM."""
+    assert (-signal.SIGTERM, "") == run(POOL.format(method=method) + TERMINATED_WITH_POOL)
+
+    assert (0, "2") == run("print(open_shop().incr('n'))")
+
+
+@pytest.mark.parametrize(
+    ("before", "output", "count"),
+    [("count_in_pool()", "NoneType\nClosedError", "3"), ("", "ClosedError", "2")],
+    ids=["a member", "its first call"],
+)
+def test_a_pool_takes_no_entries_after_its_parent_has_left(
+    run: Run, before: str, output: str, count: str
+) -> None:
+    assert (0, output) == run(POOL.format(method="fork") + LEAVES_EARLY.format(before=before))
+
+    assert (0, count) == run("print(open_shop().incr('n'))")
+
+
+def test_the_member_in_a_pool_leaves_when_its_parent_is_killed(run: Run) -> None:
+    """No stop of the server would reach that child."""
+    assert (-signal.SIGKILL, "") == run(ORPHANED)
+
+    assert (0, "2") == run("print(open_shop().incr('n'))")
 
 
 def test_a_first_call_after_the_exit_hook_leaves_the_dump_alone(run: Run) -> None:

@@ -1,0 +1,115 @@
+"""Lets the members in a process pool leave with the pool's parent.
+
+A parent that must leave while it is busy does not end its pool, and it hands its entries to the children.
+The kill at the end of a container would then lose them all. A signal would break the pool, so the processes
+show their state by flags. A flag is a bound name among Linux's abstract sockets, and ends with its process.
+
+A child sets `MEMBER` before it reads `LEFT`. The parent sets `LEFT` before it reads `MEMBER`. At least one
+of them therefore sees the other, even if the child's first call comes at that moment.
+"""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+import os
+import socket
+import sys
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+
+from cache.forks import watch
+
+MEMBER: Final = "member"
+"""The flag of a child that may hold entries."""
+
+LEFT: Final = "left"
+"""The flag of a parent whose members have left."""
+
+CHECK_INTERVAL: Final = 0.1
+"""Seconds between two checks of a flag."""
+
+
+def call_after_parent(leave: Callable[[], None]) -> None:
+    """Call `leave` in this child of a pool when its parent has left or died. That may be at once."""
+    flags = _own_flags()
+    if sys.platform != "linux" or not flags.set(MEMBER):
+        return
+    parent = sys.modules["multiprocessing"].parent_process().pid
+    forker = os.getppid()  # It is the parent or its fork server.
+
+    def has_parent() -> bool:
+        try:
+            with suppress(PermissionError):  # The child may run as another user.
+                os.kill(parent, 0)
+        except ProcessLookupError:
+            return False
+        # A dead parent exists until somebody has collected its status.
+        return os.getppid() == forker and not _is_set(LEFT, parent)
+
+    def wait_and_leave() -> None:
+        while has_parent():
+            time.sleep(CHECK_INTERVAL)
+        try:
+            leave()
+        finally:
+            flags.clear(MEMBER)
+
+    if has_parent():
+        threading.Thread(target=wait_and_leave, name="cache.exit", daemon=True).start()
+    else:
+        wait_and_leave()
+
+
+def wait_for_children(timeout: float) -> None:
+    """Tell the members in this process's pools to leave, and wait for them for at most `timeout` seconds."""
+    if sys.platform != "linux" or (multiprocessing := sys.modules.get("multiprocessing")) is None:
+        return
+    _own_flags().set(LEFT)
+    deadline = time.monotonic() + timeout
+    for child in multiprocessing.active_children():
+        while _is_set(MEMBER, child.pid) and time.monotonic() < deadline:
+            time.sleep(CHECK_INTERVAL)
+
+
+class _Flags:
+    """The flags of this process. A forked child starts without any."""
+
+    def __init__(self) -> None:
+        self._sockets: dict[str, socket.socket] = {}
+        watch(self, _Flags._in_child)
+
+    def set(self, flag: str) -> bool:
+        """Set `flag`; return False if it was set before, or if the process has no socket left."""
+        if flag not in self._sockets:
+            with suppress(OSError):
+                self._sockets[flag] = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+                self._sockets[flag].bind(_address(flag, os.getpid()))
+                return True
+        return False
+
+    def clear(self, flag: str) -> None:
+        self._sockets[flag].close()
+
+    def _in_child(self) -> None:
+        while self._sockets:
+            self._sockets.popitem()[1].close()
+
+
+_own_flags = functools.cache(_Flags)
+
+
+def _is_set(flag: str, pid: int) -> bool:
+    with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as probe:
+        probe.connect(_address(flag, pid))
+        return True
+    return False
+
+
+def _address(flag: str, pid: int) -> str:
+    """Return the name of a flag. Strangers cannot guess it, because only related processes have the key."""
+    key = sys.modules["multiprocessing"].current_process().authkey
+    return "\0cachegrid-" + hashlib.sha256(b"%s %d " % (flag.encode(), pid) + key).hexdigest()
