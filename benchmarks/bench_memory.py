@@ -86,18 +86,18 @@ def fill_replicas(
     for number in range(count):
         value = b"v" * 90 + b"%010d" % number
         expires_at = ends if ends == math.inf else ends * number / count
-        entry = Entry(value, clock.stamp(WRITTEN_AT), 123_456_789, expires_at)
+        entry = Entry(value, clock.next_timestamp(WRITTEN_AT), 123_456_789, expires_at)
         replicas[number % partitions].apply("users", _key(number), entry)
         if inserted is not None:
             inserted()
     return replicas
 
 
-def write_to_each(replicas: list[PartitionReplica], stamp: int) -> None:
-    """Overwrite one entry of each partition. A higher `stamp` gives a later version."""
+def write_to_each(replicas: list[PartitionReplica], timestamp: int) -> None:
+    """Overwrite one entry of each partition. A higher `timestamp` gives a later version."""
     clock = HybridClock()
     for number, replica in enumerate(replicas):
-        version = clock.stamp(WRITTEN_AT + HOUR + stamp)
+        version = clock.next_timestamp(WRITTEN_AT + HOUR + timestamp)
         entry = Entry(b"w" * 100, version, 123_456_789, math.inf)
         replica.apply("users", _key(number), entry)
 

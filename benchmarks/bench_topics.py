@@ -26,7 +26,7 @@ CLUSTER: Final = "bench-topics"
 Publish = Callable[[bytes], Awaitable[Any]]  # Any: result is unused
 
 
-def stamp() -> bytes:
+def timestamp() -> bytes:
     """Return a 100-byte message: the current time in nanoseconds, and padding."""
     return time.monotonic_ns().to_bytes(8, "big") + PADDING
 
@@ -99,14 +99,14 @@ class Side:
     async def latency(self, count: int) -> None:
         """Publish `count` messages, one at a time."""
         for _ in range(count):
-            await self.publish(stamp())
+            await self.publish(timestamp())
             await asyncio.sleep(0.001)
         await self._end("latency")
 
     async def rate(self, count: int) -> None:
         """Publish as fast as possible, 64 messages at a time."""
         for _ in range(count // 64):
-            await asyncio.gather(*(self.publish(stamp()) for _ in range(64)))
+            await asyncio.gather(*(self.publish(timestamp()) for _ in range(64)))
         await self._end("rate")
 
     async def _end(self, what: str) -> None:

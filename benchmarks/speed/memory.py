@@ -123,9 +123,9 @@ def collector_pauses(count: int, before: str) -> list[float]:
     if before == "collected and frozen":
         gc.freeze()
     pauses: list[float] = []
-    for stamp in range(COLLECTIONS):
+    for timestamp in range(COLLECTIONS):
         if before != "at rest":
-            write_to_each(held, stamp)
+            write_to_each(held, timestamp)
         pauses.append(max(0.0, _collection() - (empty if "frozen" not in before else 0.0)))
     del held
     return pauses

@@ -31,8 +31,8 @@ from cache.adapters.loads import ServerAttempt
 from cache.adapters.routing import Call, Router
 from cache.adapters.scripts import (
     DELETE,
+    DISCARD_LOADS,
     ENTRY,
-    FORGET_LOADS,
     INCREMENT,
     INVALIDATE,
     POP,
@@ -625,7 +625,7 @@ class RedisCache(ConnectedCache[V]):
         state.flights.outdate_all(prefix)
         starts = (name_of(prefix), name_of(prefix.encode()))
         calls: list[Call] = [
-            (bucket, ("EVALSHA", FORGET_LOADS.digest, 1, base + REGISTER, base, *starts))
+            (bucket, ("EVALSHA", DISCARD_LOADS.digest, 1, base + REGISTER, base, *starts))
             for bucket, base in enumerate(self._layout.bases)
         ]
         await state.router.many(calls)

@@ -292,7 +292,7 @@ end
 return {removed, more}
 """)
 
-FORGET_LOADS: Final = _script(r"""
+DISCARD_LOADS: Final = _script(r"""
 -- KEYS: register  ARGV: base, start of text names, start of bytes names
 for _, name in ipairs(redis.call('ZRANGE', KEYS[1], 0, -1)) do
   if name:sub(1, #ARGV[2]) == ARGV[2] or name:sub(1, #ARGV[3]) == ARGV[3] then
@@ -317,7 +317,7 @@ TEXTS: Final[Mapping[str, str]] = {
         RENEW_LOAD,
         END_LOAD,
         INVALIDATE,
-        FORGET_LOADS,
+        DISCARD_LOADS,
     )
 }
 """Script texts by digest, for a server that has not cached them."""

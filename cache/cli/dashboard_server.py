@@ -15,7 +15,7 @@ from cache.cli.outcome import NO_CONNECTION, fail, say
 from cache.cluster.config.cluster import check_http
 from cache.cluster.ids import Address
 from cache.cluster.monitoring.dashboard import Dashboard
-from cache.cluster.monitoring.observer import ASK_TIMEOUT, Observer
+from cache.cluster.monitoring.observer import REQUEST_TIMEOUT, Observer
 from cache.cluster.monitoring.port import HttpPort
 from cache.cluster.monitoring.prometheus import task_exposition
 from cache.durable import App
@@ -66,7 +66,7 @@ async def serve(
     """Serve until SIGINT or SIGTERM. Exit at once if there is neither a cluster nor durable work."""
     check_http(Address(bind), token)
     async with AsyncExitStack() as stack:
-        members = Members(target, member_timeout=ASK_TIMEOUT)
+        members = Members(target, member_timeout=REQUEST_TIMEOUT)
         stack.push_async_callback(members.close)
         work = None if app is None else VisitedWork(app, stack)
         await _require_cluster_or_work(members.observer, work, target)

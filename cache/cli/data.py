@@ -8,7 +8,6 @@ from typing import Any
 
 import click
 
-from cache.cli.asking import ask
 from cache.cli.options import (
     Target,
     json_option,
@@ -18,6 +17,7 @@ from cache.cli.options import (
     ttl_option,
 )
 from cache.cli.outcome import NOT_FOUND, fail, say
+from cache.cli.requests import ask
 
 
 @click.command()

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from cache.cli.asking import ask, observe
 from cache.cli.options import Target, json_option, target_options
 from cache.cli.outcome import NOT_FOUND, say, say_json
+from cache.cli.requests import ask, observe
 from cache.errors import ClosedError, IndeterminateError, UnavailableError
 
 if TYPE_CHECKING:

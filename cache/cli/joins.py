@@ -6,9 +6,9 @@ from typing import Literal
 
 import click
 
-from cache.cli.asking import ask
 from cache.cli.options import Target, json_option, target_options
 from cache.cli.outcome import NOT_FOUND, fail, say, say_json
+from cache.cli.requests import ask
 
 
 @click.command()

@@ -17,7 +17,7 @@ from cache.errors import ClosedError, IndeterminateError, JoinRefusedError, Unav
 MEMBER_TIMEOUT: Final = 3.0
 """Longest wait in seconds for one of several members, so that a frozen one does not hold up the answer."""
 
-NO_ANSWER: Final = (UnavailableError, IndeterminateError, JoinRefusedError)
+NO_RESPONSE: Final = (UnavailableError, IndeterminateError, JoinRefusedError)
 """The errors of a member that is absent, silent or of another cluster."""
 
 
@@ -35,7 +35,7 @@ class Members:
         """Return the first member that answers.
 
         Raises:
-            CacheError: the error of the last member: one of `NO_ANSWER`, or `ClosedError` if it is starting
+            CacheError: the error of the last member: one of `NO_RESPONSE`, or `ClosedError` if it is starting
                 or stopping.
         """
         problem: Exception = UnavailableError("no worker has joined")
@@ -46,7 +46,7 @@ class Members:
             )
             try:
                 await member.inspect("status")
-            except (*NO_ANSWER, ClosedError) as error:
+            except (*NO_RESPONSE, ClosedError) as error:
                 problem = error
             else:
                 return await self._member(address, timeout)

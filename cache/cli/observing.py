@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 import click
 
-from cache.cli.asking import observe
 from cache.cli.options import Target, json_option, target_options
 from cache.cli.outcome import NOT_FOUND, fail, say, say_json, warn
+from cache.cli.requests import observe
 from cache.cli.tables import count, duration, local_time, printable, share, size, table
 from cache.errors import UnavailableError
 
@@ -220,8 +220,8 @@ def _members(overview: Overview) -> Iterator[str]:
     yield from table(headings, rows, right=range(3, 9))
     yield from ("* coordinator", "")
     restart = overview["restart"]
-    answer = f"Yes, {restart['next']} is next" if restart["safe"] else "No"
-    yield from _wrapped(f"May a member restart? {answer}. {restart['why']}")
+    response = f"Yes, {restart['next']} is next" if restart["safe"] else "No"
+    yield from _wrapped(f"May a member restart? {response}. {restart['why']}")
     if restart["command"]:
         yield f"  {restart['command']}"
 

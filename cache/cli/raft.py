@@ -6,9 +6,9 @@ from typing import Any
 
 import click
 
-from cache.cli.asking import ask
 from cache.cli.options import Target, json_option, target_options
 from cache.cli.outcome import say, say_json
+from cache.cli.requests import ask
 
 
 @click.group()

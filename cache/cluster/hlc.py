@@ -34,43 +34,43 @@ _LOADER_BITS: Final = 20
 _LOADED_AT_MAX: Final = (1 << 42) - 1
 
 
-def wall_of(stamp: int) -> float:
+def wall_of(timestamp: int) -> float:
     """Return the wall time in seconds at which a timestamp was issued, or slightly later."""
-    return (stamp >> COUNTER_BITS) / 1000
+    return (timestamp >> COUNTER_BITS) / 1000
 
 
-def made_stamp(hlc: int, origin: int) -> int:
+def creation_timestamp(hlc: int, origin: int) -> int:
     """Return the timestamp at which a version was written or loaded."""
     return hlc if origin < LOADED else _loaded_at(origin) << COUNTER_BITS
 
 
 def made_at(hlc: int, origin: int) -> float:
     """Return the wall time in seconds at which a version was written or loaded, or slightly later."""
-    return wall_of(made_stamp(hlc, origin))
+    return wall_of(creation_timestamp(hlc, origin))
 
 
-def is_before(hlc: int, origin: int, stamp: int) -> bool:
-    """Return whether a version was written before `stamp`, or loaded no later than its millisecond."""
-    return hlc < stamp and (origin < LOADED or _loaded_at(origin) <= stamp >> COUNTER_BITS)
+def is_before(hlc: int, origin: int, timestamp: int) -> bool:
+    """Return whether a version was written before `timestamp`, or loaded no later than its millisecond."""
+    return hlc < timestamp and (origin < LOADED or _loaded_at(origin) <= timestamp >> COUNTER_BITS)
 
 
 def _loaded_at(origin: int) -> int:
     return (origin >> _LOADER_BITS) & _LOADED_AT_MAX
 
 
-def loaded_above(held: tuple[int, int] | None, stamp: int, loader: int) -> tuple[int, int]:
+def loaded_above(held: tuple[int, int] | None, timestamp: int, loader: int) -> tuple[int, int]:
     """Return the version for a value loaded from a store.
 
     Args:
         held: the version that the value replaces, or None.
-        stamp: a new timestamp of the loading member.
+        timestamp: a new timestamp of the loading member.
         loader: the origin of the loading member.
     """
     hlc, origin = held or (0, 0)
-    loaded_at = stamp >> COUNTER_BITS
+    loaded_at = timestamp >> COUNTER_BITS
     if origin >= LOADED:
         loaded_at = max(loaded_at, _loaded_at(origin) + 1)
-    checksum = xxh32_intdigest(b"%d %d" % (stamp, loader)) & ((1 << _LOADER_BITS) - 1)
+    checksum = xxh32_intdigest(b"%d %d" % (timestamp, loader)) & ((1 << _LOADER_BITS) - 1)
     return hlc, LOADED | min(loaded_at, _LOADED_AT_MAX) << _LOADER_BITS | checksum
 
 
@@ -92,14 +92,14 @@ class HybridClock:
         """The latest timestamp that was issued or observed; 0 if there is none."""
         return self._last
 
-    def stamp(self, wall: float) -> int:
+    def next_timestamp(self, wall: float) -> int:
         """Return a timestamp later than all previous ones. `wall` is the wall time in seconds."""
         physical = int(wall * 1000) << COUNTER_BITS
         # A sum or shift allocates a spare digit, which the entry would keep alive. `| 0` drops it.
         self._last = (physical if physical > self._last else self._last + 1) | 0
         return self._last
 
-    def stamps(self, wall: float, count: int) -> range:
+    def next_timestamps(self, wall: float, count: int) -> range:
         """Return `count` consecutive timestamps, later than all previous ones."""
         first = max(self._last + 1, int(wall * 1000) << COUNTER_BITS)
         self._last = first + count - 1

@@ -140,7 +140,7 @@ class Inspection:
             for row in self._partitions.table.rows
         )
 
-    def answer(self, what: str) -> Any:  # Any: MessagePack values
+    def report(self, what: str) -> Any:  # Any: MessagePack values
         """Return the report that `what` names; see `Node.inspect`."""
         topic, _, rest = what.partition(":")
         match topic:

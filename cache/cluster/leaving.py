@@ -30,11 +30,11 @@ logger = logging.getLogger(__name__)
 DRAIN_POLL_INTERVAL: Final = 0.02
 """Seconds between two checks of a drain's progress."""
 
-FAREWELL_TIMEOUT: Final = 1.0
+SESSIONS_TIMEOUT: Final = 1.0
 """Seconds for closing the consensus sessions. A session that stays open expires by itself."""
 
 
-ANSWER_TIMEOUT: Final = 1.0
+RESPONSE_TIMEOUT: Final = 1.0
 """Seconds for a remaining member to show that it is alive, before this one relies on its replicas."""
 
 STARTER_TIMEOUT: Final = 2.0
@@ -116,7 +116,7 @@ class Leaving:
         voting = len(self._consensus.voting(with_state=True))
         # Stop serving: no dump would keep a later write, and successors write without telling this member.
         self._replication.retire()
-        await self._consensus.close_sessions(FAREWELL_TIMEOUT)
+        await self._consensus.close_sessions(SESSIONS_TIMEOUT)
         remaining = max(remaining, relied_on, await self._until_replicated(deadline))
         if (remaining or queued) and not is_last:
             logger.warning(
@@ -225,7 +225,7 @@ class Leaving:
         leave could lose an acknowledged write that slower backups still lack.
         """
         backups = self._backups()
-        timeout = max(ANSWER_TIMEOUT, deadline - self._replication.clock.monotonic())
+        timeout = max(RESPONSE_TIMEOUT, deadline - self._replication.clock.monotonic())
 
         async def agrees(owner: MemberId, partitions: list[int]) -> bool:
             with suppress(CacheError):
@@ -237,9 +237,9 @@ class Leaving:
 
         if not backups:
             return True
-        answers = await asyncio.gather(*(agrees(*pair) for pair in backups.items()))
+        responses = await asyncio.gather(*(agrees(*pair) for pair in backups.items()))
         # An owner may have died or lost another backup while the others responded.
-        return all(answers) and backups == self._backups() and not self._is_needed()
+        return all(responses) and backups == self._backups() and not self._is_needed()
 
     def _backups(self) -> dict[MemberId, list[int]]:
         """Return, for each owner that stays, the partitions whose write quorum may rely on this backup."""
@@ -271,7 +271,7 @@ class Leaving:
         for member, address in self._staying().items():
             with suppress(CacheError):
                 request = StreamPing(target=member)
-                await self._replication.rpc.call(address, request, timeout=ANSWER_TIMEOUT)
+                await self._replication.rpc.call(address, request, timeout=RESPONSE_TIMEOUT)
                 return not self._is_needed()
         return False
 

@@ -78,7 +78,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-FAREWELL_INTERVAL: Final = 0.25
+DRAIN_REPLY_DELAY: Final = 0.25
 """Seconds for the result of a remote drain to reach its caller before the node closes."""
 
 
@@ -634,7 +634,7 @@ class Node:
 
     async def _drain_remotely(self) -> dict[str, Any]:  # Any: MessagePack values
         receipt = await self._hand_over()
-        asyncio.get_running_loop().call_later(FAREWELL_INTERVAL, self._close_soon)
+        asyncio.get_running_loop().call_later(DRAIN_REPLY_DELAY, self._close_soon)
         return asdict(receipt)
 
     def _close_soon(self) -> None:
@@ -835,7 +835,7 @@ class Node:
         "keys:<map>". `observer` combines further ones.
         """
         self._require_serving()
-        return self._services.monitoring.answer(what)
+        return self._services.monitoring.report(what)
 
     @property
     def _services(self) -> Services:

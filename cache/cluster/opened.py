@@ -26,7 +26,7 @@ import msgpack
 from cache.asyncio_cleanup import mark_retrieved, shielded, time_limit
 from cache.cluster.client.messages import Inspect, Inspected
 from cache.cluster.config import ClusterConfig
-from cache.cluster.discovery.hosts import settings_of_door
+from cache.cluster.discovery.hosts import settings_of_entry_point
 from cache.cluster.discovery.siblings import Siblings
 from cache.cluster.environment import Environment
 from cache.cluster.ids import PROCESS_TAG, format_address, parse_address
@@ -498,7 +498,7 @@ class ClusterCache(OpenedCache[V, Node]):
         node = Node(
             settings_beside(config),
             environment=self._environment,
-            host_member=settings_of_door(config),
+            host_member=settings_of_entry_point(config),
         )
         await self._start_node(node)
         try:

@@ -168,12 +168,12 @@ def build_observer(
     address: Callable[[], Address], rpc: Callable[[], RpcEndpoint], inspect: Callable[[str], Any]
 ) -> Observer:
     """Construct an observer of the cluster. It needs the node's address and endpoint only when it is used."""
-    from cache.cluster.monitoring.observer import ASK_TIMEOUT, Observer  # noqa: PLC0415  rarely used
+    from cache.cluster.monitoring.observer import REQUEST_TIMEOUT, Observer  # noqa: PLC0415  rarely used
 
     async def ask(member: Address, what: str) -> Any:  # Any: MessagePack values
         if member == address():
             return inspect(what)
-        return await RemoteMember(rpc(), member, ASK_TIMEOUT).inspect(what)
+        return await RemoteMember(rpc(), member, REQUEST_TIMEOUT).inspect(what)
 
     return Observer(ask, lambda: [address()])
 

@@ -19,13 +19,13 @@ from cache.cluster.monitoring.histogram import BOUNDS
 from cache.cluster.monitoring.readings import BY_MAP, COUNTERS, GAUGES
 from cache.cluster.monitoring.reports import Monitoring
 from cache.cluster.node import Node
-from cache.cluster.owner.answers import Answer, confirmed, watch_answer
+from cache.cluster.owner.replies import ReplyOrAwaitable, confirmed, watch_reply
 from cache.cluster.routing.router import Router
 from cache.cluster.services import Services
 from cache.cluster.transport.messages import Traced
 from cache.cluster.transport.rpc import Handler, Peer, RpcEndpoint
-from cache.cluster.wire.detached import DETACHED_BYTES
 from cache.cluster.wire.encoding import encode_apart
+from cache.cluster.wire.out_of_band import OUT_OF_BAND_BYTES
 from cache.cluster.wire.registry import Reply, Request
 from cache.errors import CodecError, ConfigError
 
@@ -127,14 +127,14 @@ class _Spans:
         self, name: str, method: Callable[..., Awaitable[Any]], *arguments: Any, **options: Any
     ) -> Any:
         attributes, now = {**self._member, "cache.operation": name}, self._router.clock.monotonic
-        began, answer = now(), method(*arguments, **options)
+        began, response = now(), method(*arguments, **options)
         try:
             if not trace.get_current_span().is_recording():
-                return await answer
+                return await response
             span = self._tracer.start_span(f"cache.{name}", attributes=self._member)
             if name in ("get", "set"):
                 span.set_attribute("cache.map", arguments[0])
-            return await confirmed(_in_span(span, answer), None)
+            return await confirmed(_in_span(span, response), None)
         except Exception as error:
             attributes["error.type"] = type(error).__name__
             raise
@@ -148,9 +148,9 @@ class _Spans:
             return self._call_plainly(to, request, timeout=timeout, anybody=anybody)
         span = self._start(request, trace.SpanKind.CLIENT)
         span.set_attribute("server.address", to)
-        answer = self._call_plainly(to, _traced(request, span), timeout=timeout, anybody=anybody)
-        _in_span(span, answer)
-        return answer
+        response = self._call_plainly(to, _traced(request, span), timeout=timeout, anybody=anybody)
+        _in_span(span, response)
+        return response
 
     def _serve(
         self, parent: str, handler: Handler, request: Request, peer: Peer
@@ -158,11 +158,11 @@ class _Spans:
         span = self._start(request, trace.SpanKind.SERVER, _W3C.extract({"traceparent": parent}))
         try:
             with _current(span):
-                answer = handler(request, peer)
+                response = handler(request, peer)
         except Exception as error:
             _end(span, error)
             raise
-        return _in_span(span, answer)
+        return _in_span(span, response)
 
     def _start(self, request: Request, kind: trace.SpanKind, parent: Any = None) -> trace.Span:
         span = self._tracer.start_span(
@@ -181,14 +181,14 @@ def _traced(request: Request, span: trace.Span) -> Request:
         body, large_values = encode_apart(request)
     except CodecError:
         return request  # The endpoint reports this in its future.
-    if large_values or len(body) >= DETACHED_BYTES or not carrier:
+    if large_values or len(body) >= OUT_OF_BAND_BYTES or not carrier:
         return request
     return Traced(carrier["traceparent"], body)
 
 
-def _in_span(span: trace.Span, answer: Answer) -> Answer:
-    """Return `answer`, whose end also ends `span`."""
-    return watch_answer(answer, partial(_end, span), partial(_current, span))
+def _in_span(span: trace.Span, response: ReplyOrAwaitable) -> ReplyOrAwaitable:
+    """Return `response`, whose end also ends `span`."""
+    return watch_reply(response, partial(_end, span), partial(_current, span))
 
 
 def _current(span: trace.Span) -> AbstractContextManager[object]:

@@ -91,17 +91,17 @@ class Timekeeping:
             if member.id == self._me:
                 return abs(self._clock.ahead_of(self._clock.wall())) <= CLOCK_TOLERANCE
             try:
-                answer = await self._rpc.call(member.address, request, timeout=CALL_TIMEOUT)
+                response = await self._rpc.call(member.address, request, timeout=CALL_TIMEOUT)
             except CacheError:
                 return False
-            assert isinstance(answer, ClocksCompared)
-            if abs(answer.steady + answer.agreed - self._clock.wall()) > CLOCK_TOLERANCE:
+            assert isinstance(response, ClocksCompared)
+            if abs(response.steady + response.agreed - self._clock.wall()) > CLOCK_TOLERANCE:
                 raise NoQuorumError(f"{member.id} does not yet use the same time as this member")
-            return abs(answer.wrong_by) <= CLOCK_TOLERANCE
+            return abs(response.wrong_by) <= CLOCK_TOLERANCE
 
-        answers = await asyncio.gather(*map(is_right, members))
+        responses = await asyncio.gather(*map(is_right, members))
         hosts = (parse_address(member.address)[0] for member in members)
-        votes = set(zip(hosts, answers, strict=True))
+        votes = set(zip(hosts, responses, strict=True))
         if needs_majority and 2 * sum(vote for _, vote in votes) <= len(votes):
             raise NoQuorumError(
                 f"most hosts do not confirm the cluster's time within {CLOCK_TOLERANCE:g} s; set the wrong"
@@ -123,21 +123,21 @@ class Timekeeping:
         found = self._found
         known = found[1] if found and found[0] == coordinator.id else None
         request = CompareClocks(known, self._hlc.last)
-        asked_at = self._clock.monotonic()
+        requested_at = self._clock.monotonic()
         try:
-            answer = await self._rpc.call(coordinator.address, request, timeout=CALL_TIMEOUT)
+            response = await self._rpc.call(coordinator.address, request, timeout=CALL_TIMEOUT)
         except CacheError as error:
             logger.debug("clock.compare_failed coordinator=%s error=%s", coordinator.id, error)
             return
-        assert isinstance(answer, ClocksCompared)
-        halfway = (self._clock.monotonic() - asked_at) / 2
-        ahead = self._clock.ahead_of(answer.steady + halfway)
+        assert isinstance(response, ClocksCompared)
+        halfway = (self._clock.monotonic() - requested_at) / 2
+        ahead = self._clock.ahead_of(response.steady + halfway)
         # After a merge, the new coordinator may still use its own wrong clock.
-        if answer.has_voted or not self._has_met_other_member:
-            self._wrong_by = self._clock.follow(ahead - answer.agreed, uncertainty=halfway)
+        if response.has_voted or not self._has_met_other_member:
+            self._wrong_by = self._clock.follow(ahead - response.agreed, uncertainty=halfway)
         self._found, self._has_met_other_member = (coordinator.id, ahead), True
-        self._hlc.observe(answer.hlc, self._clock.wall())
-        self._complain(answer.wrong)
+        self._hlc.observe(response.hlc, self._clock.wall())
+        self._complain(response.wrong)
 
     def _keep_time(self, hosts: Mapping[MemberId, str]) -> None:
         """Set the agreed time to that of most clocks. Only the coordinator does this.

@@ -36,7 +36,7 @@ FAULTS: Final = (RejectedError, IndeterminateError, UnusableKeyError, LoaderErro
 With `LoaderError`, the cache failed to deliver the error that the function raised in another process.
 """
 
-UNANSWERED_MAX: Final = 3
+FAILED_READS_MAX: Final = 3
 """Consecutive reads without a response after which calls skip the cache."""
 PROBE_PAUSE: Final = 1.0
 """Seconds between a failed read of a skipped cache and the next probe."""
@@ -192,7 +192,7 @@ class Policy:
             )
 
     def read_failed(self, error: Exception) -> None:
-        """Count a call whose read failed. Begin to skip the cache after `UNANSWERED_MAX` in a row."""
+        """Count a call whose read failed. Begin to skip the cache after `FAILED_READS_MAX` in a row."""
         counts = self.counts
         counts.misses += 1
         self.cache_failed(error)
@@ -202,7 +202,7 @@ class Policy:
             is_next = call == self._unanswered_call + 1
             self._unanswered_count = self._unanswered_count + 1 if is_next else 1
             self._unanswered_call = call
-            if self._unanswered_count >= UNANSWERED_MAX:
+            if self._unanswered_count >= FAILED_READS_MAX:
                 self._skip_cache()
 
     def _skip_cache(self) -> None:

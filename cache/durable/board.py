@@ -74,7 +74,7 @@ class Board:
     async def read(self, name: str, query: Mapping[str, Any]) -> Any:
         """See `WorkSource.read`."""
         pages = await self._pages.get()
-        return pages.run(query.get("id", "")) if name == "run" else pages.answers[name]
+        return pages.run(query.get("id", "")) if name == "run" else pages.responses[name]
 
     async def change(self, action: str, body: Mapping[str, Any]) -> str:
         """See `WorkSource.change`."""
@@ -143,7 +143,7 @@ class _Pages:
         by_task |= _grouped(runs, lambda run: run.task)
         self.failed = _grouped((run for run in runs if run.state is RunState.FAILED), self._cause)
         waiting = _grouped((run for run in runs if _kind(run)), _reason)
-        self.answers: Json = {
+        self.responses: Json = {
             "work": self._summary(runs, len(by_task)),
             "failed": [self._failure(*item) for item in _largest(self.failed)],
             "waiting": [_waiting(*item) for item in _largest(waiting)],

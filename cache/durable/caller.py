@@ -15,13 +15,13 @@ from cache.durable.errors import RunCancelledError, TaskFailedError, UsageError
 from cache.durable.frames import CURRENT, Stepless, Turn
 from cache.durable.member import Member
 from cache.durable.messages import (
-    Answer,
     CallEntity,
     Cancel,
     Fence,
     Repeatable,
     Request,
     Send,
+    ShardResponse,
     Submit,
     Watch,
 )
@@ -73,16 +73,16 @@ class Caller:
         branch = _current_branch(name)
         if branch is None:
             operation = self.new_id()
-            answer = await self.running().ask(make(operation, False))
-            return decode(answer.check().value), operation
+            response = await self.running().ask(make(operation, False))
+            return decode(response.check().value), operation
 
         async def work(_: Step) -> bytes | Failure:
-            answer = await self._insist(branch, make(branch.operation(), True))
-            return answer.failure or answer.value
+            response = await self._insist(branch, make(branch.operation(), True))
+            return response.failure or response.value
 
         return await branch.step(kind, name, digest, work, decode), branch.operation()
 
-    async def _insist(self, branch: Branch, request: Request) -> Answer:
+    async def _insist(self, branch: Branch, request: Request) -> ShardResponse:
         """Repeat the request of a step until it has an answer. An outage is not an outcome to record."""
         execution = branch.execution
         if isinstance(request, Submit | Send | CallEntity):
@@ -173,12 +173,12 @@ class Caller:
 
     async def _outcome(self, run_id: str) -> bytes | Exception:
         while True:
-            answer = await FOREGROUND.run(lambda: self.running().watch(run_id))
-            if answer.failure is not None:
-                return answer.failure.rebuild()
-            assert answer.run is not None
-            if answer.run.state.has_ended:
-                return _outcome_of(answer.run)
+            response = await FOREGROUND.run(lambda: self.running().watch(run_id))
+            if response.failure is not None:
+                return response.failure.rebuild()
+            assert response.run is not None
+            if response.run.state.has_ended:
+                return _outcome_of(response.run)
 
 
 def _outcome_of(record: RunRecord) -> bytes | Exception:

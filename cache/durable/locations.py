@@ -14,7 +14,7 @@ from cache.cluster.config import ClusterConfig
 from cache.cluster.config.checks import port_choices, require
 from cache.cluster.consistent.state.commands import BATCH_BYTES_MAX
 from cache.cluster.discovery.etcd import EtcdPeers
-from cache.cluster.discovery.hosts import settings_of_door, source_for
+from cache.cluster.discovery.hosts import settings_of_entry_point, source_for
 from cache.cluster.discovery.siblings import Siblings
 from cache.cluster.environment import Environment
 from cache.cluster.ids import VISITOR_TAG, format_address
@@ -145,7 +145,7 @@ def _own_settings(config: ClusterConfig, *, is_worker: bool) -> ClusterConfig:
     if is_worker:
         return config
     visitor = config if config.bind.endswith(":0") else settings_beside(config)
-    return settings_of_door(visitor).with_changes(
+    return settings_of_entry_point(visitor).with_changes(
         name=VISITOR_NAME if config.admit == "ask" else None,
         consistent=replace(config.consistent, votes=False),
     )

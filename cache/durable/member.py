@@ -26,13 +26,13 @@ from cache.durable.errors import UnreadableRecordError
 from cache.durable.holds import Holds
 from cache.durable.locations import Opened
 from cache.durable.messages import (
-    ANSWERS,
     PROGRESS,
     REQUESTS,
-    Answer,
+    RESPONSES,
     CallEntity,
     Progress,
     Request,
+    ShardResponse,
     Watch,
     WorkerRequest,
 )
@@ -60,7 +60,7 @@ from cache.retries import BACKGROUND, FOREGROUND
 
 logger = logging.getLogger(__name__)
 
-FAREWELL_TIMEOUT: Final = 2.0
+LAST_WRITE_TIMEOUT: Final = 2.0
 """Seconds for which a leaving member waits for its last write."""
 
 ALONE: Final = Address("local:0")
@@ -186,7 +186,7 @@ class Member:
         for owner in self._owners.values():
             owner.runs.suspend()
         with suppress(TimeoutError):
-            async with time_limit(FAREWELL_TIMEOUT), self._moving:
+            async with time_limit(LAST_WRITE_TIMEOUT), self._moving:
                 await self._retire(list(self._owners))
 
     def _is_idle(self) -> bool:
@@ -310,7 +310,7 @@ class Member:
 
     # -- calls -----------------------------------------------------------------------------------
 
-    async def ask(self, request: Request) -> Answer:
+    async def ask(self, request: Request) -> ShardResponse:
         """Send a request to the owner of its shard, and repeat it until `operation_timeout` has passed.
 
         Raises:
@@ -321,7 +321,7 @@ class Member:
         deadline = self.loop.time() + self.config.operation_timeout
         may_be_applied = False
 
-        async def attempt() -> Answer:
+        async def attempt() -> ShardResponse:
             # A step repeats without a limit, so a turn that it begins must have the time to finish.
             has_own_timeout = isinstance(request, CallEntity) and request.is_step
             own = self.loop.time() + self.config.operation_timeout if has_own_timeout else deadline
@@ -351,7 +351,7 @@ class Member:
             raise UnavailableError(f"{request.target}: no worker served it in time ({problem})")
         raise problem
 
-    async def watch(self, run_id: str) -> Answer:
+    async def watch(self, run_id: str) -> ShardResponse:
         """Wait for the end of a run, and return its record. The wait may end early, so the caller repeats it.
 
         A request waits at another member only while few others do, because they would fill the connection.
@@ -365,7 +365,7 @@ class Member:
         async with self._watches.enter(self.store.owner(number), wait) as may_wait:
             return await self.ask(Watch(run_id, wait if may_wait else 0.0))
 
-    async def _ask_once(self, number: int, request: Request, deadline: float) -> Answer:
+    async def _ask_once(self, number: int, request: Request, deadline: float) -> ShardResponse:
         address = self.store.owner(number)
         if self._network is None or address in (None, self._offer.address):
             return await self._serve(number, request, deadline)
@@ -377,7 +377,7 @@ class Member:
         finally:
             del self._calls[call]
         assert isinstance(reply, Called)
-        return ANSWERS.decode(reply.result)
+        return RESPONSES.decode(reply.result)
 
     async def _call_worker(
         self, address: Address, request: WorkerRequest, timeout: float
@@ -393,10 +393,10 @@ class Member:
         if isinstance(request, WorkerRequest):
             return Called(msgspec.msgpack.encode(await self._computations.serve(request)))
         deadline = self.loop.time() + self.config.operation_timeout
-        answer = await self._serve(shard_of(request.target), request, deadline)
-        return Called(msgspec.msgpack.encode(answer))
+        response = await self._serve(shard_of(request.target), request, deadline)
+        return Called(msgspec.msgpack.encode(response))
 
-    async def _serve(self, number: int, request: Request, deadline: float) -> Answer:
+    async def _serve(self, number: int, request: Request, deadline: float) -> ShardResponse:
         if (owner := self._owners.get(number)) is None:
             self.store.hurry()
             raise NotOwnerError(

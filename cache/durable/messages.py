@@ -100,14 +100,14 @@ Repeatable = Send | Cancel | Retry | CallEntity
 Request = Submit | Watch | Repeatable
 
 
-class Answer(msgspec.Struct, frozen=True, array_like=True):
+class ShardResponse(msgspec.Struct, frozen=True, array_like=True):
     """The final outcome of a request. Errors that a retry may cure are raised instead."""
 
     value: bytes = b""
     failure: Failure | None = None
     run: RunRecord | None = None
 
-    def check(self) -> Answer:
+    def check(self) -> ShardResponse:
         """Return this answer, or raise its failure."""
         if self.failure is not None:
             raise self.failure.rebuild()
@@ -181,4 +181,4 @@ class Progress(msgspec.Struct, frozen=True, array_like=True):
 
 REQUESTS: Final = msgspec.msgpack.Decoder(Request | WorkerRequest)
 PROGRESS: Final = msgspec.msgpack.Decoder(Progress)
-ANSWERS: Final = msgspec.msgpack.Decoder(Answer)
+RESPONSES: Final = msgspec.msgpack.Decoder(ShardResponse)

@@ -171,16 +171,16 @@ class RaftStore(ClaimingStore):
         data, number = msgspec.msgpack.encode(writes), next(self._numbers)
         for part, start in enumerate(range(0, len(data), PART_BYTES)):
             end = start + PART_BYTES
-            answer = await self._access.send(
+            response = await self._access.send(
                 WriteShards(
                     self._name, self._member, number, part, data[start:end], end >= len(data)
                 )
             )
-            if isinstance(answer, CommandFailure):
-                raise error_of(self._access.label, answer)
-            if isinstance(answer, FencedShards):
-                return answer.shards
-            if answer == CommandResult(False):  # This member was evicted.
+            if isinstance(response, CommandFailure):
+                raise error_of(self._access.label, response)
+            if isinstance(response, FencedShards):
+                return response.shards
+            if response == CommandResult(False):  # This member was evicted.
                 return [write.shard for write in writes]
         return ()
 

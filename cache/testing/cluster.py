@@ -32,7 +32,7 @@ from cache.testing.worlds.base import ClusterWorld, UnsupportedFaultError
 
 POLL_INTERVAL: Final = 0.02
 
-ANSWER_TIMEOUT: Final = 2.0
+RESPONSE_TIMEOUT: Final = 2.0
 """Seconds that `is_alive` waits for a member's response."""
 
 
@@ -361,7 +361,7 @@ class TestCluster:
         if member is None:
             return False
         with suppress(TimeoutError):
-            async with time_limit(ANSWER_TIMEOUT):
+            async with time_limit(RESPONSE_TIMEOUT):
                 return await _ask(member, "status") is not None
         return False
 

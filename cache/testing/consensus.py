@@ -127,11 +127,11 @@ class GroupView:
         states: dict[int, tuple[int, int]] = {}
         for member in self._members:
             try:
-                answer = await member.inspect("consensus:states")
+                response = await member.inspect("consensus:states")
             except CacheError:
                 return None
-            if self._group in answer:
-                index, digest = answer[self._group]
+            if self._group in response:
+                index, digest = response[self._group]
                 states[member.index] = (index, digest)
         return states or None
 

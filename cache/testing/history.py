@@ -62,9 +62,9 @@ class Operation:
 
     def __str__(self) -> str:
         argument = "" if self.argument is None else repr(self.argument)
-        answer = {Outcome.OK: f" -> {self.result!r}", Outcome.FAIL: " failed"}
+        response = {Outcome.OK: f" -> {self.result!r}", Outcome.FAIL: " failed"}
         key = f" {self.key}" if self.key else ""
-        return f"{self.name}({argument}){key}{answer.get(self.outcome, ' unknown')}"
+        return f"{self.name}({argument}){key}{response.get(self.outcome, ' unknown')}"
 
 
 class Recorder:

@@ -179,8 +179,8 @@ class MemberHandle:
 
     async def holds(self, map_name: str, key: Key) -> bool:
         """Return whether this member itself stores a live entry for `key`."""
-        answer = await self.inspect(f"copies:{map_name}:{encode_key(key).hex()}")
-        return bool(answer["held"])
+        response = await self.inspect(f"copies:{map_name}:{encode_key(key).hex()}")
+        return bool(response["held"])
 
     async def drain(self) -> Mapping[str, Any]:  # Any: MessagePack values
         """Let the member leave gracefully, and return its drain result."""

@@ -76,8 +76,8 @@ class Model(ABC):
 
         An operation with an unknown outcome has no result to check.
         """
-        after, answer = self.apply(state, operation)
-        if operation.outcome is Outcome.OK and answer is not ANY and answer != operation.result:
+        after, response = self.apply(state, operation)
+        if operation.outcome is Outcome.OK and response is not ANY and response != operation.result:
             return REFUSED
         return after
 

@@ -21,10 +21,10 @@ from cache.cluster.replication.messages import CopyEntries, EntryRecord
 from cache.cluster.transport.handshake import Handshake, Side, derive_key, new_hello
 from cache.cluster.transport.messages import Hello
 from cache.cluster.wire import frames
-from cache.cluster.wire.detached import DETACHED_BYTES_MIN
 from cache.cluster.wire.frames import encode_frame
+from cache.cluster.wire.out_of_band import OUT_OF_BAND_BYTES_MIN
 from cache.cluster.wire.packets import MemberUpdate, Packet, PacketCodec, Part
-from cache.cluster.wire.registry import Greeting, Notice, Reply, Request
+from cache.cluster.wire.registry import Greeting, OneWayMessage, Reply, Request
 
 CLUSTER: Final = "fuzzed"
 SECRET: Final = "a secret of the fuzzed cluster"
@@ -42,7 +42,7 @@ FLOATS: Final = (-1.0, 0.0, 1.5, 60.0)
 
 REQUESTS: Final[tuple[type, ...]] = get_args(Request)
 REPLIES: Final[tuple[type, ...]] = get_args(Reply)
-NOTICES: Final[tuple[type, ...]] = get_args(Notice)
+NOTICES: Final[tuple[type, ...]] = get_args(OneWayMessage)
 GREETINGS: Final[tuple[type, ...]] = get_args(Greeting)
 PARTS: Final[tuple[type, ...]] = get_args(Part)
 
@@ -146,7 +146,7 @@ def _update(number: int, state: int) -> Part:
 
 def requests(rng: Random) -> list[bytes]:
     """Return frames with every type of request and one-way message, and a heartbeat."""
-    told = [encode_frame(frames.NOTICE, 0, _encoded(kind, rng)) for kind in NOTICES]
+    told = [encode_frame(frames.ONE_WAY, 0, _encoded(kind, rng)) for kind in NOTICES]
     apart = [
         _apart(frames.REQUEST, Set("m", 1, b"k", b"", -1.0, 7), 1),
         _apart(frames.REQUEST, SetMany("m", [1, 2], [b"a", b"b"], [b"", b""], -1.0, 7), 2),
@@ -172,7 +172,9 @@ def replies(rng: Random) -> list[bytes]:
 def _apart(kind: int, message: msgspec.Struct, step: int) -> bytes:
     """Return the frame of `message`, preceded by out-of-band values for the indexes 0 and `step - 1`."""
     indexes = sorted({0, step - 1})
-    values = [encode_frame(frames.DETACHED, n, bytes([n]) * DETACHED_BYTES_MIN) for n in indexes]
+    values = [
+        encode_frame(frames.OUT_OF_BAND, n, bytes([n]) * OUT_OF_BAND_BYTES_MIN) for n in indexes
+    ]
     return b"".join([*values, encode_frame(kind, 1, msgspec.msgpack.encode(message))])
 
 

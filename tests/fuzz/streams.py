@@ -10,7 +10,7 @@ from random import Random
 from cache.cluster.config import KIB, LimitsConfig
 from cache.cluster.ids import Address
 from cache.cluster.maps.messages import Get
-from cache.cluster.raft.messages import RaftNotice
+from cache.cluster.raft.messages import RaftEnvelope
 from cache.cluster.scope import Scope
 from cache.cluster.transport.backlog import Backlog
 from cache.cluster.transport.connection import Connection, ConnectionContext
@@ -21,7 +21,7 @@ from cache.cluster.transport.seals import Opener, Sealer
 from cache.cluster.wire import frames
 from cache.cluster.wire.encoding import (
     decode_greeting,
-    decode_notice,
+    decode_one_way,
     decode_reply,
     decode_request,
 )
@@ -80,8 +80,8 @@ class FrameTarget(Target):
             frames.GREETING: decode_greeting,
             frames.REQUEST: decode_request,
             frames.REPLY: decode_reply,
-            frames.NOTICE: decode_notice,
-            frames.DETACHED: bytes,
+            frames.ONE_WAY: decode_one_way,
+            frames.OUT_OF_BAND: bytes,
         }
         for decode in decoders.values() if kind not in decoders else [decoders[kind]]:
             try:
@@ -177,7 +177,7 @@ class StreamTarget(Target):
             expect(stream.written_bytes <= GREETINGS_BYTES_MAX, "a stranger was told too much")
         held = connection._parser.held_bytes
         expect(held <= LIMITS.frame_bytes_max + 4, "the parser holds too much")
-        kept = sum(len(value) for _, value in connection._detached)
+        kept = sum(len(value) for _, value in connection._out_of_band)
         expect(kept <= LIMITS.frame_bytes_max, "too many detached values are kept")
         malformed = self._context.malformed.value - before
         expect(malformed <= 1, "one connection broke the protocol twice")
@@ -193,7 +193,7 @@ class InboundTarget(StreamTarget):
     def __init__(self, *, secret: str | None, established: bool) -> None:
         super().__init__(secret=secret, established=established)
         self._handlers = dict.fromkeys(seeds.REQUESTS, self._handle)
-        self._notice_handlers = dict.fromkeys(seeds.NOTICES[1:], self._take_notice)
+        self._one_way_handlers = dict.fromkeys(seeds.NOTICES[1:], self._take_one_way)
         self._handled = 0
         self._late: list[asyncio.Future[Reply]] = []
         self._late_calls = 0
@@ -209,7 +209,7 @@ class InboundTarget(StreamTarget):
         self._late.append(asyncio.get_running_loop().create_future())
         return self._late[-1]
 
-    def _take_notice(self, notice: object, peer: Peer) -> None:
+    def _take_one_way(self, notice: object, peer: Peer) -> None:
         """Fail on every third one-way message, which must not affect the sender."""
         self._handled += 1
         if self._handled % 3 == 0:
@@ -222,7 +222,7 @@ class InboundTarget(StreamTarget):
             self._context,
             handshake,
             self._handlers,
-            self._notice_handlers,
+            self._one_way_handlers,
             ended.append,
             Backlog(LIMITS),
         )
@@ -266,7 +266,7 @@ class LinkTarget(StreamTarget):
             link.call(Get("m", 1, b"k", backup=False), 1e9, 0.0, anybody=False)
             for _ in range(CALLS)
         ]
-        link.notify(RaftNotice(b"u", "m/1", b""), 0.0)
+        link.notify(RaftEnvelope(b"u", "m/1", b""), 0.0)
         outcome = self.deliver(link, stream, data)
         expect(link._arrived_count <= 1, "the peer confirmed what it was not told")
         answers = [self._answer(call) for call in calls if call.done()]

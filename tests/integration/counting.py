@@ -13,7 +13,7 @@ from cache.cluster.consistent.state.commands import (
     CounterAdd,
     CounterGet,
     LatchGet,
-    decode_answer,
+    decode_response,
     encode,
 )
 from cache.errors import NoQuorumError
@@ -52,7 +52,7 @@ class Counter:
             answer: bytes | None = await getattr(self.group, ask)(data, deadline=deadline)
             return answer
 
-        return decode_answer(await self.run(call))
+        return decode_response(await self.run(call))
 
     async def add(self, delta: int = 1, *, timeout: float = 10.0) -> int:
         """Add to the counter; return what it is then."""
@@ -80,7 +80,7 @@ class Counter:
         answer = await self.run(lambda: self.group.query(data, wait=wait))
         if answer is None:
             return None
-        said: Any = decode_answer(answer)  # Any: an `Outcome`
+        said: Any = decode_response(answer)  # Any: an `Outcome`
         return said.done, said.number
 
     async def count_down(self) -> None:

@@ -15,7 +15,7 @@ import pytest
 
 from cache.cluster import ConsistentConfig, ConsistentLog, Node
 from cache.cluster.config import RaftConfig
-from cache.cluster.consistent.state.commands import LogRead, decode_answer, encode
+from cache.cluster.consistent.state.commands import LogRead, decode_response, encode
 from cache.cluster.raft.hosted_group import HostedGroup
 from cache.cluster.raft.messages import GroupId
 from cache.cluster.services import Services
@@ -118,7 +118,7 @@ async def held(member: MemberHandle) -> list[Any]:
         assert machine is not None, f"{node!r} has no replica"
         answer = machine.query(encode(LogRead(access.name, 0, 1000, until_some=False)))
         assert answer is not None, "it is not to be held"
-        said: Any = decode_answer(answer)  # Any: `Records`
+        said: Any = decode_response(answer)  # Any: `Records`
         return [access.decode(value) for value in said.values]
 
     return await member.run(look)

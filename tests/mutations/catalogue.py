@@ -373,7 +373,7 @@ MUTATIONS: Final = (
     Mutation(
         "give a lock to whoever asked last",
         "LockService._on_acquire",
-        assign("asked_at", "message.waited - now", at=(2, 2)),
+        assign("requested_at", "message.waited - now", at=(2, 2)),
         f"{LOCK_TESTS}::test_who_waits_longest_is_next[simulated]",
     ),
     Mutation(
@@ -457,7 +457,7 @@ MUTATIONS: Final = (
     Mutation(
         "checker: accept any answer",
         "Model.step",
-        never("answer result"),
+        never("response result"),
         f"{CHECKER}::test_figures_of_herlihy_and_wing",
     ),
     Mutation(

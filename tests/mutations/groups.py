@@ -31,10 +31,10 @@ GROUP_MUTATIONS: Final[tuple[Mutation, ...]] = (
     ),
     Mutation(
         "groups: a new log takes part under the name of the one that is no more",
-        "RaftHost._on_notice",
+        "RaftHost._on_envelope",
         instead(
             "group target",
-            "named = replica_member(notice.target) == self.directory.my_name\n"
+            "named = replica_member(envelope.target) == self.directory.my_name\n"
             "group = next((one for one in self.groups.values() if named), None)",
         ),
         f"{GIVING_UP}::test_a_lost_group_is_given_up_and_an_empty_one_founded[simulated]",

@@ -94,7 +94,7 @@ RAFT_MUTATIONS: Final[tuple[Mutation, ...]] = (
         "retry-takes-effect-once",
         "apply a repeated command",
         "AppliedState._command",
-        condition("answers", "entry.sequence in ()"),
+        condition("responses", "entry.sequence in ()"),
     ),
     _of(
         "clock-of-another-leader",

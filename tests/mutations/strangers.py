@@ -43,7 +43,7 @@ STRANGER_MUTATIONS: Final[tuple[Mutation, ...]] = (
     Mutation(
         "strangers: a retried transaction runs again",
         "MapOwner._execute_together",
-        skip("if answer"),
+        skip("if response"),
         f"{TRANSACTION_TESTS}::test_a_transaction_whose_response_is_lost_returns_its_first_replies",
     ),
     Mutation(

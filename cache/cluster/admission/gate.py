@@ -20,7 +20,7 @@ import msgspec
 
 from cache.clock import Clock
 from cache.cluster.admission.approvals import Approvals
-from cache.cluster.admission.messages import AskToJoin, JoinVerdict
+from cache.cluster.admission.messages import JoinVerdict, RequestApproval
 from cache.cluster.config.cluster import NAME_PATTERN, ClusterConfig
 from cache.cluster.discovery.finder import Finder
 from cache.cluster.ids import Address, MemberId, member_name
@@ -33,7 +33,7 @@ from cache.storage.base import Put, Storage
 
 logger = logging.getLogger(__name__)
 
-ASK_INTERVAL: Final = 0.5
+REQUEST_INTERVAL: Final = 0.5
 """Seconds between two rounds in which a waiting node asks for its verdict."""
 
 CONTACTS_MAX: Final = 8
@@ -84,7 +84,7 @@ class AdmissionGate:
         self._asking_back: asyncio.Task[None] | None = None
         approvals.on_names = lambda: scope.spawn_if_open(self._store(), name="admission.store")
         # The port is already open, and other nodes take a missing handler for another value of `admit`.
-        rpc.register(AskToJoin, self._on_ask)
+        rpc.register(RequestApproval, self._on_ask)
 
     async def open(self) -> None:
         """Load the ticket, and start judging other nodes. A damaged ticket counts as absent."""
@@ -133,7 +133,7 @@ class AdmissionGate:
                 reason = self._refusal or f"was not answered within {timeout:g} s (admit_timeout)"
                 name = self._membership.local().name
                 raise JoinRefusedError(f"the request of {name} to join {reason}")
-            await asyncio.sleep(ASK_INTERVAL / 5)
+            await asyncio.sleep(REQUEST_INTERVAL / 5)
         is_new, self._is_ticket_new = self._is_ticket_new, False
         return is_new
 
@@ -141,7 +141,7 @@ class AdmissionGate:
 
     async def _ask(self, address: Address) -> JoinVerdict:
         companions = self._companions()
-        request = AskToJoin(self.ticket(), self._config.host or "", companions)
+        request = RequestApproval(self.ticket(), self._config.host or "", companions)
         try:
             verdict = await self._rpc.call(address, request, timeout=EXCHANGE_TIMEOUT, anybody=True)
         except RemoteProtocolError as error:
@@ -158,7 +158,7 @@ class AdmissionGate:
             is_fellow = address in self._membership.other_addresses()
             if is_fellow or (is_quiet and companions == self._companions()):
                 if not is_fellow:
-                    self._membership.forget_dead()  # They could return, too.
+                    self._membership.discard_dead()  # They could return, too.
                 self._ticket, self._is_ticket_new = verdict.ticket, True
                 self._set_waiting(is_waiting=False)
                 await self._store()
@@ -195,7 +195,7 @@ class AdmissionGate:
 
     async def _keep_asking(self) -> None:
         while not self.ticket():
-            await asyncio.sleep(ASK_INTERVAL)
+            await asyncio.sleep(REQUEST_INTERVAL)
             await self._ask_each(await self._finder.find())
         self._set_waiting(is_waiting=False)
 
@@ -221,7 +221,7 @@ class AdmissionGate:
 
     # -- responding ------------------------------------------------------------------------------
 
-    def _on_ask(self, message: AskToJoin, peer: Peer) -> JoinVerdict:
+    def _on_ask(self, message: RequestApproval, peer: Peer) -> JoinVerdict:
         member, address = peer.member, peer.address
         if member is None or address is None or not _is_plausible(member, address, message.host):
             raise RemoteProtocolError("only a node with a valid name and address can ask to join")

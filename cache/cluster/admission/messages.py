@@ -10,7 +10,7 @@ Standing = Literal["admitted", "pending", "rejected", "expired", "outside", "for
 """The caller's standing. "outside": the responder has no ticket itself. "foreign": it has another one."""
 
 
-class AskToJoin(WireMessage, frozen=True, tag=230):
+class RequestApproval(WireMessage, frozen=True, tag=230):
     """Precedes each exchange of member lists if `admit="ask"`. Answered by `JoinVerdict`."""
 
     ticket: bytes
@@ -21,7 +21,7 @@ class AskToJoin(WireMessage, frozen=True, tag=230):
 
 
 class JoinVerdict(WireMessage, frozen=True, tag=231):
-    """Reply to `AskToJoin`, and to a `PushPull` that none preceded."""
+    """Reply to `RequestApproval`, and to a `PushPull` that none preceded."""
 
     standing: Standing
     ticket: bytes = b""

@@ -53,7 +53,7 @@ FOLLOW_INTERVAL: Final = 2.0
 from polling all at once.
 """
 
-ASK_TIMEOUT: Final = 1.0
+REQUEST_TIMEOUT: Final = 1.0
 """Seconds a member has to send its table."""
 
 HEDGE_DELAY: Final = 0.25
@@ -63,7 +63,7 @@ CONFIRM_TIMEOUT: Final = 0.5
 """Seconds a member has to confirm that its table is current, before the client tries another."""
 
 CONFIRMERS_MAX: Final = 3
-ASKED_MAX: Final = 16
+QUERIED_MAX: Final = 16
 """Maximum number of members, and of seeds, to query concurrently."""
 
 SILENCE: Final = 5.0
@@ -142,7 +142,9 @@ class ClientSite:
         deadline = self._clock.monotonic() + timeout
         while True:
             seeds = self._next_to_ask(await self._finder.find())
-            views = await asyncio.gather(*(self._ask(seed, timeout=ASK_TIMEOUT) for seed in seeds))
+            views = await asyncio.gather(
+                *(self._ask(seed, timeout=REQUEST_TIMEOUT) for seed in seeds)
+            )
             for view in views:
                 if isinstance(view, ClusterView) and view.table is not None:
                     count = len(view.table.rows)
@@ -181,7 +183,7 @@ class ClientSite:
 
     async def _poll(self, address: Address) -> None:
         mine = self.table
-        view = await self._ask(address, timeout=HOLD + ASK_TIMEOUT, hold=HOLD)
+        view = await self._ask(address, timeout=HOLD + REQUEST_TIMEOUT, hold=HOLD)
         table = self._table_in(mine, view)
         if table is None or not table.descends_from(mine.id):
             await self.refresh()
@@ -218,7 +220,7 @@ class ClientSite:
         asking: list[asyncio.Task[None]] = []
 
         async def ask(address: Address) -> None:
-            table = self._table_in(mine, await self._ask(address, timeout=ASK_TIMEOUT))
+            table = self._table_in(mine, await self._ask(address, timeout=REQUEST_TIMEOUT))
             if table is not None:
                 tables.append(table)
                 if table.descends_from(mine.id):  # The other responses are not needed.
@@ -262,8 +264,8 @@ class ClientSite:
         return sorted(addresses, key=lambda address: self._silent_until.get(address, 0.0) > now)
 
     def _next_to_ask(self, addresses: list[Address]) -> list[Address]:
-        """Return up to `ASKED_MAX` addresses. The latest to fail come last, so that each gets its turn."""
-        return sorted(addresses, key=lambda a: self._silent_until.get(a, 0.0))[:ASKED_MAX]
+        """Return up to `QUERIED_MAX` addresses. The latest to fail come last, so that each gets its turn."""
+        return sorted(addresses, key=lambda a: self._silent_until.get(a, 0.0))[:QUERIED_MAX]
 
     async def _ask(
         self, address: Address, *, timeout: float, confirm: bool = False, hold: float = 0.0

@@ -23,14 +23,14 @@ from cache.cluster.consistent.state.commands import (
     COMMAND_BYTES_MAX,
     NAME_BYTES_MAX,
     VALUE_BYTES_MAX,
-    Answer,
-    AnyAnswer,
+    AnyResponse,
     AppendRecords,
     Code,
     Command,
     CommandFailure,
+    CommandResponse,
     Query,
-    decode_answer,
+    decode_response,
     encode,
 )
 from cache.cluster.scope import Scope
@@ -68,7 +68,7 @@ RETRY_MIN: Final = 0.05
 SETTLING: Final = RetryPolicy(errors=(CacheError,), first=RETRY_MIN, longest=5.0)
 """Repeats the command of `GroupContext.settle`."""
 
-A = TypeVar("A", bound=Answer)
+A = TypeVar("A", bound=CommandResponse)
 
 
 class Losable(Protocol):
@@ -200,20 +200,20 @@ class GroupAccess:
         """
         return self._checked(await self.send(command, deadline=deadline), kind)
 
-    async def send(self, command: Command, *, deadline: float | None = None) -> AnyAnswer:
+    async def send(self, command: Command, *, deadline: float | None = None) -> AnyResponse:
         """Like `apply`, but return a `CommandFailure` instead of raising it."""
         data = encode(command)
         if len(data) > COMMAND_BYTES_MAX:
             is_batch = isinstance(command, AppendRecords) and len(command.values) > 1
             return CommandFailure(Code.TOO_LARGE, BATCH_BYTES_MAX if is_batch else VALUE_BYTES_MAX)
-        return decode_answer(await self.context.group.command(data, deadline=deadline))
+        return decode_response(await self.context.group.command(data, deadline=deadline))
 
     async def query(self, query: Query, kind: type[A], *, lease: bool = False) -> A:
         """Return the response to `query`, which reflects every write acknowledged before this call."""
         data = await self.context.group.query(encode(query), lease=lease)
         if data is None:
             raise RemoteProtocolError(f"{self.label}: the group returned no response to a query")
-        return self._checked(decode_answer(data), kind)
+        return self._checked(decode_response(data), kind)
 
     async def await_response(
         self, query: Query, kind: type[A], wait: float, *, session: int = 0
@@ -240,7 +240,7 @@ class GroupAccess:
             # The next group may give the number of a lost session to another node.
             self.require_session(session, generation)
             if data is not None:
-                return self._checked(decode_answer(data), kind)
+                return self._checked(decode_response(data), kind)
             if self.clock.monotonic() >= deadline:
                 return None
 
@@ -256,14 +256,16 @@ class GroupAccess:
             RejectedError: the group is unavailable.
         """
         data = await self.context.group.query(encode(query), wait=HOLD_MAX, is_watch=True)
-        return None if data is None else self._checked(decode_answer(data), kind)
+        return None if data is None else self._checked(decode_response(data), kind)
 
-    def _checked(self, answer: AnyAnswer, kind: type[A]) -> A:
-        if isinstance(answer, CommandFailure):
-            raise error_of(self.label, answer)
-        if not isinstance(answer, kind):
-            raise RemoteProtocolError(f"{self.label}: unexpected response {type(answer).__name__}")
-        return answer
+    def _checked(self, response: AnyResponse, kind: type[A]) -> A:
+        if isinstance(response, CommandFailure):
+            raise error_of(self.label, response)
+        if not isinstance(response, kind):
+            raise RemoteProtocolError(
+                f"{self.label}: unexpected response {type(response).__name__}"
+            )
+        return response
 
 
 def error_of(label: str, failure: CommandFailure) -> CacheError:

@@ -25,14 +25,14 @@ from cache.cluster.raft.hosted_group import HostedGroup
 from cache.cluster.raft.messages import (
     CallGroup,
     FindGroup,
-    GroupAnswer,
+    GroupReply,
     GroupView,
     Kind,
     QueryGroup,
     ReplicaId,
 )
 from cache.cluster.raft.reports import why_not
-from cache.cluster.raft.sessions import ANSWERS_MAX
+from cache.cluster.raft.sessions import RESPONSES_MAX
 from cache.cluster.scope import Scope
 from cache.cluster.transport.rpc import RpcEndpoint
 from cache.errors import (
@@ -49,13 +49,13 @@ from cache.retries import Backoff
 
 logger = logging.getLogger(__name__)
 
-COMMANDS_MAX: Final = ANSWERS_MAX // 2
+COMMANDS_MAX: Final = RESPONSES_MAX // 2
 """Size of one node's sliding window of commands in a group, counted from the oldest unfinished one.
 
 A command shares a window with fewer than twice as many others, so its session can store all their responses.
 """
 
-ASKED_MAX: Final = 8
+QUERIED_MAX: Final = 8
 """Number of members that one search for the leader queries."""
 
 BACKOFF: Final = Backoff(first=0.02, longest=0.5)
@@ -152,9 +152,9 @@ class GroupCaller(SessionKeeper):
                 return QueryGroup(self.name, uuid, data, hold, lease, remaining)
 
             with self._host.holding(hold):
-                answer = await self._call(make_request, call, hold=hold)
-            if answer.outcome == Outcome.DONE:
-                return answer.data
+                response = await self._call(make_request, call, hold=hold)
+            if response.outcome == Outcome.DONE:
+                return response.data
             if self._clock.monotonic() >= ends_at:
                 return None
 
@@ -194,7 +194,7 @@ class GroupCaller(SessionKeeper):
 
     async def _commit(
         self, kind: Kind, data: bytes, call: GroupCall, session: Session | None, sequence: int = 0
-    ) -> GroupAnswer:
+    ) -> GroupReply:
         def make_request(uuid: bytes, remaining: float) -> CallGroup:
             if session is None:
                 return CallGroup(self.name, uuid, kind, data, 0, 0, 0, remaining)
@@ -202,12 +202,12 @@ class GroupCaller(SessionKeeper):
             return CallGroup(self.name, session.group, kind, data, *numbers, remaining)
 
         # Only closing continues after the session was reported as lost.
-        answer = await self._call(
+        response = await self._call(
             make_request, call, None if kind is Kind.CLOSE_SESSION else session
         )
-        if answer.outcome == Outcome.DONE and call.group != self._group.witness.known:
+        if response.outcome == Outcome.DONE and call.group != self._group.witness.known:
             raise IndeterminateError(f"group {self.name}: it was given up, with all its data")
-        return answer
+        return response
 
     async def _open_another(self, call: GroupCall) -> Session:
         session = await super()._open_another(call)
@@ -226,7 +226,7 @@ class GroupCaller(SessionKeeper):
         session: Session | None = None,
         *,
         hold: float = 0.0,
-    ) -> GroupAnswer:
+    ) -> GroupReply:
         """Send a request to the current leader, and retry until the group responds or the deadline passes.
 
         Raises:
@@ -238,7 +238,7 @@ class GroupCaller(SessionKeeper):
             if self._clock.monotonic() >= call.deadline:
                 raise self._timeout_error(call)
             if session is not None and self._living() is not session:
-                return GroupAnswer(Outcome.SESSION_UNKNOWN)
+                return GroupReply(Outcome.SESSION_UNKNOWN)
             group.note_local_leader()
             if group.leader is None or group.witness.known == NO_GROUP:
                 await self._find(self._next_timeout(call))
@@ -279,7 +279,7 @@ class GroupCaller(SessionKeeper):
 
     async def _send(
         self, leader: ReplicaId, request: CallGroup | QueryGroup, timeout: float
-    ) -> GroupAnswer:
+    ) -> GroupReply:
         group = self._group
         if leader == group.me:
             if isinstance(request, CallGroup):
@@ -289,8 +289,8 @@ class GroupCaller(SessionKeeper):
         if address is None:
             raise NoQuorumError(f"the leader {leader} is not a live member")
         reply = await group.await_call(leader, self._rpc.call(address, request, timeout=timeout))
-        if not isinstance(reply, GroupAnswer):
-            raise RemoteProtocolError(f"expected a GroupAnswer, received {type(reply).__name__}")
+        if not isinstance(reply, GroupReply):
+            raise RemoteProtocolError(f"expected a GroupReply, received {type(reply).__name__}")
         return reply
 
     async def _find(self, timeout: float) -> None:
@@ -304,8 +304,8 @@ class GroupCaller(SessionKeeper):
         me = self._host.directory.me
         members = [one for one in self._host.directory.stayers() if one.id != me]
         start = self._asked % max(1, len(members))
-        self._asked += ASKED_MAX
-        asked = [*members[start:], *members[:start]][:ASKED_MAX]
+        self._asked += QUERIED_MAX
+        asked = [*members[start:], *members[:start]][:QUERIED_MAX]
         if members and group.witness.known == NO_GROUP:
             founder = min(members, key=lambda one: one.id)
             asked = [founder, *(one for one in asked if one is not founder)]

@@ -17,9 +17,9 @@ from cache.cluster.consistent.state.commands import (
     LEASE_MAX,
     LEASE_MIN,
     Acquire,
-    Answer,
     AwaitGrant,
     CommandFailure,
+    CommandResponse,
     CommandResult,
     Ended,
     Granted,
@@ -180,24 +180,24 @@ class Claims:
     async def _claim(self, command: Acquire, attempt: _Attempt, seconds: float) -> LockToken:
         began_at = self._access.clock.monotonic()
         try:
-            answer: Answer = await self._access.send(command)
+            response: CommandResponse = await self._access.send(command)
         except RejectedError:
             attempt.is_open = False  # Not applied.
             raise
-        if isinstance(answer, Queued | Granted):
-            await self._require_session(answer.session)
-        if isinstance(answer, Queued):
-            answer = await self._wait(attempt, answer.session, began_at + seconds)
-            if isinstance(answer, Granted) and self._lease:
+        if isinstance(response, Queued | Granted):
+            await self._require_session(response.session)
+        if isinstance(response, Queued):
+            response = await self._wait(attempt, response.session, began_at + seconds)
+            if isinstance(response, Granted) and self._lease:
                 # The time of the grant is unknown, so renew the lease and count it from now.
                 began_at = self._access.clock.monotonic()
-                if not await self._renewed(attempt.owner, answer.token):
-                    answer = Ended()
-        if isinstance(answer, Granted):
-            return self._granted(answer, attempt, began_at)
+                if not await self._renewed(attempt.owner, response.token):
+                    response = Ended()
+        if isinstance(response, Granted):
+            return self._granted(response, attempt, began_at)
         attempt.is_open = False
-        if isinstance(answer, CommandFailure):
-            raise error_of(self._access.label, answer)
+        if isinstance(response, CommandFailure):
+            raise error_of(self._access.label, response)
         if self._lease:
             raise LockLostError(
                 f"{self._access.label}: its lease expired before the grant was known"
@@ -210,12 +210,12 @@ class Claims:
         await self._context.group.session(self._context)
         self._access.require_session(session, generation)
 
-    async def _wait(self, attempt: _Attempt, session: int, deadline: float) -> Answer:
+    async def _wait(self, attempt: _Attempt, session: int, deadline: float) -> CommandResponse:
         """Return the grant of a queued claim, or `Ended`."""
         query = AwaitGrant(self._access.name, self._kind, session, attempt.owner)
         left = deadline - self._access.clock.monotonic()
-        answer = await self._access.await_response(query, Answer, left, session=session)
-        if answer is None:
+        response = await self._access.await_response(query, CommandResponse, left, session=session)
+        if response is None:
             with suppress(CacheError):  # `acquire` repeats it in the background.
                 command = Withdraw(self._access.name, self._kind, attempt.owner)
                 await self._access.apply(
@@ -223,11 +223,11 @@ class Claims:
                 )
                 attempt.is_open = False
             raise LockTimeoutError(f"{self._access.label}: others held it for the whole wait")
-        return answer
+        return response
 
-    def _granted(self, answer: Granted, attempt: _Attempt, began_at: float) -> LockToken:
-        token = LockToken(answer.token)
-        hold = Hold(attempt.owner, answer.session, token, self._access)
+    def _granted(self, response: Granted, attempt: _Attempt, began_at: float) -> LockToken:
+        token = LockToken(response.token)
+        hold = Hold(attempt.owner, response.session, token, self._access)
         self._context.depend(hold)
         if hold.error is None and self._lease:
             hold.extend(began_at + self._lease - self._access.clock.monotonic())

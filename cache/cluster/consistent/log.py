@@ -115,13 +115,13 @@ class ConsistentLog(Generic[V]):
             RejectedError: the group is unavailable; the next read retries.
         """
 
-        def advance(query: LogRead, answer: Records) -> tuple[list[LogRecord[V]], LogRead]:
-            if query.generation in (0, answer.generation):
-                records = self._page(answer).records
+        def advance(query: LogRead, response: Records) -> tuple[list[LogRecord[V]], LogRead]:
+            if query.generation in (0, response.generation):
+                records = self._page(response).records
                 following = records[-1].offset + 1 if records else query.offset
             else:
                 records, following = [], 0
-            return records, LogRead(query.name, following, BATCH_MAX, True, answer.generation)
+            return records, LogRead(query.name, following, BATCH_MAX, True, response.generation)
 
         first = replace(self._query(offset, BATCH_MAX), until_some=True, generation=generation)
         return Watch(self._access, first, Records, advance)
@@ -138,9 +138,11 @@ class ConsistentLog(Generic[V]):
                 raise ConfigError(f"{self._access.label}: {name}={value!r}: must be 0 or more")
         return LogRead(self._access.name, offset, limit)
 
-    def _page(self, answer: Records) -> LogPage[V]:
+    def _page(self, response: Records) -> LogPage[V]:
         records = [
-            LogRecord(answer.offset + place, cast(V, self._access.decode(value)), answer.generation)
-            for place, value in enumerate(answer.values)
+            LogRecord(
+                response.offset + place, cast(V, self._access.decode(value)), response.generation
+            )
+            for place, value in enumerate(response.values)
         ]
-        return LogPage(records, answer.first, answer.end)
+        return LogPage(records, response.first, response.end)

@@ -17,7 +17,6 @@ from cache.cluster.consistent.state.budget import StateBudget, topic_of
 from cache.cluster.consistent.state.commands import (
     NAME_BYTES_MAX,
     Acquire,
-    Answer,
     AnyCommand,
     AnyQuery,
     AppendRecords,
@@ -25,6 +24,7 @@ from cache.cluster.consistent.state.commands import (
     ClaimShards,
     Code,
     CommandFailure,
+    CommandResponse,
     CommandResult,
     CountDown,
     CounterAdd,
@@ -106,7 +106,7 @@ class ConsistentMachine:
             return encode(CommandFailure(Code.NAME, NAME_BYTES_MAX))
         return encode(self._apply(decoded, index, session))
 
-    def _apply(self, command: AnyCommand, index: int, session: int) -> Answer:
+    def _apply(self, command: AnyCommand, index: int, session: int) -> CommandResponse:
         match command:
             case MapSet() | MapDelete() | MapPutIfAbsent() | MapExchange() | MapExchangeVersion():
                 return self._maps.apply(command, index)
@@ -127,7 +127,7 @@ class ConsistentMachine:
             case _:
                 assert_never(command)
 
-    def _destroy(self, command: Destroy) -> Answer:
+    def _destroy(self, command: Destroy) -> CommandResponse:
         match command.kind:
             case StructureKind.MAP:
                 return CommandResult(self._maps.destroy(command.name))
@@ -168,10 +168,10 @@ class ConsistentMachine:
         query = decode_query(data)
         if query is None:
             return encode(CommandFailure(Code.MALFORMED))
-        answer = self._query(query)
-        return None if answer is None else encode(answer)
+        response = self._query(query)
+        return None if response is None else encode(response)
 
-    def _query(self, query: AnyQuery) -> Answer | None:
+    def _query(self, query: AnyQuery) -> CommandResponse | None:
         match query:
             case MapGet():
                 return self._maps.get(query)

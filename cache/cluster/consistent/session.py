@@ -18,7 +18,7 @@ from typing import ClassVar, Final
 from cache.asyncio_cleanup import time_limit
 from cache.clock import Clock
 from cache.cluster.raft.calls import Outcome
-from cache.cluster.raft.messages import GroupAnswer, Kind
+from cache.cluster.raft.messages import GroupReply, Kind
 from cache.cluster.scope import Scope
 from cache.errors import (
     CacheError,
@@ -131,7 +131,7 @@ class SessionKeeper(ABC):
     @abstractmethod
     async def _commit(
         self, kind: Kind, data: bytes, call: GroupCall, session: Session | None, sequence: int = 0
-    ) -> GroupAnswer:
+    ) -> GroupReply:
         """Append one entry to the group's log; return the outcome of applying it."""
 
     async def _acquire(self, acquiring: Awaitable[bool], call: GroupCall) -> None:
@@ -143,13 +143,13 @@ class SessionKeeper(ABC):
             session = self._living() or await self._open(call)
             sequence, sent_at = session.begin(), self._clock.monotonic()
             try:
-                answer = await self._commit(Kind.COMMAND, data, call, session, sequence)
+                response = await self._commit(Kind.COMMAND, data, call, session, sequence)
             finally:
                 session.end(sequence)
-            if answer.outcome == Outcome.DONE:
+            if response.outcome == Outcome.DONE:
                 session.confirm(sent_at)
-                return answer.data
-            if answer.outcome != Outcome.SESSION_UNKNOWN:
+                return response.data
+            if response.outcome != Outcome.SESSION_UNKNOWN:
                 raise IndeterminateError(f"group {self.name}: the command's response was discarded")
             self._lose(session)
             if call.maybe_applied:
@@ -173,13 +173,15 @@ class SessionKeeper(ABC):
         while True:
             sent_at = self._clock.monotonic()
             try:
-                answer = await self._commit(Kind.OPEN_SESSION, str(self._ttl).encode(), call, None)
+                response = await self._commit(
+                    Kind.OPEN_SESSION, str(self._ttl).encode(), call, None
+                )
             except IndeterminateError as error:  # An unused session is harmless: it expires.
                 raise self._unavailable(str(error)) from error
-            if answer.outcome == Outcome.TOO_MANY_SESSIONS:
+            if response.outcome == Outcome.TOO_MANY_SESSIONS:
                 raise OverloadedError(f"group {self.name}: no further session can be opened")
-            if answer.data.isdigit() and self._clock.monotonic() < sent_at + self._ttl:
-                return Session(int(answer.data), sent_at, group=call.group)
+            if response.data.isdigit() and self._clock.monotonic() < sent_at + self._ttl:
+                return Session(int(response.data), sent_at, group=call.group)
 
     def _keep(self, session: Session, user: object) -> int:
         """Keep `session` alive for `user`; return its number."""
@@ -231,14 +233,14 @@ class SessionKeeper(ABC):
 
     async def _renew(self, session: Session, now: float) -> None:
         try:
-            answer = await self._commit(
+            response = await self._commit(
                 Kind.KEEP_SESSION, b"", GroupCall(self._ends_at(session)), session
             )
         except CacheError as error:
             logger.debug("session.no_sign group=%s error=%s", self.name, error)
             await asyncio.sleep(self._retry_interval)
             return
-        if answer.outcome == Outcome.DONE:
+        if response.outcome == Outcome.DONE:
             session.confirm(now)
         else:
             self._lose(session)

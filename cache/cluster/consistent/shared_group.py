@@ -28,7 +28,7 @@ from cache.cluster.consistent.shared_replica import CARE_INTERVAL, SharedReplica
 from cache.cluster.consistent.shared_state import Operation, SizedMachine
 from cache.cluster.loop_guard import LoopGuard
 from cache.cluster.raft.calls import OUTCOMES
-from cache.cluster.raft.messages import GroupAnswer, Kind
+from cache.cluster.raft.messages import GroupReply, Kind
 from cache.cluster.raft.status import GroupInfo
 from cache.cluster.scope import Scope
 from cache.cluster.waiters import TopicWaiters
@@ -108,9 +108,9 @@ class SharedGroup(SessionKeeper):
         """See `Group`."""
         self._check()
         work = self._command(data, GroupCall(math.inf))
-        answer = await self._until(deadline, work, OperationTimeoutError)
+        response = await self._until(deadline, work, OperationTimeoutError)
         self._replica.flush_soon()
-        return answer
+        return response
 
     async def _until(
         self, deadline: float | None, work: Awaitable[R], error: type[CacheError], wait: float = 0.0
@@ -140,10 +140,10 @@ class SharedGroup(SessionKeeper):
         while True:
             await self._replica.catch_up()
             await self._expire()
-            answer = machine.query(data)
+            response = machine.query(data)
             left = ends_at - self._clock.monotonic()
-            if answer is not None or left <= 0:
-                return answer
+            if response is not None or left <= 0:
+                return response
             await self._held.wait(machine.topic(data), left)
             self._check()
 
@@ -316,10 +316,10 @@ class SharedGroup(SessionKeeper):
 
     async def _commit(
         self, kind: Kind, data: bytes, call: GroupCall, session: Session | None, sequence: int = 0
-    ) -> GroupAnswer:
+    ) -> GroupReply:
         numbers = (0, 0, 0) if session is None else (session.number, sequence, session.answered)
         done = await self._replica.enter(Operation(kind, data, *numbers))
-        return GroupAnswer(OUTCOMES[done.effect], done.answer)
+        return GroupReply(OUTCOMES[done.effect], done.response)
 
     def _lose(self, session: Session) -> None:
         if self._session is session:

@@ -124,7 +124,7 @@ class _Written:
     may_be_applied: bool = False
     """Whether the batch is also in a sealed file, whose replacement may include it."""
 
-    def answer(self, results: list[Applied]) -> None:
+    def complete(self, results: list[Applied]) -> None:
         """Complete the calls. Only a live session can tell whether a repeated entry was applied before."""
         for future, one in zip(self.futures, results, strict=True):
             if self.may_be_applied and one.effect is Effect.SESSION_UNKNOWN:
@@ -447,7 +447,7 @@ class SharedReplica:
             if self._log.is_sealed:
                 continue  # The writer repeats the batch in the next file; its session applies it once.
             if batch.writer == self._writer and batch.number in self._written:
-                self._written.pop(batch.number).answer(done)
+                self._written.pop(batch.number).complete(done)
         return False
 
     def _check_tail(self) -> None:

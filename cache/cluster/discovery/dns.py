@@ -103,10 +103,10 @@ class _DnsPresence(Presence):
         # Members are known by IP address. A host name would look like a further, absent peer.
         hosts = dict.fromkeys(host for host, _ in targets)
         asked = (self._lookup.addresses(host) for host in hosts)
-        answers = await asyncio.gather(*asked, return_exceptions=True)
-        found = dict(zip(hosts, answers, strict=True))
-        if targets and all(isinstance(answer, Exception) for answer in answers):
-            raise OSError(f"no target of {name} has an address: {answers[0]}")
+        responses = await asyncio.gather(*asked, return_exceptions=True)
+        found = dict(zip(hosts, responses, strict=True))
+        if targets and all(isinstance(response, Exception) for response in responses):
+            raise OSError(f"no target of {name} has an address: {responses[0]}")
         addresses = (
             format_address(ip, port)
             for host, port in targets
@@ -185,10 +185,10 @@ class Servers(Lookup):
         from dns.exception import DNSException  # noqa: PLC0415  # the extra
 
         try:
-            answer = await self._resolver().resolve(name, kind, lifetime=QUERY_TIMEOUT)
+            response = await self._resolver().resolve(name, kind, lifetime=QUERY_TIMEOUT)
         except DNSException as error:
             raise OSError(f"{kind} records of {name}: {error}") from error
-        return list(answer)
+        return list(response)
 
     def _resolver(self) -> Resolver:
         """Return a new resolver without a cache, so that changes to resolv.conf take effect."""

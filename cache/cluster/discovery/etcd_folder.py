@@ -16,7 +16,7 @@ logger = logging.getLogger(__name__)
 T = TypeVar("T")
 
 KEYS_PER_PAGE: Final = 64
-"""Keys in one response. That many of the largest heartbeats of durable work fit into `ANSWER_BYTES_MAX`."""
+"""Keys in one response. That many of the largest heartbeats of durable work fit into `RESPONSE_BYTES_MAX`."""
 
 KEYS_MAX: Final = 16_384
 """Keys of one folder above which no further page is read."""
@@ -82,8 +82,8 @@ class EtcdFolder:
 
     async def _renew(self, ask: Ask) -> str:
         if lease := self._lease:
-            answer = await ask("/v3/lease/keepalive", {"ID": lease})
-            if _parse(answer, _Renewal).result.ttl > 0:
+            response = await ask("/v3/lease/keepalive", {"ID": lease})
+            if _parse(response, _Renewal).result.ttl > 0:
                 return lease
         # The lease is kept before its key is written, so that `withdraw` also removes an unconfirmed key.
         self._lease = _parse(await ask("/v3/lease/grant", {"TTL": str(self._ttl)}), _Lease).id
@@ -109,9 +109,9 @@ class EtcdFolder:
         }
 
 
-def _parse(answer: object, kind: type[T]) -> T:
+def _parse(response: object, kind: type[T]) -> T:
     try:
-        return msgspec.convert(answer, kind, strict=False)  # etcd sends its integers as text.
+        return msgspec.convert(response, kind, strict=False)  # etcd sends its integers as text.
     except msgspec.ValidationError as error:
         raise EtcdError(f"the response is malformed ({error}); is this etcd?") from error
 

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 REQUEST_TIMEOUT: Final = 1.0
 """Seconds for one request, before the next server is tried."""
 
-ANSWER_BYTES_MAX: Final = 16 * 1024 * 1024
+RESPONSE_BYTES_MAX: Final = 16 * 1024 * 1024
 
 Json = dict[str, Any]  # Any: JSON
 Ask = Callable[[str, Json], Awaitable[Json]]
@@ -114,8 +114,8 @@ class EtcdGateway:
             if self._token is None:
                 name, password = self._user
                 who = {"name": name, "password": password}
-                answer = await self._post(session, endpoint + "/v3/auth/authenticate", who, {})
-                self._token = str(answer.get("token", ""))
+                response = await self._post(session, endpoint + "/v3/auth/authenticate", who, {})
+                self._token = str(response.get("token", ""))
             headers["Authorization"] = self._token
         return await self._post(session, endpoint + path, request, headers)
 
@@ -133,8 +133,8 @@ class EtcdGateway:
                     raise EtcdError(f"{url}: redirects are not followed; name the server itself")
                 async for chunk in response.content.iter_any():
                     body += chunk
-                    if len(body) > ANSWER_BYTES_MAX:
-                        raise EtcdError(f"{url}: the response is over {ANSWER_BYTES_MAX} bytes")
+                    if len(body) > RESPONSE_BYTES_MAX:
+                        raise EtcdError(f"{url}: the response is over {RESPONSE_BYTES_MAX} bytes")
         except aiohttp.ClientError as error:
             raise EtcdError(f"{error!r}") from error
         if 400 <= response.status < 500:
@@ -150,12 +150,12 @@ class EtcdGateway:
 
 def _parse(url: str, body: bytearray) -> Json:
     try:
-        answer = json.loads(body)
+        response = json.loads(body)
     except (ValueError, RecursionError) as error:
         raise EtcdError(f"{url}: the response is not JSON; is this etcd?") from error
-    if not isinstance(answer, dict):
+    if not isinstance(response, dict):
         raise EtcdError(f"{url}: the response is not a JSON object; is this etcd?")
-    return answer
+    return response
 
 
 class _Resolver:

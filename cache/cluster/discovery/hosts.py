@@ -186,7 +186,7 @@ def settings_of_host(config: ClusterConfig, place: Place, folder: Path) -> Clust
     tags = dict(config.tags)
     if place.is_listed:  # It counts towards the quorum, whichever process runs it.
         tags.pop(VISITOR_TAG, None)
-    return settings_of_door(config).with_changes(
+    return settings_of_entry_point(config).with_changes(
         tags=tags,
         bind=format_address(place.bind_host, parse_address(place.address)[1]),
         advertise=place.address,
@@ -197,7 +197,7 @@ def settings_of_host(config: ClusterConfig, place: Place, folder: Path) -> Clust
     )
 
 
-def settings_of_door(config: ClusterConfig) -> ClusterConfig:
+def settings_of_entry_point(config: ClusterConfig) -> ClusterConfig:
     """Return the settings of a member that only listens at its address, so that others join through it."""
     return config.with_changes(
         name=None,

@@ -24,9 +24,9 @@ class Runs(NamedTuple):
     """The time from that cut to the end of the last run, including downtime."""
     lived: float = 0.0
     """The sum of their running times."""
-    cut_stamp: int = 0
+    cut_timestamp: int = 0
     """The latest timestamp at that cut."""
-    history_stamp: int = 0
+    history_timestamp: int = 0
     """The latest timestamp at the cut before it. All deletes of the history have later ones.
 
     No duration can replace it, because timestamps jump when a clock is set.
@@ -63,13 +63,15 @@ class DeleteHistory:
         lived = max(0.0, now - self.began_at)
         return lived + self.before if lived < lifetime else lifetime
 
-    def to_pass_on(self, now: float, lifetime: float, stamp: int) -> tuple[float, Runs]:
-        """Return the reach and the runs for a dump that is written `now`, after the timestamp `stamp`."""
+    def to_pass_on(self, now: float, lifetime: float, timestamp: int) -> tuple[float, Runs]:
+        """Return the reach and the runs for a dump that is written `now`, after the timestamp `timestamp`."""
         reach, lived, runs = self.reach(now, lifetime), max(0.0, now - self.began_at), self.runs
         runs = runs._replace(seconds=runs.seconds + self.downtime + lived, lived=runs.lived + lived)
         if runs.lived < lifetime:
             return reach, runs
-        return min(reach, runs.seconds), Runs(cut_stamp=stamp, history_stamp=runs.cut_stamp)
+        return min(reach, runs.seconds), Runs(
+            cut_timestamp=timestamp, history_timestamp=runs.cut_timestamp
+        )
 
 
 def reach_at_start(found: Iterable[tuple[float, float]]) -> float:

@@ -60,7 +60,7 @@ from cache.cluster.dumps.messages import UNSETTLED, FetchProgress, Share, Stage,
 from cache.cluster.dumps.rules import DeleteHistory, Runs, reach_at_start
 from cache.cluster.dumps.start import Phase, Start, knows_last_run
 from cache.cluster.environment import Environment
-from cache.cluster.hlc import made_stamp, wall_of
+from cache.cluster.hlc import creation_timestamp, wall_of
 from cache.cluster.ids import GENERATION_SEPARATOR, MemberId
 from cache.cluster.membership.members import Member
 from cache.cluster.membership.service import MembershipService
@@ -174,7 +174,10 @@ def _renew_tombstones(block: Block, after: int, lifetime: float) -> None:
     if None in block.values:
         block.ttls[:] = for_each(block.ttls, len(block.keys))
         for index, origin in enumerate(for_each(block.origins, len(block.keys))):
-            if block.values[index] is None and made_stamp(block.hlcs[index], origin) > after:
+            if (
+                block.values[index] is None
+                and creation_timestamp(block.hlcs[index], origin) > after
+            ):
                 block.ttls[index] = lifetime
 
 
@@ -350,7 +353,7 @@ class Dumps:
             # This machine's clock may be behind that of hosts that start later. After a reboot the
             # age depends on that clock, and could put every member's versions ahead.
             if header.is_of_boot(self._boot):
-                self._replication.hlc.stamp(header.agreed + age)
+                self._replication.hlc.next_timestamp(header.agreed + age)
             self._owned.update(header.owned)
             self._last_run += header.others
             self._awaited.merge(header.awaited, self._clock.monotonic())
@@ -446,7 +449,7 @@ class Dumps:
 
         If other hosts may start later, the tombstones that are later than any valid dump are renewed.
         """
-        after, lifetime = self._history.runs.history_stamp, self._config.tombstone_lifetime
+        after, lifetime = self._history.runs.history_timestamp, self._config.tombstone_lifetime
         for block in dump.blocks():
             if not self._is_only_host:
                 _renew_tombstones(block, after, lifetime)
@@ -766,33 +769,35 @@ class Dumps:
         `is_late` means that absent hosts are no longer awaited.
         """
         others = self._others()
-        answers = [one for one in await asyncio.gather(*map(self._ask, others)) if one is not None]
+        responses = [
+            one for one in await asyncio.gather(*map(self._ask, others)) if one is not None
+        ]
         if not self._history.is_known:
             now = self._clock.monotonic()
-            if known := [answer for answer in answers if answer.lived < math.inf]:
+            if known := [response for response in responses if response.lived < math.inf]:
                 one = known[0]
                 self._history = DeleteHistory(now - one.lived, one.before, one.downtime, one.runs)
-            elif len(answers) == len(others) and (
-                is_late or knows_last_run([self._progress(), *answers])
+            elif len(responses) == len(others) and (
+                is_late or knows_last_run([self._progress(), *responses])
             ):
-                self._history = self._history_of_dumps([one for one in answers if one.is_loading])
+                self._history = self._history_of_dumps([one for one in responses if one.is_loading])
 
     async def _ask(self, member: Member) -> StartProgress | None:
         try:
-            answer = await self._replication.rpc.call(
+            response = await self._replication.rpc.call(
                 member.address, FetchProgress(), timeout=PROGRESS_TIMEOUT
             )
         except CacheError as error:
             logger.debug("dumps.no_progress member=%s error=%s", member.id, error)
             return None
-        assert isinstance(answer, StartProgress)
-        self._awaited.merge(answer.awaited, self._clock.monotonic())
-        self._awaited.mark_found(answer.dumps)
+        assert isinstance(response, StartProgress)
+        self._awaited.merge(response.awaited, self._clock.monotonic())
+        self._awaited.mark_found(response.dumps)
         if self._start is not None:
             version = epoch_of(self._replication.partitions.table.id)
-            self._start.receive(member.id, answer, version=version)
+            self._start.receive(member.id, response, version=version)
             self._replication.set_awaiting_dumps(awaits=not self._start.is_ordinary_join)
-        return answer
+        return response
 
     # -- while serving -----------------------------------------------------------------------
 
@@ -853,8 +858,10 @@ class Dumps:
     async def closing_members(self) -> set[MemberId]:
         """Ask the other data members, and return those that are about to leave."""
         others = self._others()
-        answers = zip(others, await asyncio.gather(*map(self._ask, others)), strict=True)
-        return {one.id for one, answer in answers if answer is not None and answer.is_closing}
+        responses = zip(others, await asyncio.gather(*map(self._ask, others)), strict=True)
+        return {
+            one.id for one, response in responses if response is not None and response.is_closing
+        }
 
     def begin_leave(self) -> None:
         """Record that this member begins to leave: from now on other leavers may write dumps."""
@@ -962,8 +969,8 @@ class Dumps:
         now, count = self._clock.monotonic(), 0
         name = _dump_name(self._replication.member)
         owned, end = self._holdings()
-        stamp = self._replication.hlc.last
-        remembered, runs = self._history.to_pass_on(now, self._config.tombstone_lifetime, stamp)
+        timestamp = self._replication.hlc.last
+        remembered, runs = self._history.to_pass_on(now, self._config.tombstone_lifetime, timestamp)
         header = Header(
             cluster=self._config.cluster_name,
             partition_count=self._config.partition_count,
@@ -975,7 +982,7 @@ class Dumps:
             others=sorted(self._this_run),
             awaited=self._awaited.report(now),
             footprint=self._footprint if replicas else Footprint(),
-            hlc=stamp,
+            hlc=timestamp,
             runs=runs,
             agreed=self._replication.clock.wall(),
         )

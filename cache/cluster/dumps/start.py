@@ -80,21 +80,21 @@ class Start:
         """Whether the phase is final."""
         return self.phase not in self._deadlines
 
-    def receive(self, member: MemberId, answer: StartProgress, *, version: int) -> None:
+    def receive(self, member: MemberId, response: StartProgress, *, version: int) -> None:
         """Record a response of this round. `version` is `epoch_of` the table of this member."""
         has_entries = self.is_ordinary_join or (self._saw_migrating and not self.saw_dumping)
         is_unrelated = not has_entries and member not in self._companions
-        if answer.stage is Stage.STARTING:
+        if response.stage is Stage.STARTING:
             (self._companions.add if self._is_only_host else self._companions.discard)(member)
-        elif answer.stage is Stage.DUMPING:
+        elif response.stage is Stage.DUMPING:
             self.saw_dumping = True
-        elif is_unrelated and answer.settled_version != version:
-            answer = replace(answer, is_loading=True)  # Its entries arrive with the merge.
-        elif answer.stage is Stage.SERVING:
+        elif is_unrelated and response.settled_version != version:
+            response = replace(response, is_loading=True)  # Its entries arrive with the merge.
+        elif response.stage is Stage.SERVING:
             self.is_ordinary_join = True
-        elif not is_unrelated and not answer.is_loading:
+        elif not is_unrelated and not response.is_loading:
             self._saw_migrating = True
-        self._answers[member] = answer
+        self._answers[member] = response
 
     def advance(
         self, mine: StartProgress, now: float, *, others: Iterable[MemberId], is_folder_busy: bool

@@ -41,7 +41,7 @@ UNKNOWN_GAP: Final = EventsMissed(None)
 WAIT: Final = 10.0
 """Seconds that a member may delay its response to a poll."""
 
-ANSWER_TIMEOUT: Final = 1.0
+RESPONSE_TIMEOUT: Final = 1.0
 RETRY_INTERVAL: Final = 0.2
 ALL: Final = -1
 """Journal number that requests everything in the member's log."""
@@ -163,7 +163,7 @@ class EntryEvents:
         self._poll(wait=0.0)
         polls = [source.poll for source in starting if source.poll is not None]
         if polls:
-            await asyncio.wait(polls, timeout=ANSWER_TIMEOUT)
+            await asyncio.wait(polls, timeout=RESPONSE_TIMEOUT)
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -244,7 +244,7 @@ class EntryEvents:
                     include_value=self._include_value,
                     wait=wait,
                 )
-                source.poll = self._router.ask(member, request, wait + ANSWER_TIMEOUT)
+                source.poll = self._router.ask(member, request, wait + RESPONSE_TIMEOUT)
 
     def _cancel_poll(self, source: _Source) -> None:
         if source.poll is not None:
@@ -267,7 +267,7 @@ class EntryEvents:
         if reply.missed:
             source.has_gap |= self._in_round
             gap = EventsMissed(reply.missed) if reply.missed > 0 else UNKNOWN_GAP
-            self._missed(source, gap, order=min(reply.stamps, default=math.inf))
+            self._missed(source, gap, order=min(reply.timestamps, default=math.inf))
         source.owned = max(reply.owned, int(reply.sequence < reply.latest))
         source.has_served |= reply.owned > 0 or EVENT_BEGINS in reply.kinds
         source.journal, source.sequence = reply.journal, reply.sequence
@@ -307,30 +307,30 @@ class EntryEvents:
         """Hold back the events of `reply` until the round ends. Those of one key keep their order."""
         for held in self._held_back:
             if held.source is source and held.order == math.inf:  # A gap that came without events.
-                held.order = min(reply.stamps, default=math.inf)
+                held.order = min(reply.timestamps, default=math.inf)
         latest: dict[Key, float] = {
             held.event.key: held.order
             for held in self._held_back
             if held.source is source and isinstance(held.event, EntryEvent)
         }
-        columns = zip(reply.kinds, reply.keys, reply.values, reply.stamps, strict=True)
-        for kind, key, value, stamp in columns:
+        columns = zip(reply.kinds, reply.keys, reply.values, reply.timestamps, strict=True)
+        for kind, key, value, timestamp in columns:
             if kind == EVENT_BEGINS:
-                self._beginnings[stamp, MemberId(key.decode(errors="replace"))] = self._round
+                self._beginnings[timestamp, MemberId(key.decode(errors="replace"))] = self._round
                 continue
             event = self._event(kind, key, value)
-            order = latest[event.key] = max(stamp, latest.get(event.key, 0))
+            order = latest[event.key] = max(timestamp, latest.get(event.key, 0))
             self._held_back.append(_HeldBack(order, source, event))
 
     def _end_round(self) -> None:
         new = {start: n for start, n in self._beginnings.items() if n == self._round}
         # The old owners of the earlier starts have been polled since, if they are still members.
         heard = self._former | {member: one.is_heard for member, one in self._sources.items()}
-        for stamp, owner in self._beginnings:
-            if (stamp, owner) not in new and owner and not heard.get(owner):
-                self._missed(None, UNKNOWN_GAP, order=stamp)
+        for timestamp, owner in self._beginnings:
+            if (timestamp, owner) not in new and owner and not heard.get(owner):
+                self._missed(None, UNKNOWN_GAP, order=timestamp)
         self._beginnings = new
-        until = min((stamp for stamp, _ in new), default=math.inf)
+        until = min((timestamp for timestamp, _ in new), default=math.inf)
         self._held_back.sort(key=lambda held: held.order)
         given = [held for held in self._held_back if held.order < until or not new]
         self._held_back = self._held_back[len(given) :]

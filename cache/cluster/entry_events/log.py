@@ -31,7 +31,7 @@ class LoggedChange(NamedTuple):
     kind: int
     key: bytes
     value: bytes | None
-    stamp: int
+    timestamp: int
 
 
 class EventLog:
@@ -94,6 +94,6 @@ def changes_of(
     elif held and before is not None:
         kind = EVENT_INVALIDATED if invalidating else EVENT_REMOVED
         kind = EVENT_EVICTED if cause == EVICTED else kind
-        stamp = before.hlc if after is None else after.hlc
-        changes.append(LoggedChange(kind, key, before.value, stamp))
+        timestamp = before.hlc if after is None else after.hlc
+        changes.append(LoggedChange(kind, key, before.value, timestamp))
     return changes

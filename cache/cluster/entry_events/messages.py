@@ -35,11 +35,11 @@ class EntryChanges(WireMessage, frozen=True, tag=108):
     """`EVENT_…` constants of entry_events/log.py."""
     keys: list[bytes]
     values: list[bytes | None]
-    stamps: list[int]
+    timestamps: list[int]
     """Timestamp of the version that each change concerns."""
     member: str
     """Id of the sender, which may have taken over the address of the polled member."""
 
     def __post_init__(self) -> None:
-        columns = (self.kinds, self.keys, self.values, self.stamps)
+        columns = (self.kinds, self.keys, self.values, self.timestamps)
         require_equal_lengths(self.sequences, *columns)

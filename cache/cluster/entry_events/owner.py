@@ -11,9 +11,9 @@ from typing import Final
 
 from cache.cluster.entry_events.log import EVENT_BEGINS, EventLog, LoggedChange, changes_of
 from cache.cluster.entry_events.messages import EntryChanges, WatchEntries
-from cache.cluster.owner.answers import Handler, Verdict
 from cache.cluster.owner.changes import ChangeFeed
 from cache.cluster.owner.long_poll import LongPoll
+from cache.cluster.owner.replies import Handler, ReplyOrFuture
 from cache.cluster.replication.entries import Entry
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.service import ReplicationService
@@ -88,7 +88,9 @@ class EventOwner:
         if now is not None:
             key = (self._replication.owned[partition].former_owner or "").encode()
             for name in self._maps:
-                self._note(name, LoggedChange(EVENT_BEGINS, key, None, self._replication.stamp()))
+                self._note(
+                    name, LoggedChange(EVENT_BEGINS, key, None, self._replication.next_timestamp())
+                )
         elif (ownership := self._replication.owned.get(partition)) is not None:
             for name in self._maps:
                 for write in ownership.unconfirmed(name).values():
@@ -168,7 +170,7 @@ class EventOwner:
 
     # -- polls -------------------------------------------------------------------------------------
 
-    def _on_watch(self, message: WatchEntries, peer: Peer | None) -> Verdict:
+    def _on_watch(self, message: WatchEntries, peer: Peer | None) -> ReplyOrFuture:
         self._replication.check_current()
         watched = self._open(message.map)
         found = self._found(watched, message)
@@ -234,7 +236,7 @@ class EventOwner:
             kinds=[change.kind for _, change in columns],
             keys=[change.key for _, change in columns],
             values=[change.value if poll.include_value else None for _, change in columns],
-            stamps=[change.stamp for _, change in columns],
+            timestamps=[change.timestamp for _, change in columns],
             member=self._replication.member,
         )
 

@@ -17,8 +17,8 @@ from cache.cluster.loads.messages import (
     LoadTurn,
     RenewLoad,
 )
-from cache.cluster.owner.answers import Handler, Verdict
 from cache.cluster.owner.long_poll import LongPoll
+from cache.cluster.owner.replies import Handler, ReplyOrFuture
 from cache.cluster.replication.commits import Commits
 from cache.cluster.replication.ownership import Ownership, after
 from cache.cluster.replication.service import ReplicationService
@@ -57,7 +57,7 @@ class LoadService:
         is_owner = self._replication.owned.get(key[0]) is lease.ownership
         return is_owner and self._replication.is_alive(lease.holder)
 
-    def _on_begin(self, message: BeginLoad, peer: Peer | None) -> Verdict:
+    def _on_begin(self, message: BeginLoad, peer: Peer | None) -> ReplyOrFuture:
         ownership = self._replication.serve(message.partition)
         now = self._clock.monotonic()
         replica = ownership.replica
@@ -101,7 +101,7 @@ class LoadService:
         key = (message.partition, message.map, message.key)
         return self.leases.held(key, message.token, ownership)
 
-    def _on_renew(self, message: RenewLoad, peer: Peer | None) -> Verdict:
+    def _on_renew(self, message: RenewLoad, peer: Peer | None) -> ReplyOrFuture:
         lease = self._held(message, self._replication.serve(message.partition))
         if lease is None:
             return LoadTurn(LOAD_BUSY, b"")
@@ -109,7 +109,7 @@ class LoadService:
         lease.renewed_at = self._clock.monotonic()
         return LoadTurn(LOAD_YOURS, b"")
 
-    def _on_end(self, message: EndLoad, peer: Peer | None) -> Verdict:
+    def _on_end(self, message: EndLoad, peer: Peer | None) -> ReplyOrFuture:
         ownership = self._replication.serve(message.partition)
         lease = self._held(message, ownership)
         key = (message.partition, message.map, message.key)
@@ -130,7 +130,7 @@ class LoadService:
                 return self._store(message, key, lease)
         return Done()
 
-    def _confirm(self, message: EndLoad) -> Verdict:
+    def _confirm(self, message: EndLoad) -> ReplyOrFuture:
         """Respond once the backups have the key's entry, because an earlier attempt may have written it."""
         if message.outcome != LoadOutcome.STORE:
             return Done()
@@ -140,7 +140,7 @@ class LoadService:
         pending = self._commits.commit(ownership, [(message.map, message.key, held)], merging=True)
         return Done() if pending is None else after(Done(), pending)
 
-    def _store(self, message: EndLoad, key: LeaseKey, lease: Lease) -> Verdict:
+    def _store(self, message: EndLoad, key: LeaseKey, lease: Lease) -> ReplyOrFuture:
         self._replication.check_size(message.key, message.value)
         ownership = self._replication.admit(message.partition)
         held = ownership.replica.entry(message.map, message.key)
@@ -171,7 +171,7 @@ class LoadService:
         return after(Done(), pending)
 
 
-def _wait(lease: Lease) -> Verdict:
+def _wait(lease: Lease) -> ReplyOrFuture:
     """Return a future of the lease's outcome, or of `LOAD_BUSY` after `WAIT_SECONDS`."""
 
     def wake(turn: int, value: bytes) -> None:

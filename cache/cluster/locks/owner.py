@@ -38,8 +38,8 @@ from cache.cluster.locks.messages import (
     RenewLock,
 )
 from cache.cluster.locks.queues import PLACE_SECONDS, LockKey, LockQueues, Waiter
-from cache.cluster.owner.answers import Handler, Verdict
 from cache.cluster.owner.long_poll import LongPoll
+from cache.cluster.owner.replies import Handler, ReplyOrFuture
 from cache.cluster.partitions.table import Table
 from cache.cluster.replication.commits import Commits
 from cache.cluster.replication.entries import Entry
@@ -95,7 +95,7 @@ class LockService:
 
     # -- requests ----------------------------------------------------------------------------
 
-    def _on_acquire(self, message: AcquireLock, peer: Peer | None) -> Verdict:
+    def _on_acquire(self, message: AcquireLock, peer: Peer | None) -> ReplyOrFuture:
         self._replication.check_size(message.key, b"")
         ownership = self._replication.admit(message.partition)
         lock, now = _lock_of(message), self._clock.monotonic()
@@ -116,7 +116,7 @@ class LockService:
             attempt=message.attempt,
             member=self._replication.member if peer is None else peer.member or "",
             lease=message.lease,
-            asked_at=now - message.waited,
+            requested_at=now - message.waited,
             kept_until=now + keep + PLACE_SECONDS,
         )
         if not self._queues.join(lock, waiter):
@@ -126,7 +126,7 @@ class LockService:
         self._advance(lock)
         return poll.future
 
-    def _on_renew(self, message: RenewLock, peer: Peer | None) -> Verdict:
+    def _on_renew(self, message: RenewLock, peer: Peer | None) -> ReplyOrFuture:
         ownership = self._replication.admit(message.partition, frees=True)
         lock, now = _lock_of(message), self._clock.monotonic()
         held = self._held(ownership, lock)
@@ -134,14 +134,14 @@ class LockService:
             return LOST
         entry = self._replication.stamper(lock[1]).live(message.attempt, now + _kept(message.lease))
 
-        def verdict() -> Verdict:
+        def verdict() -> ReplyOrFuture:
             after = self._held(ownership, lock)
             is_ours = after is not None and after.value == message.attempt
             return LockTurn(LOCK_HELD, 0, 0.0) if is_ours else LOST
 
         return self._commit(ownership, (lock[1], lock[2], entry), [], verdict)
 
-    def _on_release(self, message: ReleaseLock, peer: Peer | None) -> Verdict:
+    def _on_release(self, message: ReleaseLock, peer: Peer | None) -> ReplyOrFuture:
         ownership = self._replication.admit(message.partition, frees=True)
         lock = _lock_of(message)
         held = self._held(ownership, lock)
@@ -154,11 +154,11 @@ class LockService:
             return FREE if pending is None else _decided(pending.future, lambda: FREE)
         done = OperationRecord(_number(message.attempt), "", lock[2], None)
         tombstone = self._replication.stamper(lock[1]).tombstone()
-        answer = self._commit(ownership, (lock[1], lock[2], tombstone), [done], lambda: FREE)
+        response = self._commit(ownership, (lock[1], lock[2], tombstone), [done], lambda: FREE)
         self._advance(lock)
-        return answer
+        return response
 
-    def _on_check(self, message: CheckLock, peer: Peer | None) -> Verdict:
+    def _on_check(self, message: CheckLock, peer: Peer | None) -> ReplyOrFuture:
         ownership = self._replication.serve(message.partition)
         held = self._held(ownership, _lock_of(message))
         return FREE if held is None else LockTurn(LOCK_HELD, 0, 0.0)
@@ -167,12 +167,12 @@ class LockService:
 
     def _grant(
         self, ownership: Ownership, lock: LockKey, attempt: bytes, lease: float, arrived_at: float
-    ) -> Verdict:
+    ) -> ReplyOrFuture:
         """Grant `attempt` a lock that is free, or that it holds already."""
         now = self._clock.monotonic()
         given = self._replication.stamper(lock[1]).live(attempt, now + _kept(lease))
 
-        def verdict() -> Verdict:
+        def verdict() -> ReplyOrFuture:
             held = ownership.replica.entry(lock[1], lock[2])
             if held is not None and held.version == given.version and held.value == given.value:
                 self._given.add()
@@ -194,8 +194,8 @@ class LockService:
         ownership: Ownership,
         change: Change,
         operations: list[OperationRecord],
-        verdict: Callable[[], Verdict],
-    ) -> Verdict:
+        verdict: Callable[[], ReplyOrFuture],
+    ) -> ReplyOrFuture:
         """Write an entry. Once the replicas have it, `verdict` responds according to the winning version.
 
         A later version on a replica is not overwritten, because it may be another caller's lock.
@@ -221,11 +221,11 @@ class LockService:
                 return
             # A waiter that is between two polls learns from the next one that it holds the lock.
             poll, arrived_at = self._polls.get(waiter.attempt, (None, now))
-            answer = self._grant(ownership, lock, waiter.attempt, waiter.lease, arrived_at)
+            response = self._grant(ownership, lock, waiter.attempt, waiter.lease, arrived_at)
             if poll is not None:
-                poll.follow(answer)
-            elif isinstance(answer, asyncio.Future):
-                answer.add_done_callback(mark_retrieved)
+                poll.follow(response)
+            elif isinstance(response, asyncio.Future):
+                response.add_done_callback(mark_retrieved)
         held = self._held(ownership, lock)
         if lock in self._queues and held is not None:
             delay = held.expires_at - self._clock.monotonic() + TIMER_SLACK
@@ -256,30 +256,30 @@ class LockService:
 
 
 def _decided(
-    confirmed: asyncio.Future[None], verdict: Callable[[], Verdict]
+    confirmed: asyncio.Future[None], verdict: Callable[[], ReplyOrFuture]
 ) -> asyncio.Future[Reply]:
     """Return a future of the result of `verdict`, which runs once `confirmed` has resolved."""
-    answer: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
+    response: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
 
     def finish(done: asyncio.Future[Any]) -> None:  # Any: None, or the reply of another verdict
-        if answer.done():
+        if response.done():
             return
         error = done.exception()
         if error is not None:
-            answer.set_exception(error)
+            response.set_exception(error)
             return
         try:
             reply: Any = verdict() if done is confirmed else done.result()
         except CacheError as refused:
-            answer.set_exception(refused)
+            response.set_exception(refused)
             return
         if isinstance(reply, asyncio.Future):
             reply.add_done_callback(finish)
         else:
-            answer.set_result(reply)
+            response.set_result(reply)
 
     confirmed.add_done_callback(finish)
-    return answer
+    return response
 
 
 def _kept(lease: float) -> float:

@@ -29,7 +29,7 @@ class Waiter:
     """The caller's member; "" if the caller is not a member."""
     lease: float
     """The requested lease, in seconds."""
-    asked_at: float
+    requested_at: float
     """Instant of the first request, by the owner's clock."""
     kept_until: float
     """Instant at which the waiter loses its position, unless it polls again."""
@@ -65,7 +65,7 @@ class LockQueues:
             return True
         if len(self._places) >= self._limit:
             return False
-        place = (waiter.asked_at, waiter.attempt)
+        place = (waiter.requested_at, waiter.attempt)
         self._queues.setdefault(key, SortedDict())[place] = waiter
         self._places[waiter.attempt] = (key, place)
         return True

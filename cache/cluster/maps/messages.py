@@ -9,7 +9,7 @@ from typing import Final
 from cache.cluster.wire.messages import (
     Operation,
     SecondsRemaining,
-    Stamp,
+    VersionPart,
     WireMessage,
     require_equal_lengths,
 )
@@ -197,8 +197,8 @@ class Found(WireMessage, frozen=True, tag=75):
 
     value: bytes | None
     ttl: SecondsRemaining
-    hlc: Stamp
-    origin: Stamp
+    hlc: VersionPart
+    origin: VersionPart
 
 
 class InvalidateTags(WireMessage, frozen=True, tag=78):

@@ -36,20 +36,20 @@ from cache.cluster.maps.messages import (
     is_touch,
 )
 from cache.cluster.near.owner import NearOwner
-from cache.cluster.owner.answers import (
-    Answer,
-    Handler,
-    Verdict,
-    after_each,
-    outcome,
-    outcomes,
-    settle_each,
-)
 from cache.cluster.owner.changes import ChangeFeed
 from cache.cluster.owner.committed import once_committed, read_committed
 from cache.cluster.owner.operations import Outcome, modify, pack_reply, unpack_reply
 from cache.cluster.owner.processors import ExecutionError, MutableEntry, Processors
 from cache.cluster.owner.quorum import read_quorum
+from cache.cluster.owner.replies import (
+    Handler,
+    ReplyOrAwaitable,
+    ReplyOrFuture,
+    after_each,
+    outcome,
+    outcomes,
+    settle_each,
+)
 from cache.cluster.replication.commits import Commits
 from cache.cluster.replication.entries import Entry, Stamper, expiry_of, is_loaded
 from cache.cluster.replication.messages import OperationRecord
@@ -166,13 +166,15 @@ class MapOwner:
                 part = _without_peer(self._uncommitted[kind])
                 self._in_pipelines[kind] = part if wrap is None else wrap(part)
 
-    def dispatch(self, request: Any) -> Answer:  # Any: one of the requests registered above
+    def dispatch(
+        self, request: Any
+    ) -> ReplyOrAwaitable:  # Any: one of the requests registered above
         """Run a request that was made on this member."""
         return self._handlers[type(request)](request, None)
 
     # -- reads -------------------------------------------------------------------------------
 
-    def _on_get(self, message: Get, peer: Peer | None) -> Answer:
+    def _on_get(self, message: Get, peer: Peer | None) -> ReplyOrAwaitable:
         """Respond at once to a read that needs no quorum, load or confirmation.
 
         Any other read passes the wrappers for read committed and read-through, and then `_read_one`.
@@ -190,7 +192,7 @@ class MapOwner:
             return Value(replica.get(message.map, message.key, now))
         return self._wrapped_get(message, peer)
 
-    def _read_one(self, message: Get, peer: Peer | None) -> Answer:
+    def _read_one(self, message: Get, peer: Peer | None) -> ReplyOrAwaitable:
         if self._config.read_quorum > 1 and not message.backup:
             return read_quorum(self._replication, message)
         return Value(self._read(message.map, message.partition, message.key, message.backup))
@@ -210,7 +212,7 @@ class MapOwner:
         rows = self._replication.partitions.table.rows
         return 0 <= partition < len(rows) and self._replication.member in rows[partition].replicas
 
-    def _on_get_many(self, message: GetMany, peer: Peer | None) -> Answer:
+    def _on_get_many(self, message: GetMany, peer: Peer | None) -> ReplyOrAwaitable:
         reply = self._read_many(message)
         return reply if peer is None else reply.shortened(self._config.limits.frame_bytes_max)
 
@@ -226,7 +228,7 @@ class MapOwner:
         serving = [] if now > replication.validity.until else replication.serving
         return Many(read_values(serving, name, message.partitions, message.keys, now, read))
 
-    def _on_time_to_live(self, message: TimeToLive, peer: Peer | None) -> Answer:
+    def _on_time_to_live(self, message: TimeToLive, peer: Peer | None) -> ReplyOrAwaitable:
         ownership = self._replication.serve(message.partition, reading=True)
         if message.operation and (done := self._replication.find(ownership, message.operation)):
             return unpack_reply(done.result)
@@ -236,7 +238,7 @@ class MapOwner:
         remaining = replica.remaining(message.map, message.key, now)
         return Remaining(exists=True, ttl=NEVER if remaining is None else remaining)
 
-    def _on_get_entry(self, message: GetEntry, peer: Peer | None) -> Answer:
+    def _on_get_entry(self, message: GetEntry, peer: Peer | None) -> ReplyOrAwaitable:
         replica = self._replication.serve(message.partition, reading=True).replica
         now = self._clock.monotonic()
         value = replica.get(message.map, message.key, now)
@@ -244,7 +246,7 @@ class MapOwner:
         hlc, origin = (0, 0) if value is None else replica.version(message.map, message.key)
         return Found(value, NEVER if remaining is None else remaining, hlc, origin)
 
-    def _on_count(self, message: CountEntries, peer: Peer | None) -> Answer:
+    def _on_count(self, message: CountEntries, peer: Peer | None) -> ReplyOrAwaitable:
         count, refused, now = 0, [], self._clock.monotonic()
         for partition in message.partitions:
             try:
@@ -257,7 +259,7 @@ class MapOwner:
 
     # -- writes ------------------------------------------------------------------------------
 
-    def _on_set(self, message: Set, peer: Peer | None) -> Answer:
+    def _on_set(self, message: Set, peer: Peer | None) -> ReplyOrAwaitable:
         replication, name, key = self._replication, message.map, message.key
         replication.check_size(key, message.value)
         if name in self.stores.writing:
@@ -266,13 +268,13 @@ class MapOwner:
         ownership = replication.admit(message.partition)
         operation = message.operation
         if peer is not None or message.finished_below:  # A local retry always carries it.
-            if (answer := self._repeated(message, ownership)) is not None:
-                return answer
+            if (response := self._repeated(message, ownership)) is not None:
+                return response
         elif not ownership.holders:
             operation = 0  # The local caller gets the response at once and never retries.
         expires_at = expiry_of(message.ttl, replication.policies.of(name).ttl, self._now())
-        stamp = replication.hlc.stamp(self._clock.wall())
-        entry = Entry(message.value, stamp, replication.origin, expires_at)
+        timestamp = replication.hlc.next_timestamp(self._clock.wall())
+        entry = Entry(message.value, timestamp, replication.origin, expires_at)
         pending = self._commits.commit(ownership, [(name, key, entry)], plain=operation)
         if self._leases.granted:
             self._leases.outdate((message.partition, name, key))
@@ -283,7 +285,7 @@ class MapOwner:
         entry = stamper.live(message.value, stamper.expires_at(message.ttl))
         return entry, DONE, _records(message, None)
 
-    def _write(self, message: W, decide: Callable[[W, Ownership], Decision]) -> Answer:
+    def _write(self, message: W, decide: Callable[[W, Ownership], Decision]) -> ReplyOrAwaitable:
         """Commit the decision about a key, and respond when the replicas have confirmed it.
 
         A retry gets the response of the first attempt.
@@ -293,8 +295,8 @@ class MapOwner:
         ownership = self.stores.admit(
             message.map, message.partition, message.key, frees=is_removal(message)
         )
-        if (answer := self._repeated(message, ownership)) is not None:
-            return answer
+        if (response := self._repeated(message, ownership)) is not None:
+            return response
         entry, reply, records = decide(message, ownership)
         if entry is None:
             return reply
@@ -310,25 +312,25 @@ class MapOwner:
                 self._leases.follow(place, touched.version, entry.version)
         return reply if pending is None else after(reply, pending)
 
-    def _on_modify(self, message: Modify, peer: Peer | None) -> Answer:
+    def _on_modify(self, message: Modify, peer: Peer | None) -> ReplyOrAwaitable:
         self._replication.check_size(message.key, message.value)
         removes = is_removal(message)
         return self._write(message, partial(self._decide, modify, outdates=removes))
 
-    def _on_execute(self, message: Execute, peer: Peer | None) -> Answer:
+    def _on_execute(self, message: Execute, peer: Peer | None) -> ReplyOrAwaitable:
         if message.others:
             return self._execute_together(message)
         return self._write(message, partial(self._decide, self._execution))
 
-    def _execute_together(self, message: Execute) -> Verdict:
+    def _execute_together(self, message: Execute) -> ReplyOrFuture:
         """Run a processor on several keys. One commit carries all changes, so a replica has all or none."""
         name, keys = message.map, (message.key, *message.others)
         if name in self._config.stores:
             raise RemoteProtocolError(f"the store of map {name!r} cannot change keys together")
         self._replication.check_size(max(keys, key=len), b"")
         ownership = self._replication.admit(message.partition)
-        if (answer := self._repeated(message, ownership)) is not None:
-            return answer
+        if (response := self._repeated(message, ownership)) is not None:
+            return response
         replica, stamper = ownership.replica, self._replication.stamper(name)
         first, *others = entries = [
             MutableEntry(key, replica.use(name, key, stamper.now), stamper, default_ttl=message.ttl)
@@ -362,7 +364,9 @@ class MapOwner:
             self._leases.outdate((message.partition, message.map, message.key))
         return result
 
-    def _repeated(self, message: Set | Modify | Execute, ownership: Ownership) -> Verdict | None:
+    def _repeated(
+        self, message: Set | Modify | Execute, ownership: Ownership
+    ) -> ReplyOrFuture | None:
         """Return the response to an operation that was already applied, or None for a new one.
 
         The response waits until the replicas have the effect of the first attempt.
@@ -407,7 +411,7 @@ class MapOwner:
             self._remember_unchanged(message, reply)
         return entry, reply, () if entry is None else _records(message, pack_reply(reply))
 
-    def _on_set_many(self, message: SetMany, peer: Peer | None) -> Answer:
+    def _on_set_many(self, message: SetMany, peer: Peer | None) -> ReplyOrAwaitable:
         name = message.map
         if name in self.stores.through:
             return self._set_many_through(message)
@@ -432,15 +436,17 @@ class MapOwner:
         return after_each(written)
 
     async def _on_delete_many(self, message: DeleteMany, peer: Peer | None) -> Reply:
-        answers: list[Answer | CacheError] = []
+        responses: list[ReplyOrAwaitable | CacheError] = []
         columns = zip(message.partitions, message.keys, strict=True)
         for operation, (partition, key) in enumerate(columns, message.operation):
             what = (Modification.DELETE, b"", NEVER, 0, message.finished_below)
             request = Modify(message.map, partition, key, operation, *what)
-            answers.append(self._try(self._handlers[Modify], request, peer))
-        return await settle_each(answers)
+            responses.append(self._try(self._handlers[Modify], request, peer))
+        return await settle_each(responses)
 
-    def _try(self, handler: Handler, request: Any, peer: Peer | None = None) -> Answer | CacheError:
+    def _try(
+        self, handler: Handler, request: Any, peer: Peer | None = None
+    ) -> ReplyOrAwaitable | CacheError:
         # Any: the request type that belongs to the handler.
         try:
             return handler(request, peer)
@@ -451,47 +457,49 @@ class MapOwner:
         requests = _sets_of(message)
         for request in requests:
             self._replication.check_size(request.key, request.value)
-        answers = await self.through.write_many(
+        responses = await self.through.write_many(
             requests, self._decide_set, self._repeated, self.stores.deadline()
         )
-        return await settle_each(answers)
+        return await settle_each(responses)
 
     async def _on_pipelined(self, message: Pipelined, peer: Peer | None) -> Reply:
         broken: dict[tuple[str, bytes], None] = {}
-        answers: list[Answer | CacheError] = []
+        responses: list[ReplyOrAwaitable | CacheError] = []
         deadline, is_overdue = self.stores.deadline(), False
         for request in [_part_of_pipeline(body) for body in message.requests]:
             if is_overdue:
-                answers.append(overdue(request.map))
+                responses.append(overdue(request.map))
                 continue
             place = (request.map, request.key)
             if place in broken:  # It would overtake the retry of the failed operation.
-                answers.append(UnavailableError("an earlier operation on the key failed"))
+                responses.append(UnavailableError("an earlier operation on the key failed"))
                 continue
-            answer = self._try(self._in_pipelines[type(request)], request, peer)
-            if asyncio.iscoroutine(answer):  # Without a verdict, the next part would overtake it.
-                answer = await outcome(answer, None)
+            response = self._try(self._in_pipelines[type(request)], request, peer)
+            if asyncio.iscoroutine(response):  # Without a verdict, the next part would overtake it.
+                response = await outcome(response, None)
                 is_overdue = self._now() > deadline
-                if isinstance(answer, IndeterminateError):  # The store may not have the write yet.
+                if isinstance(
+                    response, IndeterminateError
+                ):  # The store may not have the write yet.
                     broken[place] = None
-            if isinstance(answer, RejectedError):
+            if isinstance(response, RejectedError):
                 broken[place] = None
-            elif not isinstance(answer, Awaitable | IndeterminateError) and not isinstance(
+            elif not isinstance(response, Awaitable | IndeterminateError) and not isinstance(
                 request, Get | GetEntry | Set
             ):
-                self._remember_unchanged(request, answer)
-            if not isinstance(answer, Awaitable | CacheError) and not isinstance(request, Set):
-                answer = once_committed(self._replication, request, answer)
-            answers.append(answer)
-        return PipelineReplies([encode_message(reply) for reply in await outcomes(answers)])
+                self._remember_unchanged(request, response)
+            if not isinstance(response, Awaitable | CacheError) and not isinstance(request, Set):
+                response = once_committed(self._replication, request, response)
+            responses.append(response)
+        return PipelineReplies([encode_message(reply) for reply in await outcomes(responses)])
 
     def _remember_unchanged(
-        self, request: Set | Modify | Execute | TimeToLive, answer: Reply | CacheError
+        self, request: Set | Modify | Execute | TimeToLive, response: Reply | CacheError
     ) -> None:
         """Record a result without effect for retries, because the pipeline may change the key later."""
         ownership = self._replication.owned.get(request.partition)
         if ownership is not None and ownership.replica.operations.get(request.operation) is None:
-            reply = exception_to_failure(answer) if isinstance(answer, CacheError) else answer
+            reply = exception_to_failure(response) if isinstance(response, CacheError) else response
             for record in _records(request, pack_reply(reply)):
                 ownership.replica.operations.remember_unchanged(record)
 

@@ -16,7 +16,7 @@ from cache.cluster.entry_events.owner import EventOwner
 from cache.cluster.hlc import is_before
 from cache.cluster.loads.leases import Leases
 from cache.cluster.maps.messages import ClearEntries, Counted, InvalidateTags
-from cache.cluster.owner.answers import outcomes
+from cache.cluster.owner.replies import outcomes
 from cache.cluster.replication.commits import Commits
 from cache.cluster.replication.messages import OperationRecord
 from cache.cluster.replication.ownership import Change, Ownership
@@ -143,9 +143,9 @@ class Removals:
         ownership: Ownership,
         message: ClearEntries | InvalidateTags,
         keys: Sequence[bytes],
-        stamp: int,
+        timestamp: int,
     ) -> _Removal:
-        """Plan the removal of `keys`, which were present at the timestamp `stamp`."""
+        """Plan the removal of `keys`, which were present at the timestamp `timestamp`."""
         number, name, replica = (
             message.operation + ownership.partition,
             message.map,
@@ -153,14 +153,14 @@ class Removals:
         )
         done = self._replication.find(ownership, number, message.finished_below)
         if done is None:
-            done = OperationRecord(number, name, b"", b"%d %d" % (len(keys), stamp))
+            done = OperationRecord(number, name, b"", b"%d %d" % (len(keys), timestamp))
             return _Removal(done, len(keys), list(keys), [])
-        count, stamp = map(int, (done.result or b"0 0").split())
-        left = [key for key in keys if is_before(*replica.version(name, key), stamp)]
+        count, timestamp = map(int, (done.result or b"0 0").split())
+        left = [key for key in keys if is_before(*replica.version(name, key), timestamp)]
         removed = [
             (*place, held)
             for key, entry in replica.entries(name).items()
-            if entry.value is None and entry.hlc > stamp
+            if entry.value is None and entry.hlc > timestamp
             for place in self._stores.keys(name, key)
             if (held := replica.entry(*place)) is not None
         ]
@@ -178,7 +178,7 @@ class Removals:
             confirmations += ownership.unconfirmed(message.map).values()
         if not keys and not ownership.replica.operations:  # Nothing to remove, and no retry.
             return 0
-        removal = self._begin(ownership, message, keys, self._replication.stamp())
+        removal = self._begin(ownership, message, keys, self._replication.next_timestamp())
         return self._commit(ownership, message, removal, confirmations)
 
     def _commit(
@@ -217,7 +217,11 @@ class Removals:
         The removal waits for writes in progress, because they are ordered before it. Writes that start during
         this wait are ordered after it, and stay.
         """
-        name, partition, stamp = message.map, ownership.partition, self._replication.stamp()
+        name, partition, timestamp = (
+            message.map,
+            ownership.partition,
+            self._replication.next_timestamp(),
+        )
         starts = key_starts(message.prefix)
         keys = [key for key in self._through.keys(ownership, name) if key.startswith(starts)]
         async with self._through.turn(name, [(partition, key) for key in keys], deadline):
@@ -228,16 +232,16 @@ class Removals:
                 key
                 for key in keys
                 if replica.peek(name, key, now) is not None
-                and replica.version(name, key)[0] < stamp
+                and replica.version(name, key)[0] < timestamp
             ]
-            removal = self._begin(ownership, message, present, stamp)
+            removal = self._begin(ownership, message, present, timestamp)
             stamper, done = self._replication.stamper(name), [removal.done]
             deletes = [
                 Decided(ownership, key, stamper.tombstone(), Done(), done) for key in removal.left
             ]
-            answers = await self._through.carry_out(name, deletes, deadline)
+            responses = await self._through.carry_out(name, deletes, deadline)
             count = self._commit(ownership, message, removal._replace(left=[]), confirmations)
-        for reply in await outcomes(answers):
+        for reply in await outcomes(responses):
             if isinstance(reply, Failure):
                 raise IndeterminateError(
                     f"some keys were removed; then: {failure_to_exception(reply)}"

@@ -44,7 +44,7 @@ CONFIRMATIONS: Final = 3
 REFUSAL_DISTRUST: Final = 60.0
 """Seconds for which refused connections are ignored after a member refuted a death that was based on one."""
 
-FORGET_FACTOR: Final = 20
+RETENTION_FACTOR: Final = 20
 """A dead or departed member is kept for this many times `gossip_to_dead_time`, to reconnect to it."""
 
 

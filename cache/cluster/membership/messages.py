@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from cache.cluster.wire.messages import Ahead, Stamp, WireMessage
+from cache.cluster.wire.messages import Ahead, VersionPart, WireMessage
 
 
 class StreamPing(WireMessage, frozen=True, tag=12):
@@ -60,7 +60,7 @@ class CompareClocks(WireMessage, frozen=True, tag=210):
 
     ahead: Ahead | None
     """Seconds by which the sender's wall clock was ahead of the coordinator's steady clock. None at first."""
-    hlc: Stamp
+    hlc: VersionPart
     """The latest timestamp of the sender."""
 
 
@@ -73,7 +73,7 @@ class ClocksCompared(WireMessage, frozen=True, tag=211):
     """Seconds by which the cluster time is ahead of `steady`."""
     wrong: dict[str, Ahead]
     """Members whose clocks are wrong, and by how many seconds each is ahead."""
-    hlc: Stamp
+    hlc: VersionPart
     """The latest timestamp of the coordinator."""
     wrong_by: Ahead = 0.0
     """Seconds by which the sender's own wall clock is ahead of the cluster time."""

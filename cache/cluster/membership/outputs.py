@@ -18,7 +18,7 @@ class PacketReceived:
 
 
 @dataclass(frozen=True, slots=True)
-class StreamAnswered:
+class StreamProbed:
     """The result of a `StreamProbe`: the instance responded, did not respond, or is provably gone."""
 
     token: int
@@ -47,7 +47,7 @@ class LoopStalled:
     seconds: float
 
 
-Event = PacketReceived | StreamAnswered | Exchanged | Refused | LoopStalled
+Event = PacketReceived | StreamProbed | Exchanged | Refused | LoopStalled
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +60,7 @@ class SendPacket:
 
 @dataclass(frozen=True, slots=True)
 class StreamProbe:
-    """Probe a member over a stream, and report the result as `StreamAnswered`."""
+    """Probe a member over a stream, and report the result as `StreamProbed`."""
 
     token: int
     member: MemberId

@@ -47,8 +47,8 @@ from cache.cluster.membership.outputs import (
     Refused,
     SendPacket,
     StartExchange,
-    StreamAnswered,
     StreamProbe,
+    StreamProbed,
 )
 from cache.cluster.membership.standing import Standing
 from cache.cluster.membership.swim import Swim
@@ -80,7 +80,7 @@ LEAVE_ROUNDS: Final = 3
 """Number of times that the leave message is sent, because packets may be lost."""
 
 LEAVE_INTERVAL: Final = 0.02
-LEAVE_ANSWER_TIMEOUT: Final = 0.25
+LEAVE_RESPONSE_TIMEOUT: Final = 0.25
 """Seconds for which a member that does not respond can delay a leave."""
 
 EXCHANGES_MAX: Final = 16
@@ -232,7 +232,7 @@ class MembershipService:
         """Return the names of all known members, including dead ones."""
         return [member.name for member in self._swim.view.members.all()]
 
-    def forget_dead(self) -> None:
+    def discard_dead(self) -> None:
         """Discard the members that are dead or have left, so that they can return only as new ones."""
         self._swim.view.reap(self._clock.monotonic(), -1.0)
 
@@ -312,16 +312,16 @@ class MembershipService:
             StorageMismatchError: another member runs with a copy of this one's Raft logs.
         """
         timeout = self._config.join_timeout if timeout is None else timeout
-        answers = await self._find_cluster(timeout)
+        responses = await self._find_cluster(timeout)
         if not self.may_begin:
             deadline = self._clock.monotonic() + self._config.leave_timeout
-            while _are_all_leaving(answers) and self._clock.monotonic() < deadline:
+            while _are_all_leaving(responses) and self._clock.monotonic() < deadline:
                 await asyncio.sleep(JOIN_RETRY_INTERVAL)
-                answers = await self._find_cluster(timeout)
-            if not answers:
+                responses = await self._find_cluster(timeout)
+            if not responses:
                 raise UnavailableError("no member responds, and this one may not form a cluster")
-        await self._refuse_to_clone(answers)
-        records = [record for answer in answers for record in answer.records]
+        await self._refuse_to_clone(responses)
+        records = [record for response in responses for record in response.records]
         now = self._clock.monotonic()
         self._joined = True
         view = self._swim.view
@@ -329,8 +329,8 @@ class MembershipService:
         seniority = min(1 + highest, SENIORITY_MAX)
         view.members.set_local(seniority=seniority)
         self._swim.start(now)
-        for answer in answers[:1]:
-            view.adopt(answer.records, now)
+        for response in responses[:1]:
+            view.adopt(response.records, now)
         view.merge(records, now)  # Gossip the records in which the responses differ.
         view.announce(now)
         self._driver.flush()
@@ -352,7 +352,7 @@ class MembershipService:
         peers = dict.fromkeys((*await self._finder.find(), *addresses))
         await self.meet([peer for peer in peers if peer != self.local().address])
 
-    async def _refuse_to_clone(self, answers: Sequence[PushPull]) -> None:
+    async def _refuse_to_clone(self, responses: Sequence[PushPull]) -> None:
         """Raise `StorageMismatchError` if a member with the same Raft logs responds.
 
         A member that does not respond may be the previous instance, whose disk was moved. The vote of those
@@ -361,7 +361,7 @@ class MembershipService:
         local = self.local()
         if not local.resumed_store:
             return
-        for other in {one.id: one for one in _live_members(answers)}.values():
+        for other in {one.id: one for one in _live_members(responses)}.values():
             if not other.is_clone_of(local) or other.address == local.address:
                 continue
             try:
@@ -394,14 +394,16 @@ class MembershipService:
             peers = [peer for peer in self._swim.peers if peer != self.local().address]
             if not peers:
                 break
-            answers = await asyncio.gather(*(self._ask_to_join(peer) for peer in peers))
+            responses = await asyncio.gather(*(self._ask_to_join(peer) for peer in peers))
             if self.gate is not None and await self.gate.await_ticket():
                 deadline, was_first = self._clock.monotonic() + timeout, False
                 continue  # The responses are from before this node was admitted.
-            found = [answer for answer in answers if isinstance(answer, PushPull)]
+            found = [response for response in responses if isinstance(response, PushPull)]
             if found:
-                return sorted(found, key=lambda answer: -len(answer.records))
-            refusals = [answer for answer in answers if isinstance(answer, JoinRefusedError)]
+                return sorted(found, key=lambda response: -len(response.records))
+            refusals = [
+                response for response in responses if isinstance(response, JoinRefusedError)
+            ]
             if refusals:
                 raise refusals[0]
             if all(peer in self._refused for peer in peers):
@@ -412,7 +414,7 @@ class MembershipService:
                 )
                 self._scope.spawn(self._warn_if_still_alone(peers), name="still_alone")
                 break
-            is_first = all(map(self._comes_before, peers, answers))
+            is_first = all(map(self._comes_before, peers, responses))
             if is_first and was_first:
                 logger.info(
                     "member.first peers=%s: they are waiting, so this member forms the cluster",
@@ -421,13 +423,13 @@ class MembershipService:
                 break
             was_first = is_first
             if self._clock.monotonic() >= deadline:
-                self._refuse_to_split(answers)
+                self._refuse_to_split(responses)
                 self._warn_alone(peers)
                 break
             await asyncio.sleep(JOIN_RETRY_INTERVAL)
         return []
 
-    def _refuse_to_split(self, answers: Sequence[Reply | CacheError]) -> None:
+    def _refuse_to_split(self, responses: Sequence[Reply | CacheError]) -> None:
         """Raise `UnavailableError` if a peer is a running member, although none admitted this node.
 
         A second, empty cluster would miss every key and add keys that already exist. A peer that does not
@@ -435,7 +437,7 @@ class MembershipService:
         must not keep the application from starting.
         """
         kinds = OverloadedError if self._finder.is_only_host else SIGNS_OF_LIFE
-        signs = [answer for answer in answers if isinstance(answer, kinds)]
+        signs = [response for response in responses if isinstance(response, kinds)]
         if signs:
             raise UnavailableError(
                 f"members are running, but none admitted this one within {self._config.join_timeout:g} s "
@@ -447,8 +449,8 @@ class MembershipService:
         await asyncio.sleep(self._config.join_timeout)
         if any(member.address in peers for member in self._swim.view.members.all()):
             return  # It may have left again.
-        answers = await asyncio.gather(*(self._ask_to_join(peer) for peer in peers))
-        if all(isinstance(answer, CacheError) for answer in answers):
+        responses = await asyncio.gather(*(self._ask_to_join(peer) for peer in peers))
+        if all(isinstance(response, CacheError) for response in responses):
             self._warn_alone(peers)
 
     def _warn_alone(self, peers: Sequence[Address]) -> None:
@@ -459,10 +461,10 @@ class MembershipService:
             self._config.join_timeout,
         )
 
-    def _comes_before(self, peer: Address, answer: Reply | CacheError) -> bool:
+    def _comes_before(self, peer: Address, response: Reply | CacheError) -> bool:
         """Return whether `peer` is absent, waits for this node to form the cluster, or is this node."""
-        if isinstance(answer, Looking):
-            return answer.member >= self.local().id
+        if isinstance(response, Looking):
+            return response.member >= self.local().id
         return peer in self._refused
 
     async def _ask_to_join(self, peer: Address) -> Reply | CacheError:
@@ -472,9 +474,9 @@ class MembershipService:
                 self._refused[peer] = None  # It counts as absent.
                 return UnavailableError(f"{peer}: one of the two nodes is not admitted")
             request = PushPull(join=True, records=[])
-            answer = await self._rpc.call(peer, request, timeout=EXCHANGE_TIMEOUT, anybody=True)
-            is_refused = isinstance(answer, JoinVerdict)
-            return JoinRefusedError(f"{peer}: {ADMIT_DIFFERS}") if is_refused else answer
+            response = await self._rpc.call(peer, request, timeout=EXCHANGE_TIMEOUT, anybody=True)
+            is_refused = isinstance(response, JoinVerdict)
+            return JoinRefusedError(f"{peer}: {ADMIT_DIFFERS}") if is_refused else response
         except CacheError as error:
             logger.info("member.join_failed peer=%s error=%s", peer, error)
             return error
@@ -500,7 +502,7 @@ class MembershipService:
     async def _send_leave(self, address: Address) -> None:
         message = PushPull(join=False, records=[self.local().to_record()])
         with suppress(CacheError):
-            await self._rpc.call(address, message, timeout=LEAVE_ANSWER_TIMEOUT)
+            await self._rpc.call(address, message, timeout=LEAVE_RESPONSE_TIMEOUT)
 
     def close(self) -> None:
         """Stop at once, without leave messages."""
@@ -549,7 +551,7 @@ class MembershipService:
             gone = True  # Another instance responds at this address.
         except CacheError as error:
             logger.debug("member.stream_probe_failed member=%s error=%s", probe.member, error)
-        self._driver.post(StreamAnswered(probe.token, alive, gone))
+        self._driver.post(StreamProbed(probe.token, alive, gone))
 
     def _start_exchange(self, address: Address) -> None:
         if address not in self._exchanging and len(self._exchanging) < EXCHANGES_MAX:
@@ -570,9 +572,9 @@ class MembershipService:
                 return
             message = PushPull(join=False, records=self._records())
             left = until - self._clock.monotonic()
-            answer = await self._rpc.call(address, message, timeout=left, anybody=True)
-            if isinstance(answer, PushPull):
-                self._driver.post(Exchanged(answer.records))
+            response = await self._rpc.call(address, message, timeout=left, anybody=True)
+            if isinstance(response, PushPull):
+                self._driver.post(Exchanged(response.records))
         except CacheError as error:
             logger.debug("member.exchange_failed address=%s error=%s", address, error)
         finally:
@@ -608,14 +610,14 @@ class MembershipService:
         return PushPull(join=message.join, records=self._records())
 
 
-def _live_members(answers: Sequence[PushPull]) -> list[Member]:
+def _live_members(responses: Sequence[PushPull]) -> list[Member]:
     """Return the members that the responses list as live, once per response."""
-    known = (member_from_record(record) for answer in answers for record in answer.records)
+    known = (member_from_record(record) for response in responses for record in response.records)
     return [one for one in known if one is not None and one.live]
 
 
-def _are_all_leaving(answers: Sequence[PushPull]) -> bool:
+def _are_all_leaving(responses: Sequence[PushPull]) -> bool:
     """Return whether all members with data are leaving, or all members if none holds data."""
-    live = _live_members(answers)
+    live = _live_members(responses)
     holders = [one for one in live if one.holds_data] or live
     return bool(holders) and all(one.leaving for one in holders)

@@ -17,7 +17,7 @@ from typing import Final
 
 from cache.cluster.config import ClusterConfig
 from cache.cluster.ids import GENERATION_SEPARATOR, Address, MemberId
-from cache.cluster.membership.gossip import FORGET_FACTOR, MemberView
+from cache.cluster.membership.gossip import RETENTION_FACTOR, MemberView
 from cache.cluster.membership.lag import Lag, extra_wait, from_tenths
 from cache.cluster.membership.members import Member, MemberState
 from cache.cluster.membership.outputs import (
@@ -31,8 +31,8 @@ from cache.cluster.membership.outputs import (
     Refused,
     SendPacket,
     StartExchange,
-    StreamAnswered,
     StreamProbe,
+    StreamProbed,
 )
 from cache.cluster.wire.packets import Ack, MemberUpdate, Nack, PacketCodec, Part, Ping, PingRequest
 
@@ -61,7 +61,7 @@ class Probe:
     late_at: float
     ends_at: float
     acked: bool = False
-    asked_relays: bool = False
+    has_used_relays: bool = False
     nacks_missing: int = 0
     answerers: dict[MemberId, None] = field(default_factory=dict)
     """The relays of this probe. Only their acks and the target's count."""
@@ -134,7 +134,7 @@ class Swim:
                 sender = MemberId(packet.sender)
                 self.view.members.set_lag(sender, from_tenths(packet.lag_tenths))
                 self._on_packet(source, sender, packet.parts, now)
-            case StreamAnswered(token, alive, gone):
+            case StreamProbed(token, alive, gone):
                 self._on_stream(token, alive=alive, gone=gone, now=now)
             case Exchanged(records):
                 self.view.merge(records, now)
@@ -188,7 +188,7 @@ class Swim:
             instants.append(timers.probe_at)
         else:
             instants.append(self._probe.ends_at)
-            if not self._probe.asked_relays:
+            if not self._probe.has_used_relays:
                 instants.append(self._probe.late_at)
         instants += [r.ends_at if r.nacked else r.nack_at for r in self._relays.values()]
         if (suspicion := self.view.next_suspicion()) is not None:
@@ -304,7 +304,7 @@ class Swim:
     def _tick_probe(self, now: float) -> None:
         probe = self._open_probe()
         if probe is not None:
-            if now >= probe.late_at and not probe.asked_relays:
+            if now >= probe.late_at and not probe.has_used_relays:
                 self._ask_relays(probe)
             if now < probe.ends_at:
                 return  # The probe of a lagging target may outlast the probe interval.
@@ -344,7 +344,7 @@ class Swim:
         self.view.send(target, *parts)
 
     def _ask_relays(self, probe: Probe) -> None:
-        probe.asked_relays = True
+        probe.has_used_relays = True
         relays = self.view.members.sample(self._gossip.indirect_probes, probe.target.id)
         probe.nacks_missing = len(relays)
         probe.answerers = dict.fromkeys(relay.id for relay in relays)
@@ -414,7 +414,7 @@ class Swim:
     def _rejoin(self, now: float) -> None:
         """Contact the peers that are not members, and one dead member. This heals network splits."""
         members = self.view.members
-        self.view.reap(now, FORGET_FACTOR * self._gossip.gossip_to_dead_time)
+        self.view.reap(now, RETENTION_FACTOR * self._gossip.gossip_to_dead_time)
         reached = dict.fromkeys(member.address for member in members.live())
         wanted = [peer for peer in self.peers if peer not in reached]
         dead = [m.address for m in members.all() if m.state is MemberState.DEAD]

@@ -31,7 +31,7 @@ from cache.cluster.monitoring.report_types import (
     TrendStep,
 )
 from cache.cluster.near.messages import GetNear
-from cache.cluster.owner.answers import Answer, Handler, watch_answer
+from cache.cluster.owner.replies import Handler, ReplyOrAwaitable, watch_reply
 from cache.cluster.replication.entries import ENTRY_BYTES
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.service import ReplicationService
@@ -260,9 +260,9 @@ class Meter:
     def _timed(self, handler: Handler) -> Handler:
         now, record = self._now, self._record
 
-        def handle(request: Any, peer: Peer | None) -> Answer:
+        def handle(request: Any, peer: Peer | None) -> ReplyOrAwaitable:
             began = now()
-            return watch_answer(handler(request, peer), lambda _: record(request, peer, began))
+            return watch_reply(handler(request, peer), lambda _: record(request, peer, began))
 
         return handle
 

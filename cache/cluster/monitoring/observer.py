@@ -49,7 +49,7 @@ R = TypeVar("R")
 Ask = Callable[[Address, str], Awaitable[object]]
 """Returns a report of the member at an address, as `Node.inspect` does, or raises `CacheError`."""
 
-ASK_TIMEOUT: Final = 0.7
+REQUEST_TIMEOUT: Final = 0.7
 """Seconds to wait for a member. The page waits three seconds, so four questions in a row may time out."""
 
 FRESH: Final = 0.9
@@ -128,8 +128,8 @@ class Observer:
             raise ConfigError("explain needs a map and a key: explain?map=users&key=ada")
         found = await self._explain(map_name, key)
         for other in _keys_written_as(key) if isinstance(key, str) and not found["present"] else ():
-            if (answer := await self._explain(map_name, other))["present"]:
-                return answer
+            if (response := await self._explain(map_name, other))["present"]:
+                return response
         return found
 
     async def _explain(self, map_name: str, key: str | bytes | int) -> ExplainedKey:

@@ -43,7 +43,7 @@ class Monitoring:
         pid: int | None,
     ) -> None:
         self.meter = meter
-        self._inspect = inspection.answer
+        self._inspect = inspection.report
         self._members = inspection.members
         self._membership = membership
         self._replication = replication
@@ -53,7 +53,7 @@ class Monitoring:
         self._stores = stores
         self._pid = pid
 
-    def answer(self, what: str) -> object:
+    def report(self, what: str) -> object:
         """Return the report that `what` names; see `Node.inspect`."""
         topic, _, rest = what.partition(":")
         match topic:

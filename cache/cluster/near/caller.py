@@ -26,7 +26,7 @@ from cache.metrics import Metrics
 POLLS_PER_BOUND: Final = 3
 """Entries stay readable while responses are delayed by less than two thirds of the staleness bound."""
 
-ANSWER_TIMEOUT: Final = 1.0
+RESPONSE_TIMEOUT: Final = 1.0
 """Seconds a poll may take beyond its holding time, before it is retried."""
 
 RETRY_INTERVAL: Final = 0.2
@@ -114,7 +114,7 @@ class NearReader:
             poll = NearPoll(source.journal, source.sequence, wait)
             sent_at = self._clock.monotonic()
             try:
-                news = await self._site.rpc.call(address, poll, timeout=wait + ANSWER_TIMEOUT)
+                news = await self._site.rpc.call(address, poll, timeout=wait + RESPONSE_TIMEOUT)
             except CacheError:
                 await asyncio.sleep(min(wait, RETRY_INTERVAL))
                 continue

@@ -13,9 +13,9 @@ from typing import Final
 
 from cache.cluster.near.journal import LENGTH, Journal
 from cache.cluster.near.messages import GetNear, NearChanges, NearPoll, NearValue
-from cache.cluster.owner.answers import Handler, Verdict
 from cache.cluster.owner.changes import ChangeFeed
 from cache.cluster.owner.long_poll import LongPoll
+from cache.cluster.owner.replies import Handler, ReplyOrFuture
 from cache.cluster.replication.entries import EXPIRED, Entry
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.service import ReplicationService
@@ -62,7 +62,7 @@ class NearOwner:
 
     # -- requests ----------------------------------------------------------------------------
 
-    def _on_get(self, message: GetNear, peer: Peer | None) -> Verdict:
+    def _on_get(self, message: GetNear, peer: Peer | None) -> ReplyOrFuture:
         replica = self._replication.serve(message.partition).replica
         journal = self._open()
         journal.follow(message.map)
@@ -81,7 +81,7 @@ class NearOwner:
             sequence=journal.sequence,
         )
 
-    def _on_poll(self, message: NearPoll, peer: Peer | None) -> Verdict:
+    def _on_poll(self, message: NearPoll, peer: Peer | None) -> ReplyOrFuture:
         self._replication.check_current()
         journal = self._open()
         reader = "" if peer is None else peer.key

@@ -15,7 +15,7 @@ from typing import get_args
 
 from cache.cluster.loads.messages import BeginLoad
 from cache.cluster.maps.messages import Execute, Get, GetEntry, GetMany, Modify, TimeToLive
-from cache.cluster.owner.answers import Answer, Handler, Verdict
+from cache.cluster.owner.replies import Handler, ReplyOrAwaitable, ReplyOrFuture
 from cache.cluster.replication.ownership import Unconfirmed, after
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.transport.rpc import Peer
@@ -32,22 +32,24 @@ def read_committed(
     """Return `handlers`, with those that read keys wrapped so that they wait for unconfirmed writes."""
 
     def wrap(handler: Handler) -> Handler:
-        def handle(request: Reading, peer: Peer | None) -> Answer:
+        def handle(request: Reading, peer: Peer | None) -> ReplyOrAwaitable:
             try:
-                answer = handler(request, peer)
+                response = handler(request, peer)
             except WrongTypeError:
                 check_committed(replication, request)
                 raise
-            if not replication.unconfirmed or isinstance(answer, Awaitable):
-                return answer
-            return once_committed(replication, request, answer)
+            if not replication.unconfirmed or isinstance(response, Awaitable):
+                return response
+            return once_committed(replication, request, response)
 
         return handle
 
     return handlers | {kind: wrap(handlers[kind]) for kind in get_args(Reading)}
 
 
-def once_committed(replication: ReplicationService, request: Reading, reply: Reply) -> Verdict:
+def once_committed(
+    replication: ReplicationService, request: Reading, reply: Reply
+) -> ReplyOrFuture:
     """Return `reply`, or a future of it if a key of `request` has an unconfirmed write."""
     writes = _unconfirmed(replication, request)
     return after(reply, *writes) if writes else reply

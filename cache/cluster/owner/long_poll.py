@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from cache.cluster.owner.answers import Verdict
+from cache.cluster.owner.replies import ReplyOrFuture
 from cache.cluster.wire.registry import Reply
 from cache.errors import CacheError
 
@@ -60,13 +60,13 @@ class LongPoll:
         if self._end():
             self.future.set_exception(error)
 
-    def follow(self, answer: Verdict) -> None:
-        """Cancel the timeout, and pass on the outcome of `answer` as soon as it has one."""
+    def follow(self, response: ReplyOrFuture) -> None:
+        """Cancel the timeout, and pass on the outcome of `response` as soon as it has one."""
         self._timer.cancel()
-        if isinstance(answer, asyncio.Future):
-            answer.add_done_callback(self._pass_on)
+        if isinstance(response, asyncio.Future):
+            response.add_done_callback(self._pass_on)
         else:
-            self.resolve(answer)
+            self.resolve(response)
 
     def _pass_on(self, done: asyncio.Future[Reply]) -> None:
         if (error := done.exception()) is None:

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from typing import Final
 
 from cache.cluster.maps.messages import Get, Value
-from cache.cluster.owner.answers import confirmed
 from cache.cluster.owner.committed import once_committed
+from cache.cluster.owner.replies import confirmed
 from cache.cluster.partitions.table import Row
 from cache.cluster.replication.messages import Entries, FetchEntries
 from cache.cluster.replication.service import ReplicationService
@@ -30,16 +30,16 @@ async def read_quorum(replication: ReplicationService, message: Get) -> Reply:
     ownership = replication.serve(message.partition)
     needed = replication.config.read_quorum - 1
     replies = await _read_backups(replication, ownership.row, message)
-    answers = [reply for reply in replies if isinstance(reply, Entries)]
-    if len(answers) < needed:
+    responses = [reply for reply in replies if isinstance(reply, Entries)]
+    if len(responses) < needed:
         for reply in replies:
             if isinstance(reply, OverloadedError):
                 raise reply
         raise NoQuorumError(
-            f"{len(answers) + 1} of read_quorum={needed + 1} replicas responded for partition "
+            f"{len(responses) + 1} of read_quorum={needed + 1} replicas responded for partition "
             f"{message.partition}"
         )
-    records = [record for answer in answers for record in answer.entries]
+    records = [record for response in responses for record in response.entries]
     ownership = replication.serve(message.partition)
     held = ownership.replica.entry(message.map, message.key)
     newer = [r for r in records if held is None or (r.hlc, r.origin) > held.version]

@@ -36,7 +36,7 @@ class TableRecord(WireMessage, frozen=True):
 class TableChanges(WireMessage, frozen=True, tag=195):
     """Coordinator to member: adopt a table that is sent as its difference from `base`.
 
-    Answered by `TableAnswer`. A member whose table is not `base` rejects it.
+    Answered by `TableReply`. A member whose table is not `base` rejects it.
     """
 
     base: TableId
@@ -47,19 +47,19 @@ class TableChanges(WireMessage, frozen=True, tag=195):
 
 
 class PushTable(WireMessage, frozen=True, tag=30):
-    """Coordinator to member: adopt this table. Answered by `TableAnswer`."""
+    """Coordinator to member: adopt this table. Answered by `TableReply`."""
 
     table: TableRecord
 
 
 class FetchTable(WireMessage, frozen=True, tag=31):
-    """Requests the peer's current table. Answered by `TableAnswer` with `table` set.
+    """Requests the peer's current table. Answered by `TableReply` with `table` set.
 
     `accepted` is False if the peer has stalled and has not checked its table since.
     """
 
 
-class TableAnswer(WireMessage, frozen=True, tag=32):
+class TableReply(WireMessage, frozen=True, tag=32):
     """Reply with the id of the peer's table. `table` is set if requested, or if a push met a fork.
 
     After a push or `CheckTable`, `accepted` means that the peer uses that table. After `FetchTable`, it means
@@ -100,7 +100,7 @@ class Unreachable(WireMessage, frozen=True, tag=36):
 
 
 class CheckTable(WireMessage, frozen=True, tag=37):
-    """Checks whether the receiver uses this table. Answered by `TableAnswer` without a table."""
+    """Checks whether the receiver uses this table. Answered by `TableReply` without a table."""
 
     id: TableId
 

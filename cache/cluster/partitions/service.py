@@ -29,9 +29,9 @@ from cache.cluster.partitions.messages import (
     PushTable,
     Released,
     ReleasePartitions,
-    TableAnswer,
     TableChanges,
     TableId,
+    TableReply,
     Unreachable,
 )
 from cache.cluster.partitions.table import Table, TableVersion
@@ -232,12 +232,12 @@ class PartitionService:
         elif message.base == self._table_id():
             table = mine.with_changes(message)
         else:
-            return TableAnswer(message.table.id == self._table_id(), self._table_id(), None)
+            return TableReply(message.table.id == self._table_id(), self._table_id(), None)
         if table.id != mine.id and table.descends_from(mine.id) and not self._is_dubious(table):
             self._adopt(table)
         accepted = self.table.id == table.id
         own_record = None if accepted else self.table.to_record()
-        return TableAnswer(accepted, self._table_id(), own_record)
+        return TableReply(accepted, self._table_id(), own_record)
 
     def _is_dubious(self, table: Table) -> bool:
         """Return whether a coordinator that is suspect or dead here has removed a live member.
@@ -257,7 +257,7 @@ class PartitionService:
         return any(member.id in removed for member in self._membership.members())
 
     def _on_fetch(self, message: FetchTable, peer: Peer) -> Reply:
-        return TableAnswer(not self.is_stalled(), self._table_id(), self.table.to_record())
+        return TableReply(not self.is_stalled(), self._table_id(), self.table.to_record())
 
     def _on_caught_up(self, message: CaughtUp, peer: Peer) -> Reply:
         pairs = [
@@ -295,7 +295,7 @@ class PartitionService:
                 self._seen.pop(peer.member, None)  # Fetch it: it may be another branch.
             self._wake.set()
         accepted = theirs == self.table.id
-        return TableAnswer(accepted=accepted, id=self._table_id(), table=None)
+        return TableReply(accepted=accepted, id=self._table_id(), table=None)
 
     async def _on_release(self, message: ReleasePartitions, peer: Peer) -> Reply:
         if message.id != self._table_id() or self._releaser is None:
@@ -390,25 +390,27 @@ class PartitionService:
         try:
             async with time_limit(timeout):
                 request = CheckTable(id=self._table_id())
-                answer = await self._rpc.call(member.address, request, timeout=timeout)
-                assert isinstance(answer, TableAnswer)
-                if answer.id.coordinator != member.id:
+                response = await self._rpc.call(member.address, request, timeout=timeout)
+                assert isinstance(response, TableReply)
+                if response.id.coordinator != member.id:
                     return False  # A new coordinator, which does not know all tables yet.
-                if answer.id != self._table_id():
+                if response.id != self._table_id():
                     await self._refresh()
         except (CacheError, TimeoutError) as error:
             logger.debug("partitions.confirm_failed coordinator=%s error=%s", member.id, error)
             return False
-        return self.table.id.coordinator == member.id and self.table.id.version >= answer.id.version
+        return (
+            self.table.id.coordinator == member.id and self.table.id.version >= response.id.version
+        )
 
     async def _fetch(self, member: Member, timeout: float = CALL_TIMEOUT) -> _Fetched | None:
         try:
-            answer = await self._rpc.call(member.address, FetchTable(), timeout=timeout)
-            assert isinstance(answer, TableAnswer)
-            if answer.table is None:
+            response = await self._rpc.call(member.address, FetchTable(), timeout=timeout)
+            assert isinstance(response, TableReply)
+            if response.table is None:
                 return None
-            table = Table.from_record(answer.table, self._config.partition_count)
-            return _Fetched(table, is_stalled=not answer.accepted)
+            table = Table.from_record(response.table, self._config.partition_count)
+            return _Fetched(table, is_stalled=not response.accepted)
         except CacheError as error:
             logger.debug("partitions.fetch_failed member=%s error=%s", member.id, error)
             return None
@@ -605,15 +607,15 @@ class PartitionService:
         table, base = self.table, self._confirmed.get(member.id)
         message = self._updates.message(table, base)
         try:
-            answer = await self._rpc.call(member.address, message, timeout=CALL_TIMEOUT)
+            response = await self._rpc.call(member.address, message, timeout=CALL_TIMEOUT)
         except CacheError as error:
             logger.debug("partitions.push_failed member=%s error=%s", member.id, error)
             return False
-        assert isinstance(answer, TableAnswer)
-        if answer.accepted:
+        assert isinstance(response, TableReply)
+        if response.accepted:
             self._confirmed[member.id] = table
             return True
-        if answer.table is not None:  # A fork. The next round fetches every member's table.
+        if response.table is not None:  # A fork. The next round fetches every member's table.
             self._seen.clear()
             self._wake.set()
         self._confirmed.pop(member.id, None)
@@ -643,9 +645,9 @@ class PartitionService:
         if self._confirmed.get(owner) is not self.table and not await self._push_once(member):
             return []
         message = ReleasePartitions(id=self._table_id(), partitions=partitions)
-        answer = await self._rpc.call(member.address, message, timeout=2 * CALL_TIMEOUT)
-        assert isinstance(answer, Released)
-        return answer.partitions
+        response = await self._rpc.call(member.address, message, timeout=2 * CALL_TIMEOUT)
+        assert isinstance(response, Released)
+        return response.partitions
 
 
 class _TableUpdates:

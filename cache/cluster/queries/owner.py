@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator
 from itertools import islice
 from typing import Final
 
-from cache.cluster.owner.answers import Handler
+from cache.cluster.owner.replies import Handler
 from cache.cluster.queries.index import IDLE_SECONDS as INDEX_IDLE
 from cache.cluster.queries.index import Condition, MapIndex, decoded
 from cache.cluster.queries.key_order import IDLE_SECONDS as ORDER_IDLE

@@ -94,7 +94,7 @@ class Consensus:
         self._reads: dict[int, None] = {}
         """The requests that are neither answered nor cancelled."""
         self._results: list[Failed] = []
-        self._snapshot_asked_at = snapshot.index
+        self._snapshot_requested_at = snapshot.index
         self._applied_bytes = 0
         """Bytes of the entries applied since a snapshot was last requested."""
         self._now = now
@@ -224,9 +224,9 @@ class Consensus:
                     del self._reads[request]
                     outputs.append(ReadReady(request))
         applied, interval = self._log.applied, self._replica.config.snapshot_interval
-        count = applied - max(self._snapshot_asked_at, self._replica.snapshot.index)
+        count = applied - max(self._snapshot_requested_at, self._replica.snapshot.index)
         if count >= interval or self._applied_bytes >= self._replica.snapshot_interval_bytes:
-            self._snapshot_asked_at, self._applied_bytes = applied, 0
+            self._snapshot_requested_at, self._applied_bytes = applied, 0
             outputs.append(MakeSnapshot(applied))
 
     def _requests_of(self, entries: tuple[LogEntry, ...]) -> Mapping[int, int]:
@@ -278,7 +278,7 @@ class Consensus:
             return None
         match message:
             case PreVote():
-                return self._campaign.answer_pre_vote(message, now)
+                return self._campaign.on_pre_vote(message, now)
             case PreVoteReply(granted=True):
                 return self._count(message, now)
             case Vote() if self._election.ignores(message, now):
@@ -308,7 +308,7 @@ class Consensus:
                 if self._leadership is not None:
                     self._leadership.on_reply(message, now)
             case Vote():
-                self._campaign.answer_vote(message, now)
+                self._campaign.on_vote(message, now)
             case VoteReply() | PreVoteReply():
                 self._count(message, now)
             case TimeoutNow():
@@ -338,7 +338,7 @@ class Consensus:
     def _end_leadership(self, now: float) -> None:
         """Drop the leader and fail the pending requests. Their proposals may still be committed."""
         if self._leadership is not None:
-            self._election.note_majority(self._leadership.heard_at(now))
+            self._election.note_majority(self._leadership.last_contact_at(now))
         self._leadership = None
         self._election.clear_leader()
         for request in self._proposals:
@@ -349,9 +349,9 @@ class Consensus:
 
     def _lead_on(self, leadership: Leadership, now: float) -> None:
         """Send heartbeats, or step down if no majority responds (dissertation §6.2)."""
-        heard_at = leadership.heard_at(now)
-        self._election.note_majority(heard_at)
-        if now - heard_at >= self._replica.config.election_timeout_max:
+        last_contact_at = leadership.last_contact_at(now)
+        self._election.note_majority(last_contact_at)
+        if now - last_contact_at >= self._replica.config.election_timeout_max:
             self._follow(None, now)
         else:
             leadership.heartbeat(now)
@@ -359,12 +359,12 @@ class Consensus:
 
     def _ask_first(self, now: float) -> None:
         self._end_leadership(now)
-        self._campaign.ask_pre_votes(now)
+        self._campaign.request_pre_votes(now)
         self._decide(now)
 
     def _stand(self, now: float, *, transfer: bool = False) -> None:
         self._end_leadership(now)
-        self._campaign.ask_votes(now, transfer=transfer)
+        self._campaign.request_votes(now, transfer=transfer)
         self._decide(now)
 
     def _count(self, message: PreVoteReply | VoteReply, now: float) -> None:

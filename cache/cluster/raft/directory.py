@@ -20,7 +20,7 @@ from cache.cluster.transport.rpc import RpcEndpoint
 from cache.cluster.wire.registry import Reply, Request
 from cache.errors import CacheError
 
-ASK_TIMEOUT_MIN: Final = 1.0
+REQUEST_TIMEOUT_MIN: Final = 1.0
 """Minimum timeout of a request to a member, in seconds. Long election timeouts raise it."""
 
 R = TypeVar("R")
@@ -32,7 +32,7 @@ class MemberDirectory:
     def __init__(
         self, config: ConsistentConfig, membership: MembershipService, rpc: RpcEndpoint
     ) -> None:
-        self.timeout = max(ASK_TIMEOUT_MIN, 2 * config.raft.election_timeout_max)
+        self.timeout = max(REQUEST_TIMEOUT_MIN, 2 * config.raft.election_timeout_max)
         """Timeout of one request, in seconds."""
         self.me = membership.local().id
         self._membership = membership
@@ -106,14 +106,14 @@ class MemberDirectory:
         except CacheError:
             return None
 
-    async def ask_all(
+    async def request_all(
         self, members: Iterable[Member], request: Request, kind: type[R]
     ) -> dict[MemberId, R]:
         """Send `request` to all `members` but this one; return the responses of type `kind` by member id."""
         others = {member.id: member for member in members if member.id != self.me}
-        answers = await asyncio.gather(*(self.ask(member, request) for member in others.values()))
-        pairs = zip(others, answers, strict=True)
-        return {member: answer for member, answer in pairs if isinstance(answer, kind)}
+        responses = await asyncio.gather(*(self.ask(member, request) for member in others.values()))
+        pairs = zip(others, responses, strict=True)
+        return {member: response for member, response in pairs if isinstance(response, kind)}
 
 
 def replica_id(member_name: str, log_id: str) -> ReplicaId:

@@ -32,7 +32,7 @@ class Election:
         self.leader: ReplicaId | None = None
         self.votes: dict[ReplicaId, bool] = {}
         """The replies in the current election."""
-        self.heard_at = now
+        self.last_contact_at = now
         """Time of the last contact with a leader. It is unknown at the start, so it is assumed to be now."""
         self._config = config
         self._rng = rng
@@ -59,7 +59,7 @@ class Election:
 
     def is_quiet(self, now: float) -> bool:
         """Return whether a leader's lease may still depend on this replica."""
-        return now < self.heard_at + self._config.election_timeout_min
+        return now < self.last_contact_at + self._config.election_timeout_min
 
     # -- roles -----------------------------------------------------------------------------------
 
@@ -78,12 +78,12 @@ class Election:
 
     def note_contact(self, now: float) -> None:
         """Record contact with the leader of this term."""
-        self.heard_at = now
+        self.last_contact_at = now
         self.restart_timer(now)
 
-    def note_majority(self, heard_at: float) -> None:
+    def note_majority(self, last_contact_at: float) -> None:
         """Record when this leader last had replies from a majority. That counts as contact with a leader."""
-        self.heard_at = heard_at
+        self.last_contact_at = last_contact_at
 
     def clear_leader(self) -> None:
         """Record that the leader is unknown."""
@@ -166,7 +166,7 @@ class Campaign:
 
     # -- as a candidate --------------------------------------------------------------------------
 
-    def ask_pre_votes(self, now: float) -> None:
+    def request_pre_votes(self, now: float) -> None:
         """Ask the other voters whether this replica would win an election. Term and vote are unchanged."""
         replica, log = self._replica, self._replica.log
         self._election.begin_pre_vote(replica.me, now)
@@ -175,7 +175,7 @@ class Campaign:
             request = PreVote(replica.group, replica.me, term, log.last_index, log.last_term)
             replica.send(voter, request)
 
-    def ask_votes(self, now: float, *, transfer: bool) -> None:
+    def request_votes(self, now: float, *, transfer: bool) -> None:
         """Start an election: enter the next term and request the votes of the others.
 
         With `transfer`, the leader has asked this replica to take over. Voters then reply despite recent
@@ -212,14 +212,14 @@ class Campaign:
 
     # -- as a voter ------------------------------------------------------------------------------
 
-    def answer_pre_vote(self, message: PreVote, now: float) -> None:
+    def on_pre_vote(self, message: PreVote, now: float) -> None:
         """Reply whether this replica would vote for the sender. A rejection carries this replica's term."""
         replica = self._replica
         granted = self._election.would_grant(message, replica.log, now)
         term = message.term if granted else self._election.term
         replica.send(message.sender, PreVoteReply(replica.group, replica.me, term, granted))
 
-    def answer_vote(self, message: Vote, now: float) -> None:
+    def on_vote(self, message: Vote, now: float) -> None:
         """Grant or reject a request for a vote. The reply is sent only after the vote is stored."""
         replica = self._replica
         granted = self._election.grant(message, replica.log, now)

@@ -19,17 +19,17 @@ from cache.cluster.raft.founding import (
     Reply,
     Wait,
     decide,
-    may_ask,
     new_uuid,
     time_of_most,
+    why_not_create,
 )
 from cache.cluster.raft.hosted_group import HostedGroup
 from cache.cluster.raft.messages import (
     Enlisted,
     FindGroup,
     GroupView,
-    OfferAnswer,
     OfferGroup,
+    OfferReply,
     ReplicaId,
     ReserveMember,
 )
@@ -71,7 +71,7 @@ class Founder:
     def is_idle(self, group: HostedGroup) -> bool:
         """Return whether creating `group` must wait for a membership change, and record the reason."""
         present = [member.id for member in self._directory.stayers()]
-        wait = may_ask(self._directory.me, present, self._config.expected_size)
+        wait = why_not_create(self._directory.me, present, self._config.expected_size)
         known = wait or self._mistake
         group.note_delay("" if known is None else known.reason)
         return wait is not None
@@ -79,16 +79,16 @@ class Founder:
     async def found(self, group: HostedGroup) -> None:
         """Create `group` if all members agree that it does not exist."""
         present = {member.id: member for member in self._directory.stayers()}
-        answers = await self._ask(group)
+        responses = await self._ask(group)
         if group.witness.known != NO_GROUP:
             return
         known = {
             one: Known(view.uuid, view.expected_size)
-            for one, view in answers.items()
+            for one, view in responses.items()
             if one in present
         }
         decision = decide(self._directory.me, list(present), known, self._config.expected_size)
-        wall = time_of_most({one: view.wall for one, view in answers.items() if view.wall})
+        wall = time_of_most({one: view.wall for one, view in responses.items() if view.wall})
         if isinstance(decision, Wait):
             self._postpone(group, decision)
         elif isinstance(wall, Wait):
@@ -111,7 +111,7 @@ class Founder:
         Members without a vote are included, because they may still use a group whose voters restarted.
         """
         members = [one for one in self._directory.live().values() if not one.leaving]
-        views = await self._directory.ask_all(members, FindGroup(group.name), GroupView)
+        views = await self._directory.request_all(members, FindGroup(group.name), GroupView)
         for view in views.values():
             group.learn(view)
         return {**views, self._directory.me: group.view()}
@@ -123,16 +123,18 @@ class Founder:
             return
         replicas = {self._directory.me: group.me}
         request = ReserveMember(group.name, uuid, self._reserved_for)
-        for one, answer in (await self._directory.ask_all(chosen, request, Enlisted)).items():
-            if answer.replica:
-                replicas[one] = ReplicaId(answer.replica)
+        for one, response in (await self._directory.request_all(chosen, request, Enlisted)).items():
+            if response.replica:
+                replicas[one] = ReplicaId(response.replica)
         # If this member stalled during the requests, the reservations may have expired. Two founders could
         # then both count on the same members.
         is_late = self._clock.monotonic() - now >= self._reserved_for / 2
         if is_late or len(replicas) < len(chosen):
             group.note_delay("a member is reserved for another founder, or does not answer in time")
             group.witness.release(uuid)
-            await self._directory.ask_all(chosen, ReserveMember(group.name, uuid, 0.0), Enlisted)
+            await self._directory.request_all(
+                chosen, ReserveMember(group.name, uuid, 0.0), Enlisted
+            )
             return
         await self._offer_first(group, uuid, chosen, replicas)
 
@@ -176,7 +178,7 @@ class Founder:
         voters: tuple[ReplicaId, ...],
     ) -> Reply:
         message = OfferGroup(group.name, uuid, replica, list(voters))
-        answer = await self._directory.ask(member, message)
-        if isinstance(answer, OfferAnswer) and answer.reply in tuple(Reply):
-            return Reply(answer.reply)
+        response = await self._directory.ask(member, message)
+        if isinstance(response, OfferReply) and response.reply in tuple(Reply):
+            return Reply(response.reply)
         return Reply.LATER  # The member may have accepted.

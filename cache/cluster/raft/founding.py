@@ -164,7 +164,7 @@ class Wait:
     """Whether the cause is a misconfiguration, which only an operator can correct."""
 
 
-def may_ask(me: MemberId, present: Sequence[MemberId], expected_size: int) -> Wait | None:
+def why_not_create(me: MemberId, present: Sequence[MemberId], expected_size: int) -> Wait | None:
     """Return why this member must not start creating a group; None if it may."""
     if len(present) < expected_size:
         return Wait(
@@ -178,7 +178,7 @@ def may_ask(me: MemberId, present: Sequence[MemberId], expected_size: int) -> Wa
 def decide(
     me: MemberId,
     present: Sequence[MemberId],
-    answers: Mapping[MemberId, Known],
+    responses: Mapping[MemberId, Known],
     expected_size: int,
 ) -> Proceed | Wait:
     """Decide from the members' responses whether to create the group.
@@ -186,20 +186,22 @@ def decide(
     Args:
         me: this member.
         present: the live members that may vote and are not leaving, including this one.
-        answers: the responses that arrived, including this member's own.
+        responses: the responses that arrived, including this member's own.
         expected_size: this member's `ConsistentConfig.expected_size`.
     """
-    if wait := may_ask(me, present, expected_size):
+    if wait := why_not_create(me, present, expected_size):
         return wait
-    silent = sorted(set(present) - set(answers))
+    silent = sorted(set(present) - set(responses))
     if silent:
         return Wait(f"waits for a response from {silent[0]}")
-    for member in sorted(answers):
-        answer = answers[member]
-        if answer.uuid != NO_GROUP:
+    for member in sorted(responses):
+        response = responses[member]
+        if response.uuid != NO_GROUP:
             return Wait(f"{member} knows a group already")
-        if answer.expected_size != expected_size:
-            text = f"{member} has expected_size={answer.expected_size}, this member {expected_size}"
+        if response.expected_size != expected_size:
+            text = (
+                f"{member} has expected_size={response.expected_size}, this member {expected_size}"
+            )
             rule = "they have to be the same, and so have `peers`, from which siblings take it"
             return Wait(f"{text}; {rule}", is_mistake=True)
     return Proceed(tuple(sorted(present)[:expected_size]))

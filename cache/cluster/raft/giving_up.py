@@ -24,7 +24,7 @@ from cache.cluster.raft.directory import replica_member
 from cache.cluster.raft.founding import NO_GROUP
 from cache.cluster.raft.host import RaftHost
 from cache.cluster.raft.hosted_group import HostedGroup
-from cache.cluster.raft.messages import FindGroup, ForgetGroup, GroupView
+from cache.cluster.raft.messages import DiscardGroup, FindGroup, GroupView
 from cache.cluster.transport.rpc import Peer, RpcEndpoint
 from cache.errors import IndeterminateError, RejectedError, RemoteProtocolError
 
@@ -44,7 +44,7 @@ class GivingUp:
 
     def listen(self) -> None:
         """Start handling the requests of other members."""
-        self._rpc.register(ForgetGroup, self._on_forget)
+        self._rpc.register(DiscardGroup, self._on_forget)
 
     async def give_up(self, name: str, uuid: str, *, assume_dead: bool) -> None:
         """See `Consistent.give_up`."""
@@ -77,13 +77,13 @@ class GivingUp:
             if votes and view.leader not in ("", *gone) and not is_outdated:
                 raise _rejected(name, f"it has the leader {view.leader}")
         known = bytes.fromhex(uuid)
-        if refusing := await self._refusing(everyone, ForgetGroup(name, known, gone, True)):
+        if refusing := await self._refusing(everyone, DiscardGroup(name, known, gone, True)):
             raise _rejected(name, f"{refusing} do not confirm that a majority is lost; {advice}")
         logger.warning("raft.give_up group=%s uuid=%s gone=%s", name, uuid, gone)
         voting = {one.id for one in self._directory.stayers()}
         last = max(views, key=lambda one: (bool(views[one].voters), one in voting))
         for members in ({*everyone} - {last}, {last}):
-            if refusing := await self._refusing(members, ForgetGroup(name, known, gone)):
+            if refusing := await self._refusing(members, DiscardGroup(name, known, gone)):
                 raise IndeterminateError(
                     f"group {name} is given up in part: {refusing} did not confirm; call again"
                 )
@@ -113,28 +113,28 @@ class GivingUp:
         members = {one: self._directory.member_of(one) for one in sorted(gone)}
         return [one for one, member in members.items() if member and member.id in found]
 
-    async def _refusing(self, ids: Collection[MemberId], request: ForgetGroup) -> list[MemberId]:
+    async def _refusing(self, ids: Collection[MemberId], request: DiscardGroup) -> list[MemberId]:
         """Send `request`; return the members that keep the group or do not answer."""
         views = await self._ask(ids, request)
         return sorted(one for one in ids if one not in views or views[one].uuid == request.uuid)
 
-    async def _ask(self, ids: Collection[MemberId], request: FindGroup | ForgetGroup) -> Views:
+    async def _ask(self, ids: Collection[MemberId], request: FindGroup | DiscardGroup) -> Views:
         """Send `request` to members, which may include this one; return their views."""
         group = self._host.group(request.group)
         members = [one for one in self._directory.live().values() if one.id in ids]
-        views = await self._directory.ask_all(members, request, GroupView)
+        views = await self._directory.request_all(members, request, GroupView)
         if (me := self._directory.me) in ids:
             views[me] = (
                 group.view() if isinstance(request, FindGroup) else await self._forget(request)
             )
         return views
 
-    async def _on_forget(self, message: ForgetGroup, peer: Peer) -> GroupView:
+    async def _on_forget(self, message: DiscardGroup, peer: Peer) -> GroupView:
         if peer.member is None:
             raise RemoteProtocolError("only members give up groups")
         return await self._forget(message)
 
-    async def _forget(self, message: ForgetGroup) -> GroupView:
+    async def _forget(self, message: DiscardGroup) -> GroupView:
         group = self._host.group(message.group)
         async with group.changing:
             if group.witness.known == message.uuid and self._agrees(group, message.gone):

@@ -41,10 +41,10 @@ from cache.cluster.raft.messages import (
     GroupView,
     Heartbeat,
     KnowGroup,
-    OfferAnswer,
     OfferGroup,
+    OfferReply,
     QueryGroup,
-    RaftNotice,
+    RaftEnvelope,
     ReplicaGone,
     ReplicaId,
     ReserveMember,
@@ -135,7 +135,7 @@ class RaftHost:
         """Stores of the namesakes that responded, and so are not earlier instances of this member."""
         self.held_count = 0
         """Number of this node's long polls in progress at leaders."""
-        self._gone_notices = metrics.counter("raft.gone_told")
+        self._gone_envelopes = metrics.counter("raft.gone_told")
         self._unreachable = metrics.counter("raft.unreachable")
         metrics.gauge(
             "raft.replicas", lambda: sum(h.status() is not None for h in self.groups.values())
@@ -196,8 +196,8 @@ class RaftHost:
         register(OfferGroup, self._on_offer)
         register(CallGroup, self._on_call)
         register(QueryGroup, self._on_query)
-        self._rpc.register_notice(RaftNotice, self._on_notice)
-        self._rpc.register_notice(ReplicaGone, self._on_gone)
+        self._rpc.register_one_way(RaftEnvelope, self._on_envelope)
+        self._rpc.register_one_way(ReplicaGone, self._on_gone)
 
     def start(self) -> None:
         """Start maintaining the groups. Call it after the join, or this member might create duplicates."""
@@ -291,13 +291,13 @@ class RaftHost:
                 await self._begin(group, Persisted())
             return Enlisted("" if group.status() is None else group.me)
 
-    async def _on_offer(self, message: OfferGroup, peer: Peer) -> OfferAnswer:
+    async def _on_offer(self, message: OfferGroup, peer: Peer) -> OfferReply:
         _require_member(peer)
         group = self._running_group(message.group)
         voters = tuple(map(ReplicaId, message.voters))
         if message.replica not in voters:
             raise RemoteProtocolError(f"{message.replica} is not a voter of the offered group")
-        return OfferAnswer(await self._accept(group, message.uuid, message.replica, voters))
+        return OfferReply(await self._accept(group, message.uuid, message.replica, voters))
 
     async def _accept(
         self, group: HostedGroup, uuid: bytes, replica: str, voters: tuple[ReplicaId, ...]
@@ -335,7 +335,7 @@ class RaftHost:
         """Discard `group` permanently. The caller holds `group.changing`."""
         await self._end(group, "an operator gave it up")
         if self._logs is not None:
-            await self._logs.forget_uuid(group.name)
+            await self._logs.remove_uuid(group.name)
         group.forget()
         self._wake(group.name)
 
@@ -360,23 +360,23 @@ class RaftHost:
             return
         if self._last[0] is not message:  # Followers at the same index share one encoding.
             self._last = message, encode(message)
-        self._rpc.notify(address, RaftNotice(uuid, to, self._last[1]))
+        self._rpc.notify(address, RaftEnvelope(uuid, to, self._last[1]))
 
-    def _on_notice(self, notice: RaftNotice, peer: Peer) -> None:
+    def _on_envelope(self, envelope: RaftEnvelope, peer: Peer) -> None:
         if peer.member is None or self._closed:
             return
-        group = next((one for one in self.groups.values() if one.me == notice.target), None)
-        if group is None or group.witness.known not in (NO_GROUP, notice.uuid):
-            self._notify_gone(notice, peer)
+        group = next((one for one in self.groups.values() if one.me == envelope.target), None)
+        if group is None or group.witness.known not in (NO_GROUP, envelope.uuid):
+            self._notify_gone(envelope, peer)
             return
         replica = group.replica
         if replica is None:
-            self._scope.spawn(self._begin_as(group, notice), name="raft.begin")
+            self._scope.spawn(self._begin_as(group, envelope), name="raft.begin")
             return
         if replica.halted is not None:
-            self._notify_gone(notice, peer)
+            self._notify_gone(envelope, peer)
             return
-        message = decode_message(notice.body)
+        message = decode_message(envelope.body)
         if not self.directory.speaks_for(peer.member, message.sender):
             return
         group.mark_present(message.sender)  # A namesake may have reported it as gone.
@@ -396,7 +396,7 @@ class RaftHost:
         async with group.changing:
             await self._end(group, "it lacks entries that it acknowledged")
 
-    async def _begin_as(self, group: HostedGroup, notice: RaftNotice) -> None:
+    async def _begin_as(self, group: HostedGroup, envelope: RaftEnvelope) -> None:
         """Start an empty replica for an initial voter that missed its offer.
 
         1. A founder offers the group to three members.
@@ -409,28 +409,30 @@ class RaftHost:
         async with group.changing:
             if group.replica is not None or self._closed:
                 return
-            if group.offered(notice.uuid, notice.target) is Reply.ACCEPTED:
+            if group.offered(envelope.uuid, envelope.target) is Reply.ACCEPTED:
                 await self._begin(group, Persisted())
 
-    def _notify_gone(self, notice: RaftNotice, peer: Peer) -> None:
+    def _notify_gone(self, envelope: RaftEnvelope, peer: Peer) -> None:
         """Report the addressed log as gone, provided that it has this member's name."""
-        if replica_member(notice.target) == self.directory.my_name and peer.address is not None:
-            self._gone_notices.add()
-            is_foreign = replica_store(notice.target) in self._other_stores
-            self._rpc.notify(peer.address, ReplicaGone(notice.uuid, "", notice.target, is_foreign))
+        if replica_member(envelope.target) == self.directory.my_name and peer.address is not None:
+            self._gone_envelopes.add()
+            is_foreign = replica_store(envelope.target) in self._other_stores
+            self._rpc.notify(
+                peer.address, ReplicaGone(envelope.uuid, "", envelope.target, is_foreign)
+            )
 
-    def _on_gone(self, notice: ReplicaGone, peer: Peer) -> None:
+    def _on_gone(self, envelope: ReplicaGone, peer: Peer) -> None:
         """Record a lost log. Only the log's own member may report it."""
-        replica = ReplicaId(notice.replica)
+        replica = ReplicaId(envelope.replica)
         if peer.member is None or not self.directory.speaks_for(peer.member, replica):
             return
-        if notice.is_foreign:
+        if envelope.is_foreign:
             self.directory.disown(peer.member, replica)
             self._wake_all()
             return
         for group in self.groups.values():
             status = group.status()
-            if status is None or group.witness.known != notice.uuid or replica in group.gone:
+            if status is None or group.witness.known != envelope.uuid or replica in group.gone:
                 continue
             if replica in everyone(status.members):
                 group.mark_gone(replica)
@@ -546,9 +548,9 @@ class RaftHost:
         members = [one for one in map(self.directory.member_of, replicas) if one is not None]
         if not asked.members.voters:  # A leader enlisted this replica, and never added it.
             members = list(self.directory.live().values())
-        answers = await self.directory.ask_all(members, request, GroupView)
+        responses = await self.directory.request_all(members, request, GroupView)
         status = group.status()
-        for one, view in answers.items():
+        for one, view in responses.items():
             if not group.learn(view) or status is None:
                 continue
             leader = self.directory.member_of(view.leader)

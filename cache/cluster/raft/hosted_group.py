@@ -17,8 +17,8 @@ from cache.cluster.raft.founding import NO_GROUP, Birth, Reply, Witness, index_o
 from cache.cluster.raft.messages import (
     AnyMessage,
     CallGroup,
-    GroupAnswer,
     GroupId,
+    GroupReply,
     GroupView,
     Kind,
     QueryGroup,
@@ -381,18 +381,18 @@ class HostedGroup:
 
     # -- calls -----------------------------------------------------------------------------------
 
-    def _refusal(self, uuid: bytes) -> GroupAnswer | None:
+    def _refusal(self, uuid: bytes) -> GroupReply | None:
         """Return the rejection of a call to the group `uuid`; None if this node serves it."""
         replica = self.replica
         if uuid != self.witness.known:
-            return GroupAnswer(Outcome.NO_GROUP)
+            return GroupReply(Outcome.NO_GROUP)
         if replica is None or replica.halted is not None:
-            return GroupAnswer(Outcome.NO_GROUP, leader=self.leader or "")
+            return GroupReply(Outcome.NO_GROUP, leader=self.leader or "")
         if replica.leader != self.me:
-            return GroupAnswer(Outcome.NOT_LEADER, leader=replica.leader or "")
-        return None if self.is_established else GroupAnswer(Outcome.NOT_LEADER)
+            return GroupReply(Outcome.NOT_LEADER, leader=replica.leader or "")
+        return None if self.is_established else GroupReply(Outcome.NOT_LEADER)
 
-    async def call(self, message: CallGroup) -> GroupAnswer:
+    async def call(self, message: CallGroup) -> GroupReply:
         """Propose an entry as the leader; return its outcome.
 
         Raises:
@@ -416,12 +416,12 @@ class HostedGroup:
                 answered=message.answered,
             )
         except (NotLeaderError, ClosedError):
-            return self._refusal(message.uuid) or GroupAnswer(Outcome.NOT_LEADER)
+            return self._refusal(message.uuid) or GroupReply(Outcome.NOT_LEADER)
         except IndeterminateError:
-            return GroupAnswer(Outcome.UNKNOWN)
-        return GroupAnswer(OUTCOMES[applied.effect], applied.answer)
+            return GroupReply(Outcome.UNKNOWN)
+        return GroupReply(OUTCOMES[applied.effect], applied.response)
 
-    async def query(self, message: QueryGroup) -> GroupAnswer:
+    async def query(self, message: QueryGroup) -> GroupReply:
         """Answer a query after a read barrier, long-polling for up to `message.wait` seconds.
 
         Raises:
@@ -436,15 +436,15 @@ class HostedGroup:
         try:
             await replica.read(timeout=message.remaining, lease=message.lease)
         except (NotLeaderError, ClosedError, IndeterminateError):
-            return self._refusal(message.uuid) or GroupAnswer(Outcome.NOT_LEADER)
-        answer = machine.query(message.data)
-        if answer is not None:
-            return GroupAnswer(Outcome.DONE, answer)
+            return self._refusal(message.uuid) or GroupReply(Outcome.NOT_LEADER)
+        response = machine.query(message.data)
+        if response is not None:
+            return GroupReply(Outcome.DONE, response)
         if message.wait <= 0:
-            return GroupAnswer(Outcome.NOTHING)
+            return GroupReply(Outcome.NOTHING)
         return await self._hold(message, machine)
 
-    async def _hold(self, message: QueryGroup, machine: QueryMachine) -> GroupAnswer:
+    async def _hold(self, message: QueryGroup, machine: QueryMachine) -> GroupReply:
         """Evaluate the query again whenever its object changes.
 
         No further barrier is needed, because every later state is committed and contains all writes that were
@@ -458,12 +458,15 @@ class HostedGroup:
         try:
             while True:
                 if not self.leads or self._machine is not machine:
-                    return self._refusal(message.uuid) or GroupAnswer(Outcome.NOT_LEADER)
+                    return self._refusal(message.uuid) or GroupReply(Outcome.NOT_LEADER)
                 left = ends_at - self._context.clock.monotonic()
                 if left <= 0 or not await self._held.wait(topic, left):
-                    return GroupAnswer(Outcome.NOTHING)
-                if self._machine is machine and (answer := machine.query(message.data)) is not None:
-                    return GroupAnswer(Outcome.DONE, answer)
+                    return GroupReply(Outcome.NOTHING)
+                if (
+                    self._machine is machine
+                    and (response := machine.query(message.data)) is not None
+                ):
+                    return GroupReply(Outcome.DONE, response)
         finally:
             self._held_count -= 1
 

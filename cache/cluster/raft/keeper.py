@@ -136,11 +136,11 @@ class Keeper:
         request = KnowGroup(group.name, group.witness.known, self._has_disk)
         uninformed = {one: member for one, member in live.items() if one not in self._informed}
         uninformed.pop(self._directory.me, None)
-        answers = await self._directory.ask_all(uninformed.values(), request, GroupView)
-        for one, view in answers.items():
+        responses = await self._directory.request_all(uninformed.values(), request, GroupView)
+        for one, view in responses.items():
             group.learn(view)  # This records a second group of the same name, if any.
             self._informed[one] = view.uuid == request.uuid
-        return len(answers) == len(uninformed)
+        return len(responses) == len(uninformed)
 
     # -- liveness --------------------------------------------------------------------------------
 
@@ -208,9 +208,9 @@ class Keeper:
         if member.id == self._directory.me:
             return None
         request = EnlistReplica(group.name, group.witness.known)
-        answer = await self._directory.ask(member, request)
-        if isinstance(answer, Enlisted) and replica_member(answer.replica) == member.name:
-            replica = ReplicaId(answer.replica)
+        response = await self._directory.ask(member, request)
+        if isinstance(response, Enlisted) and replica_member(response.replica) == member.name:
+            replica = ReplicaId(response.replica)
             group.mark_present(replica)
             return replica
         self._declined[member_id] = self._clock.monotonic() + DECLINED_FOR

@@ -160,7 +160,7 @@ class Leadership:
         progress = self._followers.get(message.sender)
         if progress is None:
             return
-        progress.heard_at = self._now = now
+        progress.last_contact_at = self._now = now
         match message:
             case AppendReply(accepted=True):
                 if message.index <= self._log.last_index:
@@ -173,7 +173,7 @@ class Leadership:
                 progress.chunk_arrived(message.index, message.offset, now)
             case HeartbeatReply():
                 timeout = self._replica.config.election_timeout_min
-                progress.answered_heartbeat(min(message.round, self.reads.round), now, timeout)
+                progress.on_heartbeat_reply(min(message.round, self.reads.round), now, timeout)
 
     def wrote(self) -> bool:
         """Count the leader's own log as durable for later outputs; return whether that commits entries."""
@@ -256,12 +256,12 @@ class Leadership:
 
     # -- time ------------------------------------------------------------------------------------
 
-    def heard_at(self, now: float) -> float:
+    def last_contact_at(self, now: float) -> float:
         """Return the latest instant since which a majority of the voters has replied."""
 
         def last_heard(replica: str) -> float:
             progress = self._followers.get(replica)
-            return now if progress is None else progress.heard_at
+            return now if progress is None else progress.last_contact_at
 
         return agreed(self._replica.members, last_heard)
 

@@ -1,6 +1,6 @@
 """The messages of Raft groups: typed MessagePack arrays, tags 160 to 189. Pure.
 
-A `WireMessage` travels between nodes. A `Message` travels between replicas, inside a `RaftNotice`.
+A `WireMessage` travels between nodes. A `Message` travels between replicas, inside a `RaftEnvelope`.
 
 Every `Message` names its group, its sender and the sender's term. No message contains a local instant. A
 `round` is a number whose time only the leader knows. The `time` of an entry is the group's own clock, which
@@ -231,7 +231,7 @@ class KnowGroup(WireMessage, frozen=True, tag=187):
     """Whether the group outlives its processes. The receiver then stores `uuid` before it answers."""
 
 
-class ForgetGroup(WireMessage, frozen=True, tag=188):
+class DiscardGroup(WireMessage, frozen=True, tag=188):
     """Discard a group, because an operator is recovering from quorum loss. Answered by `GroupView`."""
 
     group: str
@@ -288,7 +288,7 @@ class Enlisted(WireMessage, frozen=True, tag=181):
 
 
 class OfferGroup(WireMessage, frozen=True, tag=182):
-    """Offers a new group to one of its initial voters. Answered by `OfferAnswer`."""
+    """Offers a new group to one of its initial voters. Answered by `OfferReply`."""
 
     group: str
     uuid: bytes
@@ -297,7 +297,7 @@ class OfferGroup(WireMessage, frozen=True, tag=182):
     voters: list[str]
 
 
-class OfferAnswer(WireMessage, frozen=True, tag=183):
+class OfferReply(WireMessage, frozen=True, tag=183):
     """Reply to `OfferGroup`."""
 
     reply: int
@@ -305,7 +305,7 @@ class OfferAnswer(WireMessage, frozen=True, tag=183):
 
 
 class CallGroup(WireMessage, frozen=True, tag=184):
-    """Propose an entry for the log of a group. Answered by `GroupAnswer`."""
+    """Propose an entry for the log of a group. Answered by `GroupReply`."""
 
     group: str
     uuid: bytes
@@ -320,7 +320,7 @@ class CallGroup(WireMessage, frozen=True, tag=184):
 
 
 class QueryGroup(WireMessage, frozen=True, tag=185):
-    """Query the state of a group. Answered by `GroupAnswer`."""
+    """Query the state of a group. Answered by `GroupReply`."""
 
     group: str
     uuid: bytes
@@ -332,7 +332,7 @@ class QueryGroup(WireMessage, frozen=True, tag=185):
     """Seconds that the caller waits, not counting `wait`."""
 
 
-class GroupAnswer(WireMessage, frozen=True, tag=186):
+class GroupReply(WireMessage, frozen=True, tag=186):
     """Reply to `CallGroup` or `QueryGroup`."""
 
     outcome: int
@@ -342,7 +342,7 @@ class GroupAnswer(WireMessage, frozen=True, tag=186):
     """The leader to contact instead, if known."""
 
 
-class RaftNotice(WireMessage, frozen=True, tag=175):
+class RaftEnvelope(WireMessage, frozen=True, tag=175):
     """A one-way message from one replica of a Raft group to another."""
 
     uuid: bytes

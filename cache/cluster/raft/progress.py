@@ -33,7 +33,7 @@ class Progress:
 
     next: int
     """Index of the entry to send next."""
-    heard_at: float
+    last_contact_at: float
     """Time of the follower's last reply in this term. The leader needs recent replies from a majority."""
     acked_at: float
     """Time at which the follower last accepted data, or sending resumed."""
@@ -120,7 +120,7 @@ class Progress:
             self.acked_at = now
             self.waiting = False
 
-    def answered_heartbeat(self, round_: int, now: float, timeout: float) -> None:
+    def on_heartbeat_reply(self, round_: int, now: float, timeout: float) -> None:
         """Record a heartbeat reply, and schedule a resend of data that seems lost."""
         self.round = max(self.round, round_)
         late = now - self.acked_at >= timeout

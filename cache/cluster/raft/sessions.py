@@ -28,7 +28,7 @@ from cache.cluster.raft.messages import Kind, LogEntry
 SESSIONS_MAX: Final = 100_000
 """Limit of open sessions in one group. Further ones are rejected."""
 
-ANSWERS_MAX: Final = 1024
+RESPONSES_MAX: Final = 1024
 """Responses kept for one session; the oldest are discarded. A caller's window keeps it below that."""
 
 LIFETIME_MAX: Final = 86_400.0
@@ -94,7 +94,7 @@ class Applied:
     """The outcome and response of an applied entry."""
 
     effect: Effect
-    answer: bytes = b""
+    response: bytes = b""
     """The state machine's response, or the number of an opened session as text."""
 
 
@@ -104,7 +104,7 @@ class _Session:
     ends_at: float
     answered: int = 0
     """All commands up to this sequence number are finished."""
-    answers: dict[int, bytes] = field(default_factory=dict)
+    responses: dict[int, bytes] = field(default_factory=dict)
 
 
 class PendingSnapshot:
@@ -195,7 +195,7 @@ class AppliedState:
 
     def _encode(self, state: bytes) -> bytes:
         sessions = [
-            (number, one.lifetime, one.ends_at, one.answered, sorted(one.answers.items()))
+            (number, one.lifetime, one.ends_at, one.answered, sorted(one.responses.items()))
             for number, one in sorted(self._sessions.items())
         ]
         return msgspec.msgpack.encode((self.index, sessions, state))
@@ -205,8 +205,8 @@ class AppliedState:
         self.is_used = True
         self.index, sessions, state = _SNAPSHOTS.decode(data)
         self._sessions = {
-            number: _Session(lifetime, ends_at, answered, dict(answers))
-            for number, lifetime, ends_at, answered, answers in sessions
+            number: _Session(lifetime, ends_at, answered, dict(responses))
+            for number, lifetime, ends_at, answered, responses in sessions
         }
         self._none_ends_before = self._first_end()
         self._machine.restore(state)
@@ -259,14 +259,14 @@ class AppliedState:
         if session is None:
             return Applied(Effect.SESSION_UNKNOWN)
         session.ends_at = entry.time + session.lifetime
-        if entry.sequence in session.answers:
-            return Applied(Effect.REPEATED, session.answers[entry.sequence])
+        if entry.sequence in session.responses:
+            return Applied(Effect.REPEATED, session.responses[entry.sequence])
         if entry.sequence <= session.answered:
             return Applied(Effect.FORGOTTEN)
-        answer = self._run(entry)
-        session.answers[entry.sequence] = answer
+        response = self._run(entry)
+        session.responses[entry.sequence] = response
         self._forget(session, entry.answered)
-        return Applied(Effect.APPLIED, answer)
+        return Applied(Effect.APPLIED, response)
 
     def _run(self, entry: LogEntry) -> bytes:
         index = self._index_offset + entry.index
@@ -274,14 +274,14 @@ class AppliedState:
 
     def _forget(self, session: _Session, answered: int) -> None:
         """Discard the responses up to `answered`. Commands up to that number never run again."""
-        if len(session.answers) > ANSWERS_MAX:
-            answered = max(answered, min(session.answers))
+        if len(session.responses) > RESPONSES_MAX:
+            answered = max(answered, min(session.responses))
         first, session.answered = session.answered + 1, max(session.answered, answered)
         over: Iterable[int] = range(first, session.answered + 1)
-        if session.answered - first >= len(session.answers):  # A client may send a huge bound.
-            over = [one for one in session.answers if one <= session.answered]
+        if session.answered - first >= len(session.responses):  # A client may send a huge bound.
+            over = [one for one in session.responses if one <= session.answered]
         for sequence in over:
-            session.answers.pop(sequence, None)
+            session.responses.pop(sequence, None)
 
 
 def _read_lifetime(data: bytes) -> float:

@@ -145,7 +145,7 @@ class StoredLogs:
             return (await self._storage.get(*LATEST) or b"").decode()
         return ""
 
-    async def forget_uuid(self, group: GroupId) -> None:
+    async def remove_uuid(self, group: GroupId) -> None:
         """Remove the uuid that `remember` recorded."""
         await self._commit(store.Delete(FORMER, group.encode()))
 

@@ -17,7 +17,7 @@ from heapq import heappop, heappush, heapreplace
 from typing import Final
 
 from cache.cluster.config.maps import Policies
-from cache.cluster.hlc import made_stamp
+from cache.cluster.hlc import creation_timestamp
 from cache.cluster.ids import MemberId
 from cache.cluster.partitions.table import Table
 from cache.cluster.replication.messages import KeyVersion
@@ -203,17 +203,17 @@ class _Account:
                 self._take_turn(partition, pool, goal, evicted)
             for name, key in written:
                 if (entry := replica.entry(name, key)) is not None:
-                    self._latest = max(self._latest, made_stamp(entry.hlc, entry.origin))
+                    self._latest = max(self._latest, creation_timestamp(entry.hlc, entry.origin))
             self._evict_oldest(pool, goal, evicted)
 
     def _evict_oldest(self, pool: _Pool, goal: float, evicted: Evicted) -> None:
         spared: dict[int, int] = {}
         while pool.load > goal and pool.turns:
-            stamp, partition = pool.turns[0]
+            timestamp, partition = pool.turns[0]
             oldest = self._places[partition][0].oldest(self._name, self._protected)
             self.count(partition)
             if oldest is not None and self._loads[partition]:
-                if oldest[0] > stamp:
+                if oldest[0] > timestamp:
                     self._latest = max(self._latest, oldest[0])
                     heapreplace(pool.turns, (oldest[0], partition))
                     continue
@@ -226,7 +226,7 @@ class _Account:
             spared[partition] = spared.get(partition, 0) + 1
             if spared[partition] > 2:
                 return
-            self._latest = max(self._latest, stamp) + 1
+            self._latest = max(self._latest, timestamp) + 1
             heapreplace(pool.turns, (self._latest, partition))
 
     def _is_protected(self, partition: int) -> bool:

@@ -203,7 +203,7 @@ class Commits:
         replication.check_current()
         replication.check_capacity()
         wall, deadline = self._clock.wall(), self._clock.monotonic() + self._timeout
-        stamps = replication.hlc.stamps(wall, len(keys))
+        timestamps = replication.hlc.next_timestamps(wall, len(keys))
         origin, serving, owned = replication.origin, replication.serving, replication.owned
         written, count, seed = Written(len(keys)), len(serving), seed_of(map_name)
         batches: dict[tuple[MemberId, ...], PendingBatch] = {}
@@ -211,14 +211,14 @@ class Commits:
         common = (expires_at, deadline, self._confirmed, self._split, first)
         replication.unsorted.sort_from(first, len(keys))
         each_alone = not self._may_batch or first < replication.callers.lowest(first)
-        columns = enumerate(zip(partitions, keys, values, stamps, strict=True))
+        columns = enumerate(zip(partitions, keys, values, timestamps, strict=True))
         try:
-            for place, (partition, key, value, stamp) in columns:
+            for place, (partition, key, value, timestamp) in columns:
                 if not 0 <= partition < count or (replica := serving[partition]) is None:
                     text = f"partition {partition} is not served by {replication.member}"
                     written.alone[place] = NotOwnerError(text)
                     continue
-                ownership, entry = owned[partition], Entry(value, stamp, origin, expires_at)
+                ownership, entry = owned[partition], Entry(value, timestamp, origin, expires_at)
                 done = replica.operations
                 if (
                     (done.recent and first + place in done.recent)

@@ -82,15 +82,17 @@ class Window:
         """Pass the permission to the next sender without sending."""
         self._gate.release()
 
-    def add(self, size: int, answer: asyncio.Future[Reply]) -> None:
-        """Count a message of `size` bytes as in flight until `answer` is done."""
+    def add(self, size: int, response: asyncio.Future[Reply]) -> None:
+        """Count a message of `size` bytes as in flight until `response` is done."""
         self._count(size, 1)
         self._is_full = not self._has_room()
         if not self._is_full:
             self._gate.release()
-        now = answer.get_loop().time
+        now = response.get_loop().time
         sent_at, queued = now(), self._in_flight
-        answer.add_done_callback(lambda _: self._remove(size, queued / max(now() - sent_at, 1e-6)))
+        response.add_done_callback(
+            lambda _: self._remove(size, queued / max(now() - sent_at, 1e-6))
+        )
 
     def timeout(self, size: int) -> float:
         """Return the seconds that a further message of `size` bytes may take."""
@@ -220,7 +222,7 @@ class Copier:
             CacheError: some were not confirmed.
         """
         replication, operations = self._replication, ownership.replica.operations
-        operations.forget_over(replication.callers)
+        operations.discard_finished(replication.callers)
         window = self._window_to(address, ownership)
         place = (ownership.partition, ownership.epoch)
         if watermarks := ownership.replica.watermarks():
@@ -239,15 +241,15 @@ class Copier:
     ) -> float:
         """Wait for the response to the oldest chunk, and return the seconds that it took."""
         sent_at, message, call = sent[0]
-        answer = await call
-        assert isinstance(answer, Replicated)
+        response = await call
+        assert isinstance(response, Replicated)
         seconds = self._clock.monotonic() - sent_at
         is_late = seconds > round_trip + TRANSIT_MAX
         if is_late and message is not None:
             late.update(dict.fromkeys(expiring_keys(message)))
-        if is_late and any(is_expiring(one.value, one.ttl) for one in answer.newer):
-            late.update(dict.fromkeys((one.map, one.key) for one in answer.newer))
-        elif answer.newer:
-            self._on_newer(ownership, answer.newer, answer.operations, sent_at)
+        if is_late and any(is_expiring(one.value, one.ttl) for one in response.newer):
+            late.update(dict.fromkeys((one.map, one.key) for one in response.newer))
+        elif response.newer:
+            self._on_newer(ownership, response.newer, response.operations, sent_at)
         sent.popleft()
         return seconds

@@ -11,7 +11,7 @@ from cache.cluster.wire.messages import (
     Operation,
     Ordinal,
     SecondsRemaining,
-    Stamp,
+    VersionPart,
     WireMessage,
     require_equal_lengths,
 )
@@ -23,8 +23,8 @@ class EntryRecord(WireMessage, frozen=True):
     map: str
     key: bytes
     value: bytes | None
-    hlc: Stamp
-    origin: Stamp
+    hlc: VersionPart
+    origin: VersionPart
     ttl: SecondsRemaining
     """Seconds remaining, or `NEVER`. For a tombstone, seconds until it may be discarded."""
 
@@ -74,12 +74,12 @@ class ReplicateEach(WireMessage, frozen=True, tag=192):
     """
 
     map: str
-    origin: Stamp
+    origin: VersionPart
     partitions: list[int]
     epochs: list[int]
     keys: list[bytes]
     values: list[bytes | None]
-    hlcs: list[Stamp]
+    hlcs: list[VersionPart]
     operations: list[tuple[Operation, Annotated[list[Ordinal], msgspec.Meta(min_length=1)]]]
     """For each run of writes from one request: the request's first operation id, and each write's offset."""
     ttls: list[SecondsRemaining]
@@ -122,8 +122,8 @@ class CopyEntries(WireMessage, frozen=True, tag=194):
     """Number of consecutive entries that belong to each of `maps`."""
     keys: list[bytes]
     values: list[bytes | None]
-    hlcs: list[Stamp]
-    origins: list[Stamp]
+    hlcs: list[VersionPart]
+    origins: list[VersionPart]
     """One for each entry, or a single one for all."""
     ttls: list[SecondsRemaining]
     """Values of `EntryRecord.ttl`: one for each entry, or a single one for all."""
@@ -178,7 +178,7 @@ class KeyVersion(WireMessage, frozen=True):
 
     map: str
     key: bytes
-    hlc: Stamp
+    hlc: VersionPart
     origin: Annotated[int, msgspec.Meta(ge=0)]
     """The entry's origin, doubled in maps whose entries may expire early; see `PartitionReplica`."""
 
@@ -215,7 +215,7 @@ class Evictions(WireMessage, frozen=True):
     """A replica has evicted the values of a map up to the timestamp `hlc`, except those in `kept`."""
 
     map: str
-    hlc: Stamp
+    hlc: VersionPart
     part: int
     part_count: Annotated[int, msgspec.Meta(ge=1)]
     """The message covers the keys whose hash modulo `part_count` is `part`."""

@@ -301,7 +301,7 @@ class Operations:
         is_about = _about([*keys, *((map_name, b"") for map_name, _ in keys)])
         return [operation for operation in self.all() if is_about(operation)]
 
-    def forget_over(self, callers: Callers) -> None:
+    def discard_finished(self, callers: Callers) -> None:
         """Discard the operations that their callers will not retry."""
         self.recent = _under_way(self.recent, callers)
         self.before = _under_way(self.before, callers)

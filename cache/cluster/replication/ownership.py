@@ -355,23 +355,23 @@ class PendingBatch:
 
 def after(result: T, *writes: Unconfirmed) -> asyncio.Future[T]:
     """Return a future that gives `result` once all `writes` are confirmed, and fails if one of them fails."""
-    answer: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+    response: asyncio.Future[T] = asyncio.get_running_loop().create_future()
     left = len(writes)
 
     def finish(error: CacheError | None) -> None:
         nonlocal left
         left -= 1
-        if answer.done():
+        if response.done():
             return
         if error is not None:
-            answer.set_exception(error)
-            answer.exception()  # Mark it as retrieved, because the caller may have left.
+            response.set_exception(error)
+            response.exception()  # Mark it as retrieved, because the caller may have left.
         elif not left:
-            answer.set_result(result)
+            response.set_result(result)
 
     for write in writes:
         write.watch(finish)
-    return answer
+    return response
 
 
 class Ownership:

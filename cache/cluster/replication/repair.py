@@ -248,13 +248,13 @@ class Repair:
         )
         table = self._replication.partitions.table
         try:
-            answer = await self._measure(address, message, timeout)
+            response = await self._measure(address, message, timeout)
         except NotOwnerError:
             if self._replication.partitions.table is table:
                 await self._replication.partitions.report_fenced(message.partitions)
             raise
-        assert isinstance(answer, Digests)
-        theirs = {partition: (count, digest) for partition, count, digest in answer.digests}
+        assert isinstance(response, Digests)
+        theirs = {partition: (count, digest) for partition, count, digest in response.digests}
         found = [(owned, *theirs.get(owned.partition, (0, 0))) for owned in batch]
         return [
             _Unequal(owned, count == 0)
@@ -267,13 +267,13 @@ class Repair:
         self, address: Address, message: FetchDigests | FetchBuckets, timeout: float
     ) -> Reply:
         """Send a small request, and record its round-trip time."""
-        round_trips, asked_at = self._replication.round_trips, self._clock.monotonic()
+        round_trips, requested_at = self._replication.round_trips, self._clock.monotonic()
         is_first = not round_trips.to(address)
-        answer = await self._rpc.call(address, message, timeout=timeout)
-        round_trips.note(address, asked_at, self._clock.monotonic())
+        response = await self._rpc.call(address, message, timeout=timeout)
+        round_trips.note(address, requested_at, self._clock.monotonic())
         if is_first and round_trips.to(address) > TRANSIT_MAX:  # It may have included a stall.
             return await self._measure(address, message, timeout)
-        return answer
+        return response
 
     # -- settling ----------------------------------------------------------------------------
 
@@ -382,27 +382,27 @@ class Repair:
     ) -> list[list[int]]:
         """Return the buckets in which the replica at `address` differs, in batches for `_versions`."""
         message = FetchBuckets(partition, (replica.entry_count, replica.digest()))
-        answer = await self._measure(address, message, CALL_TIMEOUT)
-        assert isinstance(answer, Buckets)
-        if not answer.digests:
+        response = await self._measure(address, message, CALL_TIMEOUT)
+        assert isinstance(response, Buckets)
+        if not response.digests:
             if message.equal_to == (replica.entry_count, replica.digest()):
                 return []
             # A write has arrived here meanwhile, and the other replica may lack it.
-            answer = await self._measure(address, FetchBuckets(partition), CALL_TIMEOUT)
-            assert isinstance(answer, Buckets)
+            response = await self._measure(address, FetchBuckets(partition), CALL_TIMEOUT)
+            assert isinstance(response, Buckets)
         async with self._summing:
             await asyncio.sleep(0)
-            pairs = zip(replica.bucket_digests(), answer.digests, strict=False)
+            pairs = zip(replica.bucket_digests(), response.digests, strict=False)
         buckets = [bucket for bucket, (mine, theirs) in enumerate(pairs) if mine != theirs]
-        return list(batches(buckets, max(replica.entry_count, answer.entry_count)))
+        return list(batches(buckets, max(replica.entry_count, response.entry_count)))
 
     async def _versions(
         self, partition: int, buckets: list[int], address: Address
     ) -> list[KeyVersion]:
         message = FetchVersions(partition=partition, buckets=buckets)
-        answer = await self._rpc.call(address, message, timeout=CALL_TIMEOUT)
-        assert isinstance(answer, Versions)
-        return answer.versions
+        response = await self._rpc.call(address, message, timeout=CALL_TIMEOUT)
+        assert isinstance(response, Versions)
+        return response.versions
 
     async def _fetch(self, ownership: Ownership, keys: Sequence[Key], address: Address) -> None:
         """Merge the entries of `keys` from the replica at `address`, one chunk for each request."""
@@ -410,15 +410,15 @@ class Repair:
         while asked := list(keys[start : start + count]):
             message = FetchEntries(partition=ownership.partition, keys=asked)
             sent_at = self._clock.monotonic()
-            answer = await self._rpc.call(address, message, timeout=CALL_TIMEOUT)
-            assert isinstance(answer, Entries)
+            response = await self._rpc.call(address, message, timeout=CALL_TIMEOUT)
+            assert isinstance(response, Entries)
             transit = self._clock.monotonic() - sent_at - self._replication.round_trips.to(address)
             is_first_delay, was_late = transit > TRANSIT_MAX and not was_late, transit > TRANSIT_MAX
-            if is_first_delay and any(is_expiring(one.value, one.ttl) for one in answer.entries):
+            if is_first_delay and any(is_expiring(one.value, one.ttl) for one in response.entries):
                 continue  # It may have been a stall, which must not shorten the times to live.
-            self._keys_fetched.add(len(answer.entries))
-            self._merge(ownership, answer.entries, answer.operations, sent_at)
-            last = answer.entries[-1] if answer.entries else None
+            self._keys_fetched.add(len(response.entries))
+            self._merge(ownership, response.entries, response.operations, sent_at)
+            last = response.entries[-1] if response.entries else None
             answered = len(asked) if last is None else asked.index((last.map, last.key)) + 1
             start += answered
             count = min(2 * answered, self._config.limits.batch_keys_max)

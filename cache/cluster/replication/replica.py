@@ -16,7 +16,7 @@ from typing import Final, Literal
 from xxhash import xxh3_64_intdigest
 
 from cache.cluster.config.maps import HIDDEN, LOCKS
-from cache.cluster.hlc import made_stamp
+from cache.cluster.hlc import creation_timestamp
 from cache.cluster.partitions.table import KeyHasher
 from cache.cluster.replication.bookkeeping import MapBookkeeping
 from cache.cluster.replication.digest import (
@@ -395,7 +395,7 @@ class PartitionReplica:
         for one in self._maps if name is None else (name,):
             for key, entry in self._evictable(one):
                 if (one, key) not in protected:
-                    heads.append((made_stamp(entry.hlc, entry.origin), one))
+                    heads.append((creation_timestamp(entry.hlc, entry.origin), one))
                     break
         return min(heads, default=None)
 

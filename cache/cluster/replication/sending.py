@@ -491,11 +491,15 @@ class Sender:
 
     def _restamp(self, ownership: Ownership, newer: Sequence[EntryRecord]) -> None:
         """Give newly written values a later timestamp than the versions that a holder already has."""
-        wall, stamp, origin = self._clock.wall(), self._replication.stamp, self._replication.origin
+        wall, timestamp, origin = (
+            self._clock.wall(),
+            self._replication.next_timestamp,
+            self._replication.origin,
+        )
         for record in newer:
             self._replication.hlc.observe(record.hlc, wall)
             current = ownership.replica.entry(record.map, record.key)
             if current is not None and current.version < (record.hlc, record.origin):
                 self._restamped.add()
-                current = Entry(current.value, stamp(), origin, current.expires_at)
+                current = Entry(current.value, timestamp(), origin, current.expires_at)
                 ownership.replica.apply(record.map, record.key, current)

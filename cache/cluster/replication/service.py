@@ -150,14 +150,14 @@ class ReplicationService:
         """Return the statistics of a map on this member."""
         return self.budget.usage.of(map_name)
 
-    def stamp(self) -> int:
+    def next_timestamp(self) -> int:
         """Return a version timestamp later than any that this member has seen."""
-        return self.hlc.stamp(self.clock.wall())
+        return self.hlc.next_timestamp(self.clock.wall())
 
     def stamper(self, map_name: str) -> Stamper:
         """Return the `Stamper` for one operation on a map."""
         lifetime, ttl = self.config.tombstone_lifetime, self.policies.of(map_name).ttl
-        return Stamper(self.clock.monotonic(), self.stamp, self.origin, lifetime, ttl)
+        return Stamper(self.clock.monotonic(), self.next_timestamp, self.origin, lifetime, ttl)
 
     @property
     def stalled(self) -> bool:
@@ -333,7 +333,7 @@ class ReplicationService:
         usage = self.budget.usage
         if usage.result_bytes > usage.result_bytes_due:
             for held in self.replicas.values():
-                held.operations.forget_over(self.callers)
+                held.operations.discard_finished(self.callers)
             if usage.result_bytes > usage.result_bytes_max:
                 for held in self.replicas.values():
                     held.operations.drop_results()

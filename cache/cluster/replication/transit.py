@@ -62,11 +62,11 @@ class RoundTrips:
         self._last: dict[Address, tuple[float, float, float]] = {}
         """For each address: the time that counts, the last measurement, and the instant of its end."""
 
-    def note(self, address: Address, asked_at: float, now: float) -> None:
-        """Record a request to `address` that was sent at `asked_at` and is answered `now`."""
-        seconds = now - asked_at
-        counted, before, ended_at = self._last.get(address, (seconds, seconds, asked_at))
-        if asked_at < ended_at:
+    def note(self, address: Address, requested_at: float, now: float) -> None:
+        """Record a request to `address` that was sent at `requested_at` and is answered `now`."""
+        seconds = now - requested_at
+        counted, before, ended_at = self._last.get(address, (seconds, seconds, requested_at))
+        if requested_at < ended_at:
             self._last[address] = (min(counted, seconds), min(before, seconds), ended_at)
         else:
             self._last[address] = (min(before, seconds), seconds, now)

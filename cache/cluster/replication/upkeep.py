@@ -103,7 +103,7 @@ class Upkeep:
                 worked += REPLICA_WORK
                 if replica.operations.recent or replica.operations.before:  # Most have none.
                     worked += len(replica.operations) // KEPT_WORK
-                    replica.operations.forget_over(replication.callers)
+                    replica.operations.discard_finished(replication.callers)
                     if is_turn:
                         replica.operations.turn()
                 replica.drop_views(now)

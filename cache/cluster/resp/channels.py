@@ -114,7 +114,7 @@ class Channels:
         self._encode = lru_cache(maxsize=2)(_encode_message)
         """Subscribers share the bytes of the latest message, in RESP2 and in RESP3."""
 
-    def check_room(self, count: int) -> None:
+    def check_capacity(self, count: int) -> None:
         """Raise `CommandError` unless the member has room for `count` more subscriptions."""
         if self._subscription_count + count > MEMBER_SUBSCRIPTIONS_MAX:
             raise CommandError(
@@ -134,7 +134,7 @@ class Channels:
     ) -> None:
         if name in held:
             return
-        self.check_room(1)
+        self.check_capacity(1)
         listening = held[name] = Listening(
             self._topics, client, name, is_pattern=is_pattern, encoder=self._encode
         )

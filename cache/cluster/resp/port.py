@@ -22,7 +22,7 @@ from cache.errors import CacheError, ConfigError
 GAUGE: Final = "resp.port"
 """Name of the gauge that shows a member's Redis port, or 0 if it has none."""
 
-ASK_TIMEOUT: Final = 1.0
+REQUEST_TIMEOUT: Final = 1.0
 
 
 class SharedPort:
@@ -85,11 +85,13 @@ class SharedPort:
         port = parse_address(self._bind)[1]
         for member in sorted(self._others(), key=lambda one: one.id != self._holder):
             try:
-                answer = await self._rpc.call(member.address, Inspect("stats"), timeout=ASK_TIMEOUT)
+                response = await self._rpc.call(
+                    member.address, Inspect("stats"), timeout=REQUEST_TIMEOUT
+                )
             except CacheError:
                 return True
-            assert isinstance(answer, Inspected)
-            if msgpack.unpackb(answer.result).get(f"{self._kind}.port") == port:
+            assert isinstance(response, Inspected)
+            if msgpack.unpackb(response.result).get(f"{self._kind}.port") == port:
                 self._holder = member.id
                 return True
         return False

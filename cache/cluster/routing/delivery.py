@@ -139,10 +139,10 @@ class Delivery:
             return
         assert isinstance(reply, PipelineReplies)
         for call, body in zip(batch, reply.replies, strict=True):
-            answer = decode_reply(body)
-            if not isinstance(answer, Failure):
-                call.outcome = answer
-            elif isinstance(error := failure_to_exception(answer), RETRIED):
+            response = decode_reply(body)
+            if not isinstance(response, Failure):
+                call.outcome = response
+            elif isinstance(error := failure_to_exception(response), RETRIED):
                 call.may_be_applied |= isinstance(error, IndeterminateError)
             else:
                 self._fail(call, error)

@@ -195,13 +195,13 @@ class Reads(_Gatherer[tuple[Address, str]]):
         else:
             request = GetMany(map_name, batch.partitions[part], batch.keys[part], False)
         try:
-            answer = self._rpc.call(address, request, timeout=self._timeout)
+            response = self._rpc.call(address, request, timeout=self._timeout)
         except CacheError as error:
             _fail(batch.waiters[part], error)
             return
         if large is not None:
             large.under_way += 1
-        answer.add_done_callback(partial(self._settle, place, batch, rows, large))
+        response.add_done_callback(partial(self._settle, place, batch, rows, large))
 
     def _settle(
         self,
@@ -209,16 +209,20 @@ class Reads(_Gatherer[tuple[Address, str]]):
         batch: _Batch,
         rows: range,
         large: _LargeReads | None,
-        answer: asyncio.Future[Reply],
+        response: asyncio.Future[Reply],
     ) -> None:
-        if len(rows) > 1 and not answer.cancelled() and isinstance(answer.exception(), StoreError):
+        if (
+            len(rows) > 1
+            and not response.cancelled()
+            and isinstance(response.exception(), StoreError)
+        ):
             for row in rows:  # One key's failed load must not fail the reads of other callers.
                 alone = _Batch(batch.address, batch.opened_at)
                 alone.partitions, alone.keys = [batch.partitions[row]], [batch.keys[row]]
                 alone.waiters = [batch.waiters[row]]
                 self._send(place, alone, range(1), None)
             return
-        values = _settle_reads(batch.waiters[rows.start : rows.stop], answer)
+        values = _settle_reads(batch.waiters[rows.start : rows.stop], response)
         # The rest of the batch may wait for long, and must not keep these values in memory.
         batch.waiters[rows.start : rows.start + len(values)] = [self._settled] * len(values)
         size = largest_size(values)
@@ -316,28 +320,28 @@ class Sets(_Gatherer[tuple[Route, str, float]]):
         self, address: Address, request: Set | SetMany, writings: Sequence[Waiter]
     ) -> asyncio.Future[Reply]:
         try:
-            answer = self._rpc.call(address, request, timeout=self._timeout)
+            response = self._rpc.call(address, request, timeout=self._timeout)
         except BaseException:
             self._operations.end(request.operation)
             raise
         self._under_way += 1
-        answer.add_done_callback(partial(self._answered, request.operation, writings))
-        return answer
+        response.add_done_callback(partial(self._answered, request.operation, writings))
+        return response
 
     def _answered(
-        self, first: int, writings: Sequence[Waiter], answer: asyncio.Future[Reply]
+        self, first: int, writings: Sequence[Waiter], response: asyncio.Future[Reply]
     ) -> None:
-        """Settle the writes of a request. `writings` is empty if the caller awaits `answer` itself."""
+        """Settle the writes of a request. `writings` is empty if the caller awaits `response` itself."""
         self._under_way -= 1
         if writings:
-            has_succeeded = _settle_writes(writings, answer)
+            has_succeeded = _settle_writes(writings, response)
         else:
-            has_succeeded = not answer.cancelled() and answer.exception() is None
+            has_succeeded = not response.cancelled() and response.exception() is None
         if has_succeeded:
             self._operations.end(first)
             return
         self._numbers.update(
-            (writing, number) for number, writing in enumerate(writings or (answer,), first)
+            (writing, number) for number, writing in enumerate(writings or (response,), first)
         )
         # Callers may retry the failed writes until the timeout.
         self._loop.call_later(self._timeout, self._operations.end, first)
@@ -348,12 +352,12 @@ class Sets(_Gatherer[tuple[Route, str, float]]):
 
 
 def _settle_reads(
-    readings: Sequence[Waiter], answer: asyncio.Future[Reply]
+    readings: Sequence[Waiter], response: asyncio.Future[Reply]
 ) -> Sequence[bytes | None]:
     """Pass the first reads their values and return those, or fail all reads and return no values."""
-    if _pass_error(readings, answer):
+    if _pass_error(readings, response):
         return ()
-    reply = answer.result()
+    reply = response.result()
     if isinstance(reply, Value) and len(readings) == 1:
         values: Sequence[bytes | None] = (reply.value,)
     else:
@@ -369,11 +373,11 @@ def _settle_reads(
     return values
 
 
-def _settle_writes(writings: Sequence[Waiter], answer: asyncio.Future[Reply]) -> bool:
+def _settle_writes(writings: Sequence[Waiter], response: asyncio.Future[Reply]) -> bool:
     """Pass each write its outcome; return whether all succeeded."""
-    if _pass_error(writings, answer):
+    if _pass_error(writings, response):
         return False
-    reply = answer.result()
+    reply = response.result()
     codes = reply.codes if isinstance(reply, Outcomes) else [1]
     if len(codes) != len(writings):
         _fail(writings, RemoteProtocolError("a write got an unexpected response"))
@@ -402,9 +406,11 @@ def _fail(waiting: Sequence[Waiter], error: BaseException) -> None:
             one.set_exception(error)
 
 
-def _pass_error(waiting: Sequence[Waiter], answer: asyncio.Future[Reply]) -> bool:
+def _pass_error(waiting: Sequence[Waiter], response: asyncio.Future[Reply]) -> bool:
     """Pass the error of a failed request to its waiters; return whether it failed."""
-    error = ClosedError("the request was cancelled") if answer.cancelled() else answer.exception()
+    error = (
+        ClosedError("the request was cancelled") if response.cancelled() else response.exception()
+    )
     if error is None:
         return False
     _fail(waiting, error)

@@ -22,7 +22,7 @@ from cache.cluster.ids import Address, MemberId
 from cache.cluster.locks.messages import CheckLock
 from cache.cluster.maps.messages import Get, GetEntry, Set, TimeToLive, Value
 from cache.cluster.near.messages import GetNear
-from cache.cluster.owner.answers import Answer, confirmed
+from cache.cluster.owner.replies import ReplyOrAwaitable, confirmed
 from cache.cluster.partitions.table import Table
 from cache.cluster.replication.operations import LOWEST_INTERVAL, OperationIds
 from cache.cluster.routing.gather import Reads, Sets
@@ -77,7 +77,7 @@ class Router:
         config: ClusterConfig,
         tables: TableSource,
         site: Site,
-        dispatch: Callable[[Any], Answer],  # Any: a map request
+        dispatch: Callable[[Any], ReplyOrAwaitable],  # Any: a map request
         operations: OperationIds,
         clock: Clock,
         metrics: Metrics,
@@ -214,17 +214,17 @@ class Router:
                 # The timeout starts before the write can reach a backup. A lone member saves the call.
                 began_at = self._now() if self._has_peers else 0.0
                 try:
-                    answer = self._dispatch(request)
+                    response = self._dispatch(request)
                 except RETRIED as error:
                     request = Set(map_name, partition, key, value, ttl, 0)
                     await self._retry_set(request, self._now(), error)
                     return
-                if type(answer) is Done:
+                if type(response) is Done:
                     return
                 began_at = began_at or self._now()
                 operations.under_way[operation] = None
                 try:
-                    await answer  # type: ignore[misc]  # Any other answer waits for the backups.
+                    await response  # type: ignore[misc]  # Any other answer waits for the backups.
                 except RETRIED as error:
                     await self._retry_set(request, began_at, error)
                 finally:
@@ -381,19 +381,19 @@ class Router:
     def ask(self, member: MemberId, request: Any, timeout: float) -> asyncio.Future[Reply]:
         """Send a request to one member, once."""
         # Any: a map request.
-        answer = self._start(member, request, timeout)
-        if isinstance(answer, asyncio.Future):
-            answer.add_done_callback(mark_retrieved)
-            return answer
+        response = self._start(member, request, timeout)
+        if isinstance(response, asyncio.Future):
+            response.add_done_callback(mark_retrieved)
+            return response
         future: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
-        if isinstance(answer, CacheError):
-            future.set_exception(answer)
+        if isinstance(response, CacheError):
+            future.set_exception(response)
             future.exception()  # Marks it as retrieved, because the caller may never await it.
         else:
-            assert not isinstance(answer, Awaitable), (
+            assert not isinstance(response, Awaitable), (
                 "requests are answered at once, or by a future"
             )
-            future.set_result(answer)
+            future.set_result(response)
         return future
 
     async def to_members(
@@ -409,16 +409,18 @@ class Router:
         if self.on_write is not None:
             for _, request in requests:
                 self.on_write(request)
-        answers = [self._start(member, request, timeout) for member, request in requests]
+        responses = [self._start(member, request, timeout) for member, request in requests]
         own = self.site.member
         replies: list[Reply | CacheError] = []
         try:
-            for answer, (member, _) in zip(answers, requests, strict=True):
-                if isinstance(answer, (msgspec.Struct, CacheError)):
-                    replies.append(answer)
+            for response, (member, _) in zip(responses, requests, strict=True):
+                if isinstance(response, (msgspec.Struct, CacheError)):
+                    replies.append(response)
                     continue
                 try:  # A request to another member has its own deadline.
-                    replies.append(await (confirmed(answer, timeout) if member == own else answer))
+                    replies.append(
+                        await (confirmed(response, timeout) if member == own else response)
+                    )
                 except CacheError as error:
                     replies.append(error)
             return replies
@@ -426,13 +428,13 @@ class Router:
             if self.on_write is not None:
                 for _, request in requests:
                     self.on_write(request)
-            for answer in answers[len(replies) :]:
-                if isinstance(answer, asyncio.Future):
-                    if not answer.done():
-                        answer.cancel()  # The caller was cancelled.
-                    mark_retrieved(answer)
-                elif asyncio.iscoroutine(answer):
-                    answer.close()  # Finished, or never started because the caller was cancelled.
+            for response in responses[len(replies) :]:
+                if isinstance(response, asyncio.Future):
+                    if not response.done():
+                        response.cancel()  # The caller was cancelled.
+                    mark_retrieved(response)
+                elif asyncio.iscoroutine(response):
+                    response.close()  # Finished, or never started because the caller was cancelled.
 
     def notify_owner(self, partition: int, request: Any, *, retries: bool = False) -> None:
         """Send a request to a partition's owner at once, and ignore the response.
@@ -449,13 +451,15 @@ class Router:
             if retries and isinstance(result, RETRIED):
                 self.site.scope.spawn_if_open(repeat(), name="notify")
 
-        answer = self._start(self.owner(partition), request, self.config.operation_timeout)
-        if isinstance(answer, asyncio.Future):
-            answer.add_done_callback(lambda done: ended(done.cancelled() or done.exception()))
+        response = self._start(self.owner(partition), request, self.config.operation_timeout)
+        if isinstance(response, asyncio.Future):
+            response.add_done_callback(lambda done: ended(done.cancelled() or done.exception()))
         else:
-            ended(answer)
+            ended(response)
 
-    def _start(self, member: MemberId | None, request: Any, timeout: float) -> Answer | CacheError:
+    def _start(
+        self, member: MemberId | None, request: Any, timeout: float
+    ) -> ReplyOrAwaitable | CacheError:
         # Any: a map request.
         try:
             if member == self.site.member:

@@ -15,7 +15,7 @@ from typing import Final
 
 from cache.cluster.maps.messages import Get, GetEntry, GetMany
 from cache.cluster.membership.service import MembershipService
-from cache.cluster.owner.answers import Answer, Handler
+from cache.cluster.owner.replies import Handler, ReplyOrAwaitable
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.shared_reads.base import Segment, SharedMemory
 from cache.cluster.shared_reads.cells import BATCH_KEYS_MAX, SIZE_MAX, SIZE_MIN, CellWriter
@@ -63,17 +63,17 @@ class SharedOwner:
 
     def _serve(
         self, handler: Handler, message: Get | GetEntry | GetMany, peer: Peer | None
-    ) -> Answer:
-        answer = handler(message, peer)
+    ) -> ReplyOrAwaitable:
+        response = handler(message, peer)
         if peer is None or not peer.member or self._cells is None:
-            return answer
+            return response
         caller = self._membership.member(peer.member)
         if caller is not None and caller.host == self._replication.config.host:
             if not isinstance(message, GetMany):
                 self._publish(message.map, [(message.partition, message.key)])
             elif len(message.keys) <= BATCH_KEYS_MAX:
                 self._publish(message.map, zip(message.partitions, message.keys, strict=True))
-        return answer
+        return response
 
     def _publish(self, map_name: str, places: Iterable[tuple[int, bytes]]) -> None:
         replication, cells = self._replication, self._cells

@@ -63,6 +63,6 @@ def decided(intent: Entry) -> tuple[Entry, list[OperationRecord]]:
     return Entry(write.value, intent.hlc, intent.origin, ends_at), write.operations
 
 
-def finished(map_name: str, key: bytes, stamp: int, origin: int, now: float) -> Change:
+def finished(map_name: str, key: bytes, timestamp: int, origin: int, now: float) -> Change:
     """Return the tombstone of an intent, which also removes it from replicas that catch up later."""
-    return intents_of(map_name), key, Entry(None, stamp, origin, now + INTENT_LIFETIME)
+    return intents_of(map_name), key, Entry(None, timestamp, origin, now + INTENT_LIFETIME)

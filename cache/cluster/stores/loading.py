@@ -19,8 +19,8 @@ from cache.cluster.maps.messages import (
     Value,
 )
 from cache.cluster.near.messages import GetNear
-from cache.cluster.owner.answers import Answer, Handler, confirmed
 from cache.cluster.owner.committed import once_committed
+from cache.cluster.owner.replies import Handler, ReplyOrAwaitable, confirmed
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.stores.stores import Stores
 from cache.cluster.transport.rpc import Peer
@@ -46,37 +46,37 @@ class Loading:
             handlers[GetMany] = partial(self._many, handlers[GetMany])
             handlers[BeginLoad] = partial(self._begin, handlers[BeginLoad])
 
-    def _begin(self, handler: Handler, message: BeginLoad, peer: Peer | None) -> Answer:
-        answer = handler(message, peer)
+    def _begin(self, handler: Handler, message: BeginLoad, peer: Peer | None) -> ReplyOrAwaitable:
+        response = handler(message, peer)
         if message.map not in self._stores.reading:
-            return answer
-        if isinstance(answer, LoadTurn) and answer.turn == LOAD_YOURS:
-            return self._checked(message, answer)
-        return answer
+            return response
+        if isinstance(response, LoadTurn) and response.turn == LOAD_YOURS:
+            return self._checked(message, response)
+        return response
 
     async def _checked(self, message: BeginLoad, granted: LoadTurn) -> Reply:
         turn = await self._stores.check_lease(message, granted)
         return await confirmed(once_committed(self._replication, message, turn), None)
 
-    def _one(self, handler: Handler, message: Any, peer: Peer | None) -> Answer:
+    def _one(self, handler: Handler, message: Any, peer: Peer | None) -> ReplyOrAwaitable:
         # Any: one of `LOADING`.
         if message.map not in self._stores.reading or (
             isinstance(message, Get | GetEntry) and not message.loads
         ):
             return handler(message, peer)
         if isinstance(message, Get) and message.backup:
-            answer = handler(message, peer)
-            if answer == Value(value=None):
+            response = handler(message, peer)
+            if response == Value(value=None):
                 raise UnavailableError("only the key's owner may load it from the store")
-            return answer
+            return response
         is_write = isinstance(message, Modify | Execute) and not _is_plain_read(message)
         if is_write and message.map in self._stores.through:
             return handler(message, peer)  # `WriteThrough` loads the key once it has locked it.
         if not self._stores.needs_load(message):
-            answer = handler(message, peer)
+            response = handler(message, peer)
             # A read checks again, because the entry may have expired since the first check.
-            if is_write or isinstance(answer, Awaitable) or not self._stores.needs_load(message):
-                return answer
+            if is_write or isinstance(response, Awaitable) or not self._stores.needs_load(message):
+                return response
         return self._loaded(handler, message, peer, self._stores.deadline())
 
     async def _loaded(
@@ -85,36 +85,42 @@ class Loading:
         # Any: one of `LOADING`.
         if _is_plain_read(message):
             place = (message.partition, message.key)
-            answer: Answer = Value((await self._stores.load(message.map, [place], deadline))[place])
+            response: ReplyOrAwaitable = Value(
+                (await self._stores.load(message.map, [place], deadline))[place]
+            )
         else:
             await self._stores.bring_in(message, deadline)
-            answer = handler(message, peer)
-        if not isinstance(answer, Awaitable) and not isinstance(message, GetNear):
-            answer = once_committed(self._replication, message, answer)
-        return await confirmed(answer, None)
+            response = handler(message, peer)
+        if not isinstance(response, Awaitable) and not isinstance(message, GetNear):
+            response = once_committed(self._replication, message, response)
+        return await confirmed(response, None)
 
-    def _many(self, handler: Handler, message: GetMany, peer: Peer | None) -> Answer:
-        answer = handler(message, peer)
+    def _many(self, handler: Handler, message: GetMany, peer: Peer | None) -> ReplyOrAwaitable:
+        response = handler(message, peer)
         if message.map not in self._stores.reading:
-            return answer
-        assert isinstance(answer, Many)
-        if None not in answer.values:
-            return answer
-        return self._many_loaded(message, once_committed(self._replication, message, answer), peer)
+            return response
+        assert isinstance(response, Many)
+        if None not in response.values:
+            return response
+        return self._many_loaded(
+            message, once_committed(self._replication, message, response), peer
+        )
 
-    async def _many_loaded(self, message: GetMany, in_memory: Answer, peer: Peer | None) -> Reply:
-        answer = await confirmed(in_memory, None)
-        assert isinstance(answer, Many)
+    async def _many_loaded(
+        self, message: GetMany, in_memory: ReplyOrAwaitable, peer: Peer | None
+    ) -> Reply:
+        response = await confirmed(in_memory, None)
+        assert isinstance(response, Many)
         places = list(zip(message.partitions, message.keys, strict=True))
-        pairs = list(zip(places, answer.values, strict=False))  # A large reply ends early.
+        pairs = list(zip(places, response.values, strict=False))  # A large reply ends early.
         absent = [place for place, value in pairs if value is None]
         # A retry would query the missing rows again, so a batch gets as long as any caller may wait.
         deadline = self._replication.clock.monotonic() + OPERATION_TIMEOUT_MAX
         loaded = await self._stores.load(message.map, absent, deadline)
-        answer = Many(values=[loaded.get(place) if v is None else v for place, v in pairs])
+        response = Many(values=[loaded.get(place) if v is None else v for place, v in pairs])
         if peer is not None:
-            answer = answer.shortened(self._replication.config.limits.frame_bytes_max)
-        return await confirmed(once_committed(self._replication, message, answer), None)
+            response = response.shortened(self._replication.config.limits.frame_bytes_max)
+        return await confirmed(once_committed(self._replication, message, response), None)
 
 
 def _is_plain_read(message: object) -> bool:

@@ -370,8 +370,8 @@ class Stores:
 
     def finished(self, map_name: str, key: bytes) -> Change:
         """Return the change that removes the intent of a key."""
-        stamp, origin = self._replication.stamp(), self._replication.origin
-        return finished(map_name, key, stamp, origin, self._replication.clock.monotonic())
+        timestamp, origin = self._replication.next_timestamp(), self._replication.origin
+        return finished(map_name, key, timestamp, origin, self._replication.clock.monotonic())
 
     def check_memory(self, map_name: str, ownership: Ownership, key: bytes, entry: Entry) -> None:
         """Raise `OverloadedError` if the map's queue or intents have no room for a decided write.

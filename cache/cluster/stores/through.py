@@ -19,8 +19,8 @@ from typing import Any, Final, NamedTuple
 from cache.cluster.hlc import loaded_above
 from cache.cluster.loads.leases import Leases
 from cache.cluster.maps.messages import Execute, Modify, is_removal
-from cache.cluster.owner.answers import Answer, confirmed
 from cache.cluster.owner.committed import check_committed, once_committed
+from cache.cluster.owner.replies import ReplyOrAwaitable, confirmed
 from cache.cluster.replication.commits import Commits
 from cache.cluster.replication.entries import Entry, is_loaded
 from cache.cluster.replication.messages import OperationRecord
@@ -78,7 +78,7 @@ class WriteThrough:
         self,
         message: Any,
         decide: Callable[[Any, Ownership], Decision],
-        repeated: Callable[[Any, Ownership], Answer | None],
+        repeated: Callable[[Any, Ownership], ReplyOrAwaitable | None],
         deadline: float,
     ) -> Reply:
         """Execute `message`, a request that writes one key.
@@ -88,18 +88,18 @@ class WriteThrough:
             StoreError: the store rejected the call; nothing was applied.
             IndeterminateError: the store did not respond in time, or the partition moved during the write.
         """
-        (answer,) = await self.write_many([message], decide, repeated, deadline)
-        if isinstance(answer, CacheError):
-            raise answer
-        return await confirmed(answer, None)
+        (response,) = await self.write_many([message], decide, repeated, deadline)
+        if isinstance(response, CacheError):
+            raise response
+        return await confirmed(response, None)
 
     async def write_many(
         self,
         messages: Sequence[Any],
         decide: Callable[[Any, Ownership], Decision],
-        repeated: Callable[[Any, Ownership], Answer | None],
+        repeated: Callable[[Any, Ownership], ReplyOrAwaitable | None],
         deadline: float,
-    ) -> list[Answer | CacheError]:
+    ) -> list[ReplyOrAwaitable | CacheError]:
         """Execute single-key writes of one map as one batch. If the store fails, they all fail."""
         if not messages:
             return []
@@ -119,14 +119,14 @@ class WriteThrough:
         self,
         message: Any,
         decide: Callable[[Any, Ownership], Decision],
-        repeated: Callable[[Any, Ownership], Answer | None],
-    ) -> Decided | Answer | CacheError:
+        repeated: Callable[[Any, Ownership], ReplyOrAwaitable | None],
+    ) -> Decided | ReplyOrAwaitable | CacheError:
         # Any: a request about one key.
         try:
             ownership = self._replication.admit(message.partition, frees=is_removal(message))
             try:
-                if (answer := repeated(message, ownership)) is not None:
-                    return answer
+                if (response := repeated(message, ownership)) is not None:
+                    return response
                 entry, reply, operations = decide(message, ownership)
             except WrongTypeError:
                 check_committed(self._replication, message)
@@ -175,7 +175,7 @@ class WriteThrough:
 
     async def carry_out(
         self, map_name: str, writes: Sequence[Decided], deadline: float
-    ) -> list[Answer | CacheError]:
+    ) -> list[ReplyOrAwaitable | CacheError]:
         """Replicate the intents, call the store, and commit. The caller holds `turn` for the keys.
 
         A store without a batch method gets one write after the other, until one fails or `deadline` passes.
@@ -188,20 +188,22 @@ class WriteThrough:
             return []
         if self._stores.through[map_name].is_atomic(deletes=writes[0].entry.value is None):
             return await self._write_together(map_name, writes)
-        answers: list[Answer | CacheError] = []
+        responses: list[ReplyOrAwaitable | CacheError] = []
         for write in writes:
             try:
                 self._stores.check_deadline(map_name, deadline)
-                answers += await self._write_together(map_name, [self._above_held(map_name, write)])
+                responses += await self._write_together(
+                    map_name, [self._above_held(map_name, write)]
+                )
             except CacheError as error:
-                if not answers:
+                if not responses:
                     raise
-                return answers + [error] * (len(writes) - len(answers))
-        return answers
+                return responses + [error] * (len(writes) - len(responses))
+        return responses
 
     async def _write_together(
         self, map_name: str, writes: Sequence[Decided]
-    ) -> list[Answer | CacheError]:
+    ) -> list[ReplyOrAwaitable | CacheError]:
         now = self._now()
         try:
             await self._replicate(
@@ -243,7 +245,7 @@ class WriteThrough:
         with storing(ownerships):
             await self._stores.through[map_name].write(entries)
 
-    def _commit(self, map_name: str, write: Decided) -> Answer | CacheError:
+    def _commit(self, map_name: str, write: Decided) -> ReplyOrAwaitable | CacheError:
         """Commit a write that the store has accepted, and remove its intent and any older queued write."""
         ownership, key, entry, reply, operations = self._above_held(map_name, write)
         if not self._serves(ownership):
@@ -262,8 +264,8 @@ class WriteThrough:
         held, entry = write.ownership.replica.entry(map_name, write.key), write.entry
         if held is None or held.version <= entry.version:
             return write
-        stamp, origin = self._replication.stamp(), self._replication.origin
-        return write._replace(entry=Entry(entry.value, stamp, origin, entry.expires_at))
+        timestamp, origin = self._replication.next_timestamp(), self._replication.origin
+        return write._replace(entry=Entry(entry.value, timestamp, origin, entry.expires_at))
 
     # -- unfinished writes -------------------------------------------------------------------
 
@@ -298,8 +300,8 @@ class WriteThrough:
             if map_name not in self._stores.reading or held is None or held.value is None:
                 continue
             if self._serves(ownership):
-                stamp, origin = self._replication.stamp(), self._replication.origin
-                version = loaded_above(held.version, stamp, origin)
+                timestamp, origin = self._replication.next_timestamp(), self._replication.origin
+                version = loaded_above(held.version, timestamp, origin)
                 unknown = Entry(None, *version, self._now() + lifetime)
                 self._commits.commit(ownership, [(map_name, key, unknown)], merging=True)
 

@@ -187,7 +187,9 @@ class ReliableSubscription:
         self._state = "open"
         if self._cursor is None:
             found = await self._ask(None, wait=0.0)
-            self._cursor = {(stamp, origin): number for stamp, origin, number in found.cursor}
+            self._cursor = {
+                (timestamp, origin): number for timestamp, origin, number in found.cursor
+            }
             self._read = dict(self._cursor)
         return self
 
@@ -225,7 +227,7 @@ class ReliableSubscription:
             self._queue.append((place, value, missed + self._missed))
             self._missed = 0
         self._missed += found.missed_after
-        self._cursor = {(stamp, origin): number for stamp, origin, number in found.cursor}
+        self._cursor = {(timestamp, origin): number for timestamp, origin, number in found.cursor}
 
     async def _ask(self, cursor: dict[Segment, int] | None, wait: float) -> TopicSlice:
         places = None if cursor is None else [(*name, n) for name, n in cursor.items()]
@@ -264,4 +266,4 @@ def parse_position(text: str) -> dict[Segment, int]:
         raise ConfigError(f"after={text!r}: give the `position` of a message") from error
     if len(places) > CURSOR_MAX or not all(0 <= part < 2**63 for p in places for part in p):
         raise ConfigError(f"after={text!r}: give the `position` of a message")
-    return {(stamp, origin): number for stamp, origin, number in places}
+    return {(timestamp, origin): number for timestamp, origin, number in places}

@@ -12,9 +12,9 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
-from cache.cluster.owner.answers import Handler, Verdict
 from cache.cluster.owner.changes import ChangeFeed
 from cache.cluster.owner.long_poll import LongPoll
+from cache.cluster.owner.replies import Handler, ReplyOrFuture
 from cache.cluster.replication.commits import Commits
 from cache.cluster.replication.entries import Entry
 from cache.cluster.replication.messages import KeyVersion, OperationRecord
@@ -170,7 +170,7 @@ class TopicOwner:
 
     # -- appending ---------------------------------------------------------------------------------
 
-    def _on_append(self, message: AppendMessage, peer: Peer | None) -> Verdict:
+    def _on_append(self, message: AppendMessage, peer: Peer | None) -> ReplyOrFuture:
         self._replication.check_size(message.topic.encode(), message.value)
         ownership = self._replication.admit(message.partition)
         opened = self._opened(message.topic, message.partition, ownership)
@@ -194,7 +194,7 @@ class TopicOwner:
         pending = self._commits.commit(ownership, changes, [record], dropping=dropping)
         return self._after(opened, place, pending)
 
-    def _after(self, opened: _Open, place: Place, pending: PendingWrite | None) -> Verdict:
+    def _after(self, opened: _Open, place: Place, pending: PendingWrite | None) -> ReplyOrFuture:
         reply = Appended(place)
         if pending is None:
             self._show(opened, place)
@@ -202,7 +202,7 @@ class TopicOwner:
         pending.watch(partial(self._confirmed, opened, place))
         return after(reply, pending)
 
-    def _repeat(self, ownership: Ownership, done: OperationRecord) -> Verdict:
+    def _repeat(self, ownership: Ownership, done: OperationRecord) -> ReplyOrFuture:
         """Answer a retry without appending again, once the replicas have the original message."""
         reply = Appended(unpack_place(done.result or b""))
         pending = self._commits.repeat(ownership, done, (done.map, done.key))
@@ -238,7 +238,7 @@ class TopicOwner:
 
     # -- reading -----------------------------------------------------------------------------------
 
-    def _on_read(self, message: ReadTopic, peer: Peer | None) -> Verdict:
+    def _on_read(self, message: ReadTopic, peer: Peer | None) -> ReplyOrFuture:
         ownership = self._replication.serve(message.partition)
         opened = self._opened(message.topic, message.partition, ownership)
         found = self._read(opened, message)
@@ -265,7 +265,7 @@ class TopicOwner:
         if message.cursor is None:
             return Slice(cursor=opened.ring.present())
         return opened.ring.read(
-            {(stamp, origin): number for stamp, origin, number in message.cursor},
+            {(timestamp, origin): number for timestamp, origin, number in message.cursor},
             limit=min(max(1, message.limit), SLICE_COUNT),
             limit_bytes=SLICE_BYTES,
             now=self._clock.monotonic(),

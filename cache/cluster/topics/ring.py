@@ -102,8 +102,8 @@ class Ring:
 
     def raise_floors(self, floors: Iterable[Place]) -> None:
         """Record evictions by this owner or by former owners."""
-        for stamp, origin, floor in floors:
-            segment = self._segment((stamp, origin))
+        for timestamp, origin, floor in floors:
+            segment = self._segment((timestamp, origin))
             segment.floor = max(segment.floor, floor)
             segment.high = max(segment.high, floor)
 
@@ -118,10 +118,10 @@ class Ring:
 
     # -- adding ------------------------------------------------------------------------------------
 
-    def append(self, stamp: int, origin: int, size_bytes: int) -> Place:
+    def append(self, timestamp: int, origin: int, size_bytes: int) -> Place:
         """Assign a place to a new message, which stays hidden until `confirm`."""
         if self._own is None:
-            self._own = (stamp, origin)
+            self._own = (timestamp, origin)
         segment = self._segment(self._own)
         place = (*self._own, segment.high + 1)
         segment.unconfirmed[place[2]] = None

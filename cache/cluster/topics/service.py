@@ -193,14 +193,14 @@ class TopicService:
         try:
             if record is None:
                 raise UnavailableError(f"{member} is not known any more")
-            answer = await self._rpc.call(record.address, message, timeout=ANNOUNCE_TIMEOUT)
+            response = await self._rpc.call(record.address, message, timeout=ANNOUNCE_TIMEOUT)
         except CacheError as error:
             logger.debug("topics.tell_failed member=%s error=%s", member, error)
             other.is_first = other.is_first or is_first
             other.unannounced.update(dict.fromkeys(names))
             return False
-        assert isinstance(answer, InterestAnnounced)
-        other.is_first = other.is_first or not answer.accepted
+        assert isinstance(response, InterestAnnounced)
+        other.is_first = other.is_first or not response.accepted
         return True
 
     def _on_interest(self, message: AnnounceInterest, peer: Peer) -> Reply:

@@ -53,8 +53,8 @@ def pack_place(place: Place) -> bytes:
 
 def unpack_place(packed: bytes) -> Place:
     """Decode a place."""
-    stamp, origin, number = _PLACE.unpack(packed)
-    return (stamp, origin, number)
+    timestamp, origin, number = _PLACE.unpack(packed)
+    return (timestamp, origin, number)
 
 
 def floors_key(origin: int) -> bytes:
@@ -75,4 +75,4 @@ def pack_floors(floors: Sequence[Place]) -> bytes:
 
 def unpack_floors(packed: bytes) -> list[Place]:
     """Return the floors of an entry."""
-    return [(stamp, origin, number) for stamp, origin, number in msgpack.unpackb(packed)]
+    return [(timestamp, origin, number) for timestamp, origin, number in msgpack.unpackb(packed)]

@@ -23,8 +23,8 @@ from cache.cluster.transport.in_place import InPlace
 from cache.cluster.transport.messages import Hello
 from cache.cluster.transport.seals import Opener, Sealer, is_of_same_user, seal_large
 from cache.cluster.wire import frames
-from cache.cluster.wire.detached import DETACHED_BYTES_MIN, Detached, M, attach
 from cache.cluster.wire.encoding import encode_apart
+from cache.cluster.wire.out_of_band import OUT_OF_BAND_BYTES_MIN, M, OutOfBand, attach
 from cache.cluster.wire.registry import Reply, Request
 from cache.errors import (
     CacheError,
@@ -67,10 +67,10 @@ class ConnectionContext:
         self.scope = scope
         self.calls = metrics.counter("rpc.calls")
         self.requests = metrics.counter("rpc.requests")
-        self.notices = metrics.counter("rpc.notices")
-        self.notices_dropped = metrics.counter("rpc.notices_dropped")
-        self.notices_served = metrics.counter("rpc.notices_served")
-        self.notices_unserved = metrics.counter("rpc.notices_unserved")
+        self.one_way_sent = metrics.counter("rpc.one_way_sent")
+        self.one_way_dropped = metrics.counter("rpc.one_way_dropped")
+        self.one_way_served = metrics.counter("rpc.one_way_served")
+        self.one_way_unserved = metrics.counter("rpc.one_way_unserved")
         self.failures = metrics.counter("rpc.failures")
         self.late_replies = metrics.counter("rpc.late_replies")
         self.timeouts = metrics.counter("rpc.timeouts")
@@ -158,9 +158,9 @@ class Connection(asyncio.Protocol):
         self._sealer: Sealer | None = None
         self._opener: Opener | None = None
         self._had_large = False
-        self._detached: list[tuple[int, bytes]] = []
+        self._out_of_band: list[tuple[int, bytes]] = []
         """Out-of-band values of the next message."""
-        self._detached_bytes = 0
+        self._out_of_band_bytes = 0
         self._batch: list[bytes] = []
         self._flush_is_due = False
         self._was_alone = True
@@ -251,25 +251,25 @@ class Connection(asyncio.Protocol):
     def _note_progress(self) -> None:
         self.heard = True
 
-    def take_detached(self, index: int, value: bytes) -> None:
+    def take_out_of_band(self, index: int, value: bytes) -> None:
         """Store an out-of-band value for the next message.
 
         The stored values may total `limits.frame_bytes_max`, not counting the frame being received.
         """
-        if len(value) < DETACHED_BYTES_MIN:
+        if len(value) < OUT_OF_BAND_BYTES_MIN:
             raise RemoteProtocolError(f"a detached value of {len(value)} bytes")
-        self._detached_bytes += frames.HEADER_BYTES + len(value)
-        if self._detached_bytes > self.context.limits.frame_bytes_max:
+        self._out_of_band_bytes += frames.HEADER_BYTES + len(value)
+        if self._out_of_band_bytes > self.context.limits.frame_bytes_max:
             raise RemoteProtocolError(
-                f"a message with {self._detached_bytes} bytes of values (limits.frame_bytes_max)"
+                f"a message with {self._out_of_band_bytes} bytes of values (limits.frame_bytes_max)"
             )
-        self._detached.append((index, value))
+        self._out_of_band.append((index, value))
 
     def attached(self, message: M) -> M:
         """Return `message` with the out-of-band values that preceded it."""
-        detached, self._detached = self._detached, []
-        self._detached_bytes = 0
-        return attach(message, detached)
+        out_of_band, self._out_of_band = self._out_of_band, []
+        self._out_of_band_bytes = 0
+        return attach(message, out_of_band)
 
     def eof_received(self) -> None:
         """End the connection, because the peer has closed its side."""
@@ -314,23 +314,25 @@ class Connection(asyncio.Protocol):
             self._flush_is_due = True
             self.loop.call_soon(self._flush)
 
-    def send_apart(self, kind: int, request_id: int, body: bytes, detached: Detached) -> None:
+    def send_apart(self, kind: int, request_id: int, body: bytes, out_of_band: OutOfBand) -> None:
         """Add a message to the batch, preceded by its out-of-band values."""
-        for index, value in detached:
-            self._batch.append(frames.encode_header(frames.DETACHED, index, len(value)))
+        for index, value in out_of_band:
+            self._batch.append(frames.encode_header(frames.OUT_OF_BAND, index, len(value)))
             self._batch.append(value)
             self.batch_bytes += frames.HEADER_BYTES + len(value)
         self.send(kind, request_id, body)
 
-    def encode_apart(self, message: Request | Reply, whole: bytes | None) -> tuple[bytes, Detached]:
+    def encode_apart(
+        self, message: Request | Reply, whole: bytes | None
+    ) -> tuple[bytes, OutOfBand]:
         """Return the encoded message without its large values, and those values.
 
         `whole` is the complete encoding, if known. Checking for large values slows small messages down, so
         callers do it only for a message that turned out large, and for the `LOOKED_AT` messages after it.
         """
-        body, detached = encode_apart(message, whole)
-        self.looks_at = LOOKED_AT if detached else max(self.looks_at - 1, 0)
-        return body, detached
+        body, out_of_band = encode_apart(message, whole)
+        self.looks_at = LOOKED_AT if out_of_band else max(self.looks_at - 1, 0)
+        return body, out_of_band
 
     def buffered_bytes(self) -> int:
         """Return how many bytes wait to be written."""
@@ -420,7 +422,7 @@ class Connection(asyncio.Protocol):
             self.context.connections_rejected.add()
         else:
             self.context.refused_handshakes.add()
-        by = "peer" if handshake.refused_by_peer else "us"
+        by = "peer" if handshake.rejected_by_peer else "us"
         reason = quote(handshake.reason)
         event = "rpc.refused peer=%s by=%s reason=%s"
         self.context.warn_once(self._host(), reason, event, self.peer_name(), by, reason)
@@ -441,7 +443,7 @@ class Connection(asyncio.Protocol):
         self.ended = True
         self._batch.clear()
         self.batch_bytes = 0
-        self._detached.clear()
+        self._out_of_band.clear()
         self._parser.body = None
         self.on_end(ending)
 

@@ -88,7 +88,7 @@ class Handshake:
     Args:
         key: the result of `derive_key` for this side's secrets.
 
-    `peer` is the other side's hello, once accepted. In state REFUSED, `reason` says why, `refused_by_peer`
+    `peer` is the other side's hello, once accepted. In state REFUSED, `reason` says why, `rejected_by_peer`
     which side rejected, and `is_full` whether a connection limit was the cause.
     """
 
@@ -96,7 +96,7 @@ class Handshake:
         self.state = HandshakeState.EXPECT_HELLO
         self.peer: Hello | None = None
         self.reason = ""
-        self.refused_by_peer = False
+        self.rejected_by_peer = False
         self.is_full = False
         self.admit: Callable[[Hello], str | None] = lambda hello: None
         """The acceptor calls this with an authenticated hello. Returns the limit that is reached, or None."""
@@ -139,11 +139,11 @@ class Handshake:
         greeting = decode_greeting(body)
         match self.state, greeting:
             case ((HandshakeState.EXPECT_HELLO | HandshakeState.EXPECT_PROOF), Refusal()):
-                self.refused_by_peer = True
+                self.rejected_by_peer = True
                 self._end(_printable(greeting.reason))
                 return []
             case ((HandshakeState.EXPECT_HELLO | HandshakeState.EXPECT_PROOF), NoPlace()):
-                self.refused_by_peer = self.is_full = True
+                self.rejected_by_peer = self.is_full = True
                 self._end(_printable(greeting.reason))
                 return []
             case HandshakeState.EXPECT_HELLO, Hello():

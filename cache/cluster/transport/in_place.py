@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
-from cache.cluster.wire.frames import DETACHED, FrameParser
+from cache.cluster.wire.frames import OUT_OF_BAND, FrameParser
 
 BETWEEN_BYTES: Final = 512
 """Bytes read at once after a large body: enough for a few headers and small messages. At most this much of
@@ -67,7 +67,7 @@ class InPlace(asyncio.BufferedProtocol):
         if body is not None and not body.is_complete:
             is_complete = body.advance(nbytes)
             self._on_progress()
-            if is_complete and body.kind != DETACHED:
+            if is_complete and body.kind != OUT_OF_BAND:
                 self._protocol.data_received(b"")
             return
         self._protocol.data_received(bytes(memoryview(self._between)[:nbytes]))

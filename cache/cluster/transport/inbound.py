@@ -30,8 +30,7 @@ from cache.cluster.transport.handshake import Handshake, HandshakeState
 from cache.cluster.transport.messages import Hello, Traced
 from cache.cluster.transport.turns import COPIED_STEP_BYTES, SLICE_BYTES
 from cache.cluster.wire import frames
-from cache.cluster.wire.detached import DETACHED_BYTES, Detached, bytes_of
-from cache.cluster.wire.encoding import decode_notice, decode_request, encode_message
+from cache.cluster.wire.encoding import decode_one_way, decode_request, encode_message
 from cache.cluster.wire.messages import (
     CODE_BAD_REQUEST,
     CODE_CLOSED,
@@ -41,6 +40,7 @@ from cache.cluster.wire.messages import (
     CODE_UNAVAILABLE,
     Failure,
 )
+from cache.cluster.wire.out_of_band import OUT_OF_BAND_BYTES, OutOfBand, bytes_of
 from cache.cluster.wire.registry import Reply, Request, Write, fits_reserve
 from cache.errors import CacheError, CodecError, RemoteProtocolError
 
@@ -81,8 +81,8 @@ class Peer:
 Handler = Callable[[Any, Peer], Reply | Awaitable[Reply]]
 """Serves one type of request. `RpcEndpoint.register` checks the type that is `Any` here."""
 
-NoticeHandler = Callable[[Any, Peer], None]
-"""Handles one type of one-way message. `RpcEndpoint.register_notice` checks the type that is `Any` here."""
+OneWayHandler = Callable[[Any, Peer], None]
+"""Handles one type of one-way message. `RpcEndpoint.register_one_way` checks the type that is `Any` here."""
 
 
 class InboundConnection(Connection):
@@ -90,7 +90,7 @@ class InboundConnection(Connection):
 
     Args:
         handlers: handlers by request type. Other requests get a failure.
-        notice_handlers: handlers by type of one-way message. Other messages are counted and ignored.
+        one_way_handlers: handlers by type of one-way message. Other messages are counted and ignored.
         on_ended: called with this connection when it has ended.
         backlog: limits the bytes that this member holds for its clients.
     """
@@ -100,7 +100,7 @@ class InboundConnection(Connection):
         context: ConnectionContext,
         handshake: Handshake,
         handlers: Mapping[type, Handler],
-        notice_handlers: Mapping[type, NoticeHandler],
+        one_way_handlers: Mapping[type, OneWayHandler],
         on_ended: Callable[[InboundConnection], None],
         backlog: Backlog,
     ) -> None:
@@ -113,7 +113,7 @@ class InboundConnection(Connection):
         self._body_bytes_max = context.limits.frame_bytes_max - frames.ENVELOPE_BYTES
         self._may_defer = True
         self._handlers = handlers
-        self._notice_handlers = notice_handlers
+        self._one_way_handlers = one_way_handlers
         self._on_ended = on_ended
         self._peer = Peer(None, None)
         self.series = ""
@@ -171,7 +171,7 @@ class InboundConnection(Connection):
             self._receive_rare(kind, request_id, body)
             return
         request = decode_request(body)
-        if self._detached:
+        if self._out_of_band:
             request = self.attached(request)
         self.context.requests.value += 1
         handler = self._handlers.get(type(request))
@@ -312,7 +312,7 @@ class InboundConnection(Connection):
                 return
             if self._is_client:
                 # A large request had its turn when it began to arrive. Serving it frees its memory.
-                is_large = self._detached or len(body) > CLIENT_HIGH_WATER
+                is_large = self._out_of_band or len(body) > CLIENT_HIGH_WATER
                 if not is_large and not self._turns.admit(self):
                     self._held = [(kind, request_id, body), *rest]
                     break
@@ -378,7 +378,9 @@ class InboundConnection(Connection):
     def held_bytes(self) -> tuple[int, int]:
         """Return the bytes of an unfinished large request, and the bytes of unsent replies."""
         body = self._parser.body
-        return self._detached_bytes + (0 if body is None else body.received), self.buffered_bytes()
+        return self._out_of_band_bytes + (
+            0 if body is None else body.received
+        ), self.buffered_bytes()
 
     def is_awaited(self) -> bool:
         """Return whether this member waits for the peer to send or to read."""
@@ -393,33 +395,33 @@ class InboundConnection(Connection):
     # -- serving -----------------------------------------------------------------------------------
 
     def _receive_rare(self, kind: int, request_id: int, body: bytes) -> None:
-        if kind == frames.NOTICE:
-            self._take_notice(request_id, body)
+        if kind == frames.ONE_WAY:
+            self._take_one_way(request_id, body)
         elif kind == frames.PING:
             self.send(frames.PONG, request_id, b"")
             self._send_echo(ECHO_INTERVAL_MIN)
         elif kind == frames.ECHO and self._echoes:
             self._proven_at = self._echoes.pop(0)
-        elif kind == frames.DETACHED:
-            self.take_detached(request_id, body)
+        elif kind == frames.OUT_OF_BAND:
+            self.take_out_of_band(request_id, body)
         else:
             raise RemoteProtocolError(f"frame of kind {kind} from the calling side")
 
-    def _take_notice(self, request_id: int, body: bytes) -> None:
+    def _take_one_way(self, request_id: int, body: bytes) -> None:
         if request_id:
             raise RemoteProtocolError(f"a one-way message has the request id {request_id}")
-        notice = decode_notice(body)
-        if self._detached:
-            notice = self.attached(notice)
-        handler = self._notice_handlers.get(type(notice))
+        message = decode_one_way(body)
+        if self._out_of_band:
+            message = self.attached(message)
+        handler = self._one_way_handlers.get(type(message))
         if handler is None:
-            self.context.notices_unserved.add()
+            self.context.one_way_unserved.add()
             return
-        self.context.notices_served.add()
+        self.context.one_way_served.add()
         try:
-            handler(notice, self._peer)
+            handler(message, self._peer)
         except Exception:
-            logger.exception("rpc.notice_failed notice=%s", type(notice).__name__)
+            logger.exception("rpc.notice_failed notice=%s", type(message).__name__)
 
     def _spawn(self, request_id: int, request: object, result: Awaitable[Reply]) -> None:
         try:
@@ -467,11 +469,11 @@ class InboundConnection(Connection):
         if self.ended:
             return
         try:
-            detached: Detached = ()
+            out_of_band: OutOfBand = ()
             body = None if self.looks_at else encode_message(reply)
-            if body is None or len(body) >= DETACHED_BYTES:
-                body, detached = self.encode_apart(reply, body)
-            size = len(body) + bytes_of(detached) if detached else len(body)
+            if body is None or len(body) >= OUT_OF_BAND_BYTES:
+                body, out_of_band = self.encode_apart(reply, body)
+            size = len(body) + bytes_of(out_of_band) if out_of_band else len(body)
             if size > self._body_bytes_max:
                 limit = self._body_bytes_max
                 raise CodecError(f"a reply is over limits.frame_bytes_max: {size} > {limit}")
@@ -482,8 +484,8 @@ class InboundConnection(Connection):
         is_counted = self._is_client and size > SMALL_BYTES
         if is_counted and not self._find_room(request_id, reply, size, may_wait=may_wait):
             return
-        if detached:
-            self.send_apart(frames.REPLY, request_id, body, detached)
+        if out_of_band:
+            self.send_apart(frames.REPLY, request_id, body, out_of_band)
         else:
             self.send(frames.REPLY, request_id, body, is_lone=not self._waiting_count)
         if is_counted:

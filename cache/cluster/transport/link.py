@@ -25,10 +25,10 @@ from cache.cluster.transport.handshake import Handshake
 from cache.cluster.transport.messages import Hello
 from cache.cluster.transport.seals import Sealer
 from cache.cluster.wire import frames
-from cache.cluster.wire.detached import DETACHED_BYTES, Detached, bytes_of
 from cache.cluster.wire.encoding import decode_reply, encode_message
 from cache.cluster.wire.messages import Failure
-from cache.cluster.wire.registry import Notice, Reply, Request, fits_reserve
+from cache.cluster.wire.out_of_band import OUT_OF_BAND_BYTES, OutOfBand, bytes_of
+from cache.cluster.wire.registry import OneWayMessage, Reply, Request, fits_reserve
 from cache.errors import (
     CacheError,
     CodecError,
@@ -113,21 +113,21 @@ class Link(Connection):
         self._opened: asyncio.Future[None] | None = None
         self._connecting: asyncio.Task[None] | None = None
         self._pending: dict[int, tuple[asyncio.Future[Reply], float]] = {}
-        self._unsent: dict[int, tuple[bytes, Detached, bool]] = {}
+        self._unsent: dict[int, tuple[bytes, OutOfBand, bool]] = {}
         """Calls that wait for the handshake: body, out-of-band values and the `anybody` flag."""
-        self._unsent_notices: list[bytes] = []
+        self._unsent_one_way: list[bytes] = []
         self._unsent_bytes = 0
-        self._notice_count = 0
+        self._one_way_count = 0
         self._arrived_count = 0
         """Number of one-way messages that a PONG has confirmed."""
         self._echoes_allowed = 0
         """Pings minus echoes. A ping or request allows one ECHO, so a peer cannot fill the write buffer."""
         self._last_id = 0
-        self._heard_at = 0.0
+        self._last_contact_at = 0.0
         self._pinged_at: float | None = None
         self._unwritten_bytes = 0
         self._overdue = False
-        """Whether nothing has arrived since a call timed out. New calls then do not reset `_heard_at`."""
+        """Whether nothing has arrived since a call timed out. New calls then keep `_last_contact_at`."""
 
     def start(self, transport: Transport) -> None:
         """Begin to connect.
@@ -185,26 +185,26 @@ class Link(Connection):
         """
         if self._is_elsewhere and not anybody:
             self._reject_elsewhere()
-        detached: Detached = ()
+        out_of_band: OutOfBand = ()
         body = None if self.looks_at else encode_message(request)
-        if body is None or len(body) >= DETACHED_BYTES:
-            body, detached = self.encode_apart(request, body)
-        size = len(body) + bytes_of(detached) if detached else len(body)
+        if body is None or len(body) >= OUT_OF_BAND_BYTES:
+            body, out_of_band = self.encode_apart(request, body)
+        size = len(body) + bytes_of(out_of_band) if out_of_band else len(body)
         waiting = len(self._pending)
         self._admit(request, size, waiting, now)
         future: asyncio.Future[Reply] = self.loop.create_future()
         self._last_id = request_id = self._last_id + 1
         self._pending[request_id] = (future, deadline)
         if not self._open:
-            self._unsent[request_id] = body, detached, anybody
+            self._unsent[request_id] = body, out_of_band, anybody
             self._unsent_bytes += size
-        elif detached:
-            self.send_apart(frames.REQUEST, request_id, body, detached)
+        elif out_of_band:
+            self.send_apart(frames.REQUEST, request_id, body, out_of_band)
         else:
             self.send(frames.REQUEST, request_id, body, is_lone=not waiting)
         return future
 
-    def notify(self, notice: Notice, now: float) -> None:
+    def notify(self, message: OneWayMessage, now: float) -> None:
         """Send a one-way message, or queue it until the link is open. It is lost if the link fails.
 
         Raises:
@@ -214,13 +214,13 @@ class Link(Connection):
         """
         if self._is_elsewhere:
             self._reject_elsewhere()
-        body = encode_message(notice)
-        self._admit(notice, len(body), len(self._unsent_notices), now)
-        self._notice_count += 1
+        body = encode_message(message)
+        self._admit(message, len(body), len(self._unsent_one_way), now)
+        self._one_way_count += 1
         if self._open:
-            self.send(frames.NOTICE, 0, body)
+            self.send(frames.ONE_WAY, 0, body)
         else:
-            self._unsent_notices.append(body)
+            self._unsent_one_way.append(body)
             self._unsent_bytes += len(body)
 
     def _reject_elsewhere(self) -> NoReturn:
@@ -231,7 +231,7 @@ class Link(Connection):
         self.abandon()
         raise self._error(UnavailableError, ELSEWHERE)
 
-    def _admit(self, message: Request | Notice, size: int, waiting: int, now: float) -> None:
+    def _admit(self, message: Request | OneWayMessage, size: int, waiting: int, now: float) -> None:
         """Check a message against the limits. On an idle link, start to measure the peer's silence."""
         if self.ended:
             raise self._error(ReroutedError, "the route is changing")
@@ -253,8 +253,8 @@ class Link(Connection):
                 f"{self.address}: {buffered} bytes wait to be written "
                 "(limits.send_buffer_bytes_max)"
             )
-        if not self._pending and not self._overdue and self._arrived_count == self._notice_count:
-            self._heard_at = now
+        if not self._pending and not self._overdue and self._arrived_count == self._one_way_count:
+            self._last_contact_at = now
             self._pinged_at = None
 
     def enter_tunnel(self, to: Address, keys: tuple[bytes, bytes] | None) -> None:
@@ -268,8 +268,8 @@ class Link(Connection):
         self._open = True
         self._is_elsewhere = bool(peer.member) and peer.address != self.address
         self.context.links_opened.add()
-        self._heard_at = self.context.clock.monotonic()
-        self.opening_time = self._heard_at - self._started_at
+        self._last_contact_at = self.context.clock.monotonic()
+        self.opening_time = self._last_contact_at - self._started_at
         # A lost packet may have delayed the stream, and a stalled peer the handshake.
         self._round_trip = min(self._round_trip, self.opening_time - self._round_trip)
         self._send_unsent()
@@ -280,19 +280,19 @@ class Link(Connection):
         now = self.context.clock.monotonic()
         for request_id in [one for one in self._unsent if self._pending[one][1] <= now]:
             self._time_out(request_id)  # After a pause, the link may open before the next sweep.
-        for request_id, (body, detached, anybody) in self._unsent.items():
+        for request_id, (body, out_of_band, anybody) in self._unsent.items():
             if self._is_elsewhere and not anybody:
                 future, _ = self._pending.pop(request_id)
                 if not future.done():
                     future.set_exception(self._error(UnavailableError, ELSEWHERE))
             else:
-                self.send_apart(frames.REQUEST, request_id, body, detached)
+                self.send_apart(frames.REQUEST, request_id, body, out_of_band)
         if self._is_elsewhere:
-            self._drop_notices()
-        for body in self._unsent_notices:
-            self.send(frames.NOTICE, 0, body)
+            self._drop_one_way()
+        for body in self._unsent_one_way:
+            self.send(frames.ONE_WAY, 0, body)
         self._unsent.clear()
-        self._unsent_notices.clear()
+        self._unsent_one_way.clear()
         self._unsent_bytes = 0
 
     def handle(self, received: list[frames.Frame]) -> None:
@@ -304,7 +304,7 @@ class Link(Connection):
                 self._receive_rare(kind, request_id, body)
                 continue
             reply = decode_reply(body)
-            if self._detached:
+            if self._out_of_band:
                 reply = self.attached(reply)
             entry = self._pending.pop(request_id, None)
             if entry is None or entry[0].done():
@@ -315,13 +315,13 @@ class Link(Connection):
                 entry[0].set_result(reply)
 
     def _receive_rare(self, kind: int, request_id: int, body: bytes) -> None:
-        if kind == frames.PONG and request_id <= self._notice_count:
+        if kind == frames.PONG and request_id <= self._one_way_count:
             self._arrived_count = max(self._arrived_count, request_id)
         elif kind == frames.ECHO and self._echoes_allowed + self._last_id > 0:
             self._echoes_allowed -= 1
             self.send(frames.ECHO, 0, b"")
-        elif kind == frames.DETACHED:
-            self.take_detached(request_id, body)
+        elif kind == frames.OUT_OF_BAND:
+            self.take_out_of_band(request_id, body)
         else:
             raise RemoteProtocolError(f"frame of kind {kind} from the serving side")
 
@@ -338,7 +338,7 @@ class Link(Connection):
                 soonest = deadline
         for request_id in over:
             self._time_out(request_id)
-        is_noticed = self._arrived_count < self._notice_count
+        is_noticed = self._arrived_count < self._one_way_count
         if self._open and (self._pending or is_noticed):
             self._watch_silence(now)
         return min(soonest, now + SILENCE_BEFORE_PING) if is_noticed else soonest
@@ -347,8 +347,8 @@ class Link(Connection):
         future, _ = self._pending.pop(request_id)
         unsent = self._unsent.pop(request_id, None)
         if unsent is not None:
-            body, detached, _ = unsent
-            self._unsent_bytes -= len(body) + bytes_of(detached)
+            body, out_of_band, _ = unsent
+            self._unsent_bytes -= len(body) + bytes_of(out_of_band)
         if future.done():  # cancelled by its caller
             return
         self.context.timeouts.add()
@@ -368,7 +368,7 @@ class Link(Connection):
         """Send a PING if the link is open."""
         if self._open:
             self._echoes_allowed += 1
-            self.send(frames.PING, self._notice_count, b"")
+            self.send(frames.PING, self._one_way_count, b"")
 
     def _watch_silence(self, now: float) -> None:
         # A shrinking buffer is a sign of life too: on a slow line a large request takes long to
@@ -377,16 +377,16 @@ class Link(Connection):
         if self.heard or unwritten < self._unwritten_bytes:
             self.heard = False
             self._overdue = False
-            self._heard_at = now
+            self._last_contact_at = now
             self._pinged_at = None
         elif self._pinged_at is None:
-            if now - self._heard_at >= SILENCE_BEFORE_PING:
+            if now - self._last_contact_at >= SILENCE_BEFORE_PING:
                 self._pinged_at = now
                 self._search_at = now + self._round_trip + SILENCE_BEFORE_SEARCH
                 self.ping()
         elif now - self._pinged_at >= SILENCE_AFTER_PING:
             self.context.links_silent.add()
-            self.end(Ending(f"not responding for {now - self._heard_at:.1f} s"))
+            self.end(Ending(f"not responding for {now - self._last_contact_at:.1f} s"))
         self._unwritten_bytes = unwritten
 
     @property
@@ -412,8 +412,8 @@ class Link(Connection):
         """End this link, which never opened, and send its messages on the unused link `new`."""
         new._pending, self._pending = self._pending, {}
         new._unsent, self._unsent = self._unsent, {}
-        new._unsent_notices, self._unsent_notices = self._unsent_notices, []
-        new._last_id, new._notice_count = self._last_id, self._notice_count
+        new._unsent_one_way, self._unsent_one_way = self._unsent_one_way, []
+        new._last_id, new._one_way_count = self._last_id, self._one_way_count
         new._send_unsent()
         self.abandon()
 
@@ -449,7 +449,7 @@ class Link(Connection):
                     # A rejection is not authenticated. It shows only that the member is out of reach.
                     kind = UnavailableError if is_rejected and not anybody else ending.unsent
                 future.set_exception(self._error(kind, ending.text))
-        self._drop_notices()
+        self._drop_one_way()
         self._unsent.clear()
         self._unsent_bytes = 0
         self._open = False
@@ -458,9 +458,9 @@ class Link(Connection):
         if self.stream is None and task is not None and task is not asyncio.current_task():
             task.cancel()
 
-    def _drop_notices(self) -> None:
-        self.context.notices_dropped.add(len(self._unsent_notices))
-        self._unsent_notices.clear()
+    def _drop_one_way(self) -> None:
+        self.context.one_way_dropped.add(len(self._unsent_one_way))
+        self._unsent_one_way.clear()
 
     def _error(self, kind: type[CacheError], text: str) -> CacheError:
         return kind(f"{self.address}: {text}")

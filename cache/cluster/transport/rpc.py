@@ -1,4 +1,4 @@
-"""The endpoint that owns every stream of a node: requests, replies and one-way messages (`Notice`).
+"""The endpoint that owns every stream of a node: requests, replies and one-way messages (`OneWayMessage`).
 
 Each peer address has one multiplexed link, opened or reopened on demand. Only registered message types are
 served. One periodic sweep enforces the deadlines of all calls, so a call needs no timer.
@@ -25,12 +25,12 @@ from cache.cluster.transport.base import Transport
 from cache.cluster.transport.connection import Connection, ConnectionContext, Ending
 from cache.cluster.transport.detours import Detours
 from cache.cluster.transport.handshake import NONCE_BYTES, Handshake, Side, derive_key, new_hello
-from cache.cluster.transport.inbound import Handler, InboundConnection, NoticeHandler, Peer
+from cache.cluster.transport.inbound import Handler, InboundConnection, OneWayHandler, Peer
 from cache.cluster.transport.link import Link
 from cache.cluster.transport.messages import Hello, Traced
 from cache.cluster.transport.tunnel import relay
 from cache.cluster.wire.encoding import decode_request
-from cache.cluster.wire.registry import Notice, Reply, Request
+from cache.cluster.wire.registry import OneWayMessage, Reply, Request
 from cache.errors import (
     CacheError,
     ClosedError,
@@ -104,7 +104,7 @@ class RpcEndpoint:
         self._context = ConnectionContext(config.limits, clock, scope, metrics)
         self.backlog = Backlog(config.limits)
         self._handlers: dict[type, Handler] = {Traced: self._on_traced}
-        self._notice_handlers: dict[type, NoticeHandler] = {}
+        self._one_way_handlers: dict[type, OneWayHandler] = {}
         self._links: dict[Address, Link] = {}
         self.detours = Detours(self._context, self._links, self._dial, rng)
         self._series = f"{member or rng.randbytes(NONCE_BYTES).hex()} "
@@ -140,14 +140,14 @@ class RpcEndpoint:
         assert message_type in self._handlers, f"{message_type.__name__} has no handler"
         self._handlers[message_type] = handler
 
-    def register_notice(self, message_type: type[M], handler: Callable[[M, Peer], None]) -> None:
+    def register_one_way(self, message_type: type[M], handler: Callable[[M, Peer], None]) -> None:
         """Handle one-way messages of one type. The handler runs on the loop, and its exceptions are logged.
 
         The peer may be a client. The handler must ignore messages that only members may send.
         """
         name = message_type.__name__
-        assert message_type not in self._notice_handlers, f"{name} has a handler already"
-        self._notice_handlers[message_type] = handler
+        assert message_type not in self._one_way_handlers, f"{name} has a handler already"
+        self._one_way_handlers[message_type] = handler
 
     def doubt_for(self, seconds: float) -> None:
         """Reject writes that may be late for the next `seconds`, see `InboundConnection._rejects_late`."""
@@ -169,7 +169,7 @@ class RpcEndpoint:
             self._context,
             handshake,
             self._handlers,
-            self._notice_handlers,
+            self._one_way_handlers,
             self._forget_inbound,
             self.backlog,
         )
@@ -276,7 +276,7 @@ class RpcEndpoint:
             self._arm_sweep(now, deadline)
         return future
 
-    def notify(self, to: Address, notice: Notice) -> bool:
+    def notify(self, to: Address, message: OneWayMessage) -> bool:
         """Send a one-way message to the member at `to`, best effort: no reply, no retry, no error.
 
         The messages of one loop iteration go out in order in one write. They may be lost if the link fails,
@@ -284,7 +284,7 @@ class RpcEndpoint:
         to `limits.in_flight_max` messages and `limits.send_buffer_bytes_max` bytes.
 
         Returns:
-            False if the message was dropped here (`rpc.notices_dropped`). True does not mean delivered.
+            False if the message was dropped here (`rpc.one_way_dropped`). True does not mean delivered.
 
         Raises:
             WrongLoopError, ForkedProcessError: called from another thread or process.
@@ -292,14 +292,14 @@ class RpcEndpoint:
         if self.guard is not None:
             self.guard.check()
         now = self._clock.monotonic()
-        self._context.notices.add()
+        self._context.one_way_sent.add()
         try:
             link = self._links.get(to)
             if link is None:
                 link = self._connect(to)
-            link.notify(notice, now)
+            link.notify(message, now)
         except CacheError as error:
-            self._context.notices_dropped.add()
+            self._context.one_way_dropped.add()
             self._context.warn("rpc.notice_dropped to=%s error=%s", to, error)
             return False
         self._arm_sweep(now, now + SWEEP_INTERVAL)

@@ -11,15 +11,15 @@ from typing import Final
 
 import msgspec
 
-from cache.cluster.wire.detached import Detached, detach
 from cache.cluster.wire.messages import exact_decoder
-from cache.cluster.wire.registry import Greeting, Notice, Reply, Request
+from cache.cluster.wire.out_of_band import OutOfBand, detach
+from cache.cluster.wire.registry import Greeting, OneWayMessage, Reply, Request
 from cache.errors import CodecError
 
 _ENCODER: Final = msgspec.msgpack.Encoder()
 
 
-def encode_message(message: Request | Reply | Notice | Greeting) -> bytes:
+def encode_message(message: Request | Reply | OneWayMessage | Greeting) -> bytes:
     """Return the bytes of a message.
 
     Raises:
@@ -31,7 +31,7 @@ def encode_message(message: Request | Reply | Notice | Greeting) -> bytes:
         raise CodecError(f"{type(message).__name__} cannot be encoded: {error}") from error
 
 
-def encode_apart(message: Request | Reply, whole: bytes | None = None) -> tuple[bytes, Detached]:
+def encode_apart(message: Request | Reply, whole: bytes | None = None) -> tuple[bytes, OutOfBand]:
     """Return the encoded message without its large values, and those values, which are not copied.
 
     `whole` is the complete encoding, if known. It is reused if the message has no large values.
@@ -39,10 +39,10 @@ def encode_apart(message: Request | Reply, whole: bytes | None = None) -> tuple[
     Raises:
         CodecError: a field cannot be encoded.
     """
-    rest, detached = detach(message)
-    if whole is not None and not detached:
-        return whole, detached
-    return encode_message(rest), detached
+    rest, out_of_band = detach(message)
+    if whole is not None and not out_of_band:
+        return whole, out_of_band
+    return encode_message(rest), out_of_band
 
 
 decode_request: Final[Callable[[bytes], Request]] = exact_decoder(
@@ -51,8 +51,8 @@ decode_request: Final[Callable[[bytes], Request]] = exact_decoder(
 decode_reply: Final[Callable[[bytes], Reply]] = exact_decoder(
     msgspec.msgpack.Decoder(Reply), "a reply"
 )
-decode_notice: Final[Callable[[bytes], Notice]] = exact_decoder(
-    msgspec.msgpack.Decoder(Notice), "a notice"
+decode_one_way: Final[Callable[[bytes], OneWayMessage]] = exact_decoder(
+    msgspec.msgpack.Decoder(OneWayMessage), "a notice"
 )
 decode_greeting: Final[Callable[[bytes], Greeting]] = exact_decoder(
     msgspec.msgpack.Decoder(Greeting), "a greeting"

@@ -2,11 +2,11 @@
 
     length  4 bytes, big endian: bytes that follow it (9 + body)
     kind    1 byte: one of the constants below
-    id      8 bytes, big endian: chosen by the caller, repeated in the reply; 0 for GREETING and NOTICE
-    body    MessagePack, see `messages.py`; a raw value for DETACHED; empty for PING, PONG, RELAYED and ECHO
+    id      8 bytes, big endian: chosen by the caller, repeated in the reply; 0 for GREETING and ONE_WAY
+    body    MessagePack, see `messages.py`; raw for OUT_OF_BAND; empty for PING, PONG, RELAYED and ECHO
 
 The parser checks a length as soon as its four bytes have arrived, before it allocates anything. For a large
-body it allocates at most `ROOM_FIRST`, or twice the bytes received so far.
+body it allocates at most `FIRST_BUFFER_BYTES`, or twice the bytes received so far.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ REQUEST: Final = 2
 REPLY: Final = 3
 PING: Final = 4
 PONG: Final = 5
-NOTICE: Final = 6
+ONE_WAY: Final = 6
 """A one-way message from the calling side."""
-DETACHED: Final = 7
-"""An out-of-band value of the next message, see `detached.py`. The id is the value's index."""
+OUT_OF_BAND: Final = 7
+"""An out-of-band value of the next message, see `out_of_band.py`. The id is the value's index."""
 RELAYED: Final = 8
 """A relay's first frame on its onward stream. Everything after it comes from the relay's caller."""
 ECHO: Final = 9
@@ -44,7 +44,7 @@ GREETING_BYTES_MAX: Final = 4096
 LARGE_BODY_BYTES: Final = 64 * 1024
 """Size from which a body that arrives in pieces is assembled in its final buffer."""
 
-ROOM_FIRST: Final = 2 * 1024 * 1024
+FIRST_BUFFER_BYTES: Final = 2 * 1024 * 1024
 """Maximum bytes allocated for a large body before any of it has arrived."""
 
 Frame = tuple[int, int, bytes]
@@ -87,7 +87,7 @@ class Body:
         self.kind = kind
         self.id = request_id
         self.received = 0
-        self.room = min(size, ROOM_FIRST)
+        self.room = min(size, FIRST_BUFFER_BYTES)
         """Bytes allocated so far."""
         self._size = size
         self._store = BytesIO(bytes(self.room))

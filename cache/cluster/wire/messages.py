@@ -34,7 +34,7 @@ ENDLESS: Final = math.inf
 SecondsRemaining = Annotated[float, msgspec.Meta(ge=NEVER)]
 """A time to live. The lower bound also rejects NaN, with which an entry would never expire."""
 
-Stamp = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
+VersionPart = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 """One component of a version: `hlc` or `origin`."""
 
 OPERATION_MAX: Final = 2**63 - 1

@@ -6,7 +6,7 @@ A new message needs an unused tag and a place in one of these unions. A new requ
 
 from __future__ import annotations
 
-from cache.cluster.admission.messages import AskToJoin, JoinVerdict, ReviewJoins
+from cache.cluster.admission.messages import JoinVerdict, RequestApproval, ReviewJoins
 from cache.cluster.client.messages import (
     Call,
     Called,
@@ -62,24 +62,24 @@ from cache.cluster.partitions.messages import (
     PushTable,
     Released,
     ReleasePartitions,
-    TableAnswer,
     TableChanges,
+    TableReply,
     Unreachable,
 )
 from cache.cluster.queries.messages import EntriesPage, FindEntries, ScanEntries
 from cache.cluster.raft.messages import (
     CallGroup,
+    DiscardGroup,
     Enlisted,
     EnlistReplica,
     FindGroup,
-    ForgetGroup,
-    GroupAnswer,
+    GroupReply,
     GroupView,
     KnowGroup,
-    OfferAnswer,
     OfferGroup,
+    OfferReply,
     QueryGroup,
-    RaftNotice,
+    RaftEnvelope,
     ReplicaGone,
     ReserveMember,
 )
@@ -114,7 +114,7 @@ from cache.cluster.topics.messages import (
 from cache.cluster.transport.messages import Hello, NoPlace, Proof, Refusal, Traced
 from cache.cluster.wire.messages import Done, Failure
 
-Notice = RaftNotice | ReplicaGone
+OneWayMessage = RaftEnvelope | ReplicaGone
 """One-way messages. They get no reply, and are lost if the link is down."""
 
 Write = (
@@ -191,7 +191,7 @@ Request = (
     | FetchView
     | FindGroup
     | KnowGroup
-    | ForgetGroup
+    | DiscardGroup
     | ReserveMember
     | EnlistReplica
     | OfferGroup
@@ -201,7 +201,7 @@ Request = (
     | CallShard
     | Inspect
     | Drain
-    | AskToJoin
+    | RequestApproval
     | ReviewJoins
     | Traced
 )
@@ -214,7 +214,7 @@ Reply = (
     | Looking
     | MembersCompared
     | ClocksCompared
-    | TableAnswer
+    | TableReply
     | Released
     | Replicated
     | ReplicatedEach
@@ -244,8 +244,8 @@ Reply = (
     | ClusterView
     | GroupView
     | Enlisted
-    | OfferAnswer
-    | GroupAnswer
+    | OfferReply
+    | GroupReply
     | Called
     | Inspected
     | JoinVerdict
@@ -256,7 +256,7 @@ Greeting = Hello | Proof | Refusal | NoPlace
 """Messages of the handshake."""
 
 
-def fits_reserve(message: Request | Notice, pending: int, in_flight_max: int) -> bool:
+def fits_reserve(message: Request | OneWayMessage, pending: int, in_flight_max: int) -> bool:
     """Return whether a stream takes `message` although `in_flight_max` or more requests are pending.
 
     Internal requests have a reserve. Otherwise calls that wait for a new table could keep that table out.

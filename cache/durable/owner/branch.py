@@ -307,7 +307,7 @@ class Branch(Frame):
         self.execution.check()
         if isinstance(outcome, bytes):
             try:
-                run.check_step_room(len(outcome))
+                run.check_step_fits(len(outcome))
                 step.record.result = outcome
             except TooLargeError as error:
                 outcome = Failure.of(error)

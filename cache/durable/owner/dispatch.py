@@ -39,7 +39,7 @@ from cache.durable.records import RunState
 from cache.errors import CacheError
 from cache.retries import BACKGROUND
 
-REFUSAL_INTERVAL: Final = 1.0
+REJECTION_INTERVAL: Final = 1.0
 """Seconds before a worker is asked again after it refused a task, or did not respond."""
 
 CallWorker = Callable[[Address, WorkerRequest, float], Awaitable[Progress]]
@@ -237,7 +237,7 @@ class Dispatcher:
             else:
                 self._release(remote)
             if stage is Stage.GONE:
-                await asyncio.sleep(REFUSAL_INTERVAL)
+                await asyncio.sleep(REJECTION_INTERVAL)
         lane.asked.discard(worker)
 
     async def _reserve(self, lane: Lane, remote: RemoteSlot, priority: int) -> Stage:

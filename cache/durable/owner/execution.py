@@ -300,7 +300,7 @@ class Execution:
         if (left := until - self.workplace.clock.wall()) > 0:
             await self.wait(Wait(why, min(until, latest)), asyncio.sleep(left))
 
-    def notice_signal(self) -> None:
+    def on_signal(self) -> None:
         """Wake the branches that wait for signals."""
         if (event := self._signalled) is not None:
             self._signalled = None

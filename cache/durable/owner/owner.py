@@ -6,7 +6,16 @@ from typing import assert_never
 
 from cache.codec import encode_value
 from cache.durable.errors import KeyConflictError, TooLargeError, UnknownRunError
-from cache.durable.messages import Answer, CallEntity, Cancel, Request, Retry, Send, Submit, Watch
+from cache.durable.messages import (
+    CallEntity,
+    Cancel,
+    Request,
+    Retry,
+    Send,
+    ShardResponse,
+    Submit,
+    Watch,
+)
 from cache.durable.owner.dispatch import Dispatcher
 from cache.durable.owner.replies import Replies
 from cache.durable.owner.runs import Ask, Runs
@@ -51,7 +60,7 @@ class Owner:
             if shard_of(name) == number:
                 self.schedules.start_singleton(spec)
 
-    async def serve(self, request: Request) -> Answer:
+    async def serve(self, request: Request) -> ShardResponse:
         """Apply a request, and answer when all that the answer reveals is durable.
 
         Raises:
@@ -63,20 +72,20 @@ class Owner:
             raise NotOwnerError(f"shard {self._number} is still being read")
         self.shard.workplace.committer.check_writable()
         try:
-            answer = await self._apply(request)
+            response = await self._apply(request)
         except (KeyConflictError, TooLargeError, UnknownRunError) as error:
-            answer = Answer(failure=Failure.of(error.with_traceback(None)))
+            response = ShardResponse(failure=Failure.of(error.with_traceback(None)))
         await self.shard.commit()
-        return answer
+        return response
 
-    async def _apply(self, request: Request) -> Answer:
+    async def _apply(self, request: Request) -> ShardResponse:
         match request:
             case Submit():
                 if self.runs.check_submit(request):
                     self.runs.add(request)
-                return Answer()
+                return ShardResponse()
             case Watch():
-                return Answer(run=await self.runs.watch(request))
+                return ShardResponse(run=await self.runs.watch(request))
             case CallEntity():
                 self._replies.fence(request)
                 return await self._turns.call(request)
@@ -85,7 +94,7 @@ class Owner:
                 if (value := self._replies.find(request)) is None:
                     value = encode_value(self._change_run(request))
                     self._replies.add(request, value)
-                return Answer(value)
+                return ShardResponse(value)
             case _:
                 assert_never(request)
 

@@ -28,7 +28,7 @@ from functools import partial
 from cache.cluster.waiters import wait_for_event
 from cache.durable.catalog import TaskSpec, backoff
 from cache.durable.errors import Fatal, KeyConflictError, UnknownRunError
-from cache.durable.messages import Answer, Cancel, Send, Submit, Watch
+from cache.durable.messages import Cancel, Send, ShardResponse, Submit, Watch
 from cache.durable.owner.branch import execute
 from cache.durable.owner.dispatch import Dispatcher, Lane, RemoteSlot
 from cache.durable.owner.execution import Changed, Execution, Interrupted, Mode, Outcome, Restarted
@@ -45,7 +45,7 @@ from cache.retries import BACKGROUND
 
 logger = logging.getLogger(__name__)
 
-Ask = Callable[[Cancel], Awaitable[Answer]]
+Ask = Callable[[Cancel], Awaitable[ShardResponse]]
 """Sends a request to the owner of its shard, see `Member.ask`."""
 
 
@@ -227,12 +227,12 @@ class Runs:
         run = self._find(request.target)
         if run.record.state in (RunState.DONE, RunState.CANCELLED):
             return False
-        run.check_signal_room(len(request.value))
+        run.check_signal_fits(len(request.value))
         if request.name not in run.record.signals:  # An awaited signal lets work end.
             self._workplace.committer.check_space(is_step=request.is_step)
         run.add_signal(SignalRecord(request.name, request.value, self._workplace.clock.wall()))
         if run.execution is not None:
-            run.execution.notice_signal()
+            run.execution.on_signal()
         elif run.seat is None and request.name in run.record.signals:
             self._schedule(run)
         return True

@@ -65,7 +65,7 @@ class StoredRun:
         self.arguments = arguments
         self.shard.put(key_of(ARGUMENTS, self.record.id), arguments or None)
 
-    def check_step_room(self, size_bytes: int) -> None:
+    def check_step_fits(self, size_bytes: int) -> None:
         """Raise `TooLargeError` if a further result of this size does not fit."""
         limit = self.shard.workplace.config.run_bytes_max
         if self._step_bytes + size_bytes > limit:
@@ -108,7 +108,7 @@ class StoredRun:
             del self._places[bisect_left(self._places, place)]
             self._put(STEP, place, None)
 
-    def check_signal_room(self, size_bytes: int) -> None:
+    def check_signal_fits(self, size_bytes: int) -> None:
         """Raise `TooLargeError` if a further signal of this size does not fit."""
         limit = self.shard.workplace.config.run_bytes_max
         if self._signal_bytes + size_bytes > limit:
@@ -141,7 +141,7 @@ class StoredRun:
             TooLargeError: no step could record the value. The signal stays unread.
         """
         number = self._oldest_number(name)
-        self.check_step_room(len(self.signals[number].value))
+        self.check_step_fits(len(self.signals[number].value))
         self._put(SIGNAL, number, None)
         return self.signals.pop(number).value
 

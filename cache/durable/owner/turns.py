@@ -12,7 +12,7 @@ from cache.asyncio_cleanup import time_limit
 from cache.durable.catalog import EntitySpec
 from cache.durable.errors import KeyConflictError
 from cache.durable.frames import CURRENT, Turn
-from cache.durable.messages import Answer, CallEntity, Submit
+from cache.durable.messages import CallEntity, ShardResponse, Submit
 from cache.durable.owner.execution import Changed
 from cache.durable.owner.replies import Replies
 from cache.durable.owner.runs import Runs
@@ -36,7 +36,7 @@ class Turns:
         """Continue with the states of an earlier owner."""
         self._states = states
 
-    async def call(self, request: CallEntity) -> Answer:
+    async def call(self, request: CallEntity) -> ShardResponse:
         """Run a turn. Its new state, its reply and its runs go into one write, which the caller awaits.
 
         Raises:
@@ -55,7 +55,7 @@ class Turns:
         try:
             self._shard.check()
             if (value := self._replies.find(request, digest)) is not None:
-                return Answer(value)
+                return ShardResponse(value)
             turn = Turn(
                 f"{request.target}/{request.operation}", self._shard.token, 1, request.target
             )
@@ -66,12 +66,12 @@ class Turns:
                     f"the worker that owns {request.target} has other code: {outcome.difference}"
                 )
             if isinstance(outcome, Failure):
-                return Answer(failure=outcome)
+                return ShardResponse(failure=outcome)
             has_changed = self._apply(request, turn, *outcome)
             # A turn that changed nothing needs no stored reply, because a retry can run it again.
             if has_changed or request.is_reply_pinned:
                 self._replies.add(request, outcome[1], digest)
-            return Answer(outcome[1])
+            return ShardResponse(outcome[1])
         finally:
             lock.release()
 

@@ -134,8 +134,8 @@ async def _answer_errors(request: web.Request, handler: Handler) -> web.StreamRe
     try:
         return await handler(request)
     except ProxyError as error:
-        answer = {"error": str(error), "status": error.status}
-        return web.json_response(answer, status=error.status)
+        response = {"error": str(error), "status": error.status}
+        return web.json_response(response, status=error.status)
 
 
 async def _body(request: web.Request, shape: type[Any]) -> Any:  # Any: JSON of that shape

@@ -18,10 +18,10 @@ from cache.cluster.transport.base import PacketHandler, ProtocolFactory, Transpo
 from cache.testing.proxy.links import Links, Route
 from cache.testing.proxy.switch import unwrap, wrap
 
-ASK_AGAIN_INTERVAL: Final = 0.05
+RECHECK_INTERVAL: Final = 0.05
 """Seconds between two checks of a blocked dial whether the cut has healed."""
 
-ANSWER_TIMEOUT: Final = 10.0
+RESPONSE_TIMEOUT: Final = 10.0
 """Seconds to wait for the test's process, which may be busy with other members."""
 
 LINE_BYTES_MAX: Final = 4096
@@ -73,7 +73,7 @@ class DetouringTransport:
         """
         route = await self._guide.route(to, is_first=True)
         while route.state == "wait":
-            await asyncio.sleep(ASK_AGAIN_INTERVAL)
+            await asyncio.sleep(RECHECK_INTERVAL)
             route = await self._guide.route(to, is_first=False)
         if route.via is None:
             raise ConnectionRefusedError(f"the member at {to} has ended")
@@ -119,16 +119,16 @@ class RemoteGuide:
 
     async def _ask(self, **request: object) -> dict[str, Any]:  # Any: JSON
         line = json.dumps({"index": self._index, **request}).encode() + b"\n"
-        async with time_limit(ANSWER_TIMEOUT):
+        async with time_limit(RESPONSE_TIMEOUT):
             reader, writer = await asyncio.open_connection(*parse_address(self._server))
             try:
                 writer.write(line)
-                answer: dict[str, Any] = json.loads(await reader.readline())  # Any: JSON
+                response: dict[str, Any] = json.loads(await reader.readline())  # Any: JSON
             except ValueError as error:
                 raise ConnectionAbortedError("the test that started this member is over") from error
             finally:
                 writer.close()
-        return answer
+        return response
 
 
 class RouteServer:
@@ -163,13 +163,13 @@ class RouteServer:
     async def _answer(self, request: dict[str, Any], transport: asyncio.Transport) -> None:
         # Any: JSON
         guide = LocalGuide(self._links, self._switch, request["index"])
-        answer: dict[str, Any]  # Any: JSON
+        response: dict[str, Any]  # Any: JSON
         if "listening" in request:
-            answer = {"switch": await guide.listening(Address(request["listening"]))}
+            response = {"switch": await guide.listening(Address(request["listening"]))}
         else:
             route = await guide.route(Address(request["to"]), is_first=request["is_first"])
-            answer = {"state": route.state, "via": route.via}
-        transport.write(json.dumps(answer).encode() + b"\n")
+            response = {"state": route.state, "via": route.via}
+        transport.write(json.dumps(response).encode() + b"\n")
         transport.close()
 
     async def close(self) -> None:

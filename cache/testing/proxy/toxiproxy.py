@@ -78,12 +78,12 @@ class ToxiproxyStreams:
         try:
             body = None if given is None else json.dumps(given)
             connection.request(method, path, body, {"Content-Type": "application/json"})
-            answer = connection.getresponse()
-            text = answer.read().decode()
+            response = connection.getresponse()
+            text = response.read().decode()
         finally:
             connection.close()
-        if answer.status >= 400:
-            raise ProxyError(answer.status, f"{method} {path} at {ENVIRONMENT}: {text.strip()}")
+        if response.status >= 400:
+            raise ProxyError(response.status, f"{method} {path} at {ENVIRONMENT}: {text.strip()}")
         return json.loads(text) if text else None
 
 

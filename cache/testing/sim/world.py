@@ -116,32 +116,32 @@ class SimProcess:
             ProcessKilledError: the process was killed first.
         """
         caller = asyncio.get_running_loop()
-        answer: asyncio.Future[T] = caller.create_future()
+        response: asyncio.Future[T] = caller.create_future()
         if self.loop.lane.dead:
             coroutine.close()
             raise ProcessKilledError(f"{self.name} is dead")
-        self._waiting[answer] = None
+        self._waiting[response] = None
         task: list[asyncio.Task[T]] = []
 
         def begin() -> None:
-            if answer.done():  # The caller stopped waiting before the coroutine started.
+            if response.done():  # The caller stopped waiting before the coroutine started.
                 coroutine.close()
                 return
             task.append(self.loop.create_task(coroutine))
             task[0].add_done_callback(finish)
 
         def finish(done: asyncio.Task[T]) -> None:
-            caller.call_soon(_copy, done, answer)
+            caller.call_soon(_copy, done, response)
 
         self.loop.call_soon(begin)
         try:
-            return await answer
+            return await response
         except asyncio.CancelledError:
             if task:
                 self.loop.call_soon(task[0].cancel)
             raise
         finally:
-            self._waiting.pop(answer, None)
+            self._waiting.pop(response, None)
             if not task:  # The process was killed before it began.
                 coroutine.close()
 
@@ -166,21 +166,21 @@ class SimProcess:
             streams.pop(stream)
             stream.die()
         self.loop.bury()
-        for answer in list(self._waiting):
-            if not answer.done():
-                answer.set_exception(ProcessKilledError(f"{self.name} was killed"))
+        for response in list(self._waiting):
+            if not response.done():
+                response.set_exception(ProcessKilledError(f"{self.name} was killed"))
 
 
-def _copy(done: asyncio.Task[T], answer: asyncio.Future[T]) -> None:
-    if answer.done():
+def _copy(done: asyncio.Task[T], response: asyncio.Future[T]) -> None:
+    if response.done():
         if not done.cancelled():
             done.exception()  # Mark it as retrieved: the caller has stopped waiting.
     elif done.cancelled():
-        answer.cancel()
+        response.cancel()
     elif (error := done.exception()) is not None:
-        answer.set_exception(error)
+        response.set_exception(error)
     else:
-        answer.set_result(done.result())
+        response.set_result(done.result())
 
 
 class World:

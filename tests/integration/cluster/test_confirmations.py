@@ -120,9 +120,13 @@ async def test_a_holder_refuses_gathered_writes_of_whoever_is_not_the_owner(
     row = node.partition_table().rows[partition]
 
     async def refused(epoch: int, sender: MemberId) -> bool:
-        key, value, stamp = encode_key(KEY), encode_value(2), node._services.replication.stamp()
+        key, value, timestamp = (
+            encode_key(KEY),
+            encode_value(2),
+            node._services.replication.next_timestamp(),
+        )
         message = ReplicateEach(
-            "users", 1, [partition], [epoch], [key], [value], [stamp], [(7, [0])], [NEVER]
+            "users", 1, [partition], [epoch], [key], [value], [timestamp], [(7, [0])], [NEVER]
         )
         handler = node._rpc._handlers[ReplicateEach]
         reply = await run_on(cluster, holder, lambda: handler(message, Peer(sender, None)))

@@ -48,9 +48,9 @@ async def copied(
     owner, holder = node_of(cluster, OWNER), node_of(cluster, HOLDER)
     partition = min(owner._services.replication.owned) if partition < 0 else partition
     row = owner.partition_table().rows[min(partition, len(owner.partition_table().rows) - 1)]
-    stamp = owner._services.replication.stamp() + hlc
+    timestamp = owner._services.replication.next_timestamp() + hlc
     message = CopyEntries(
-        partition, row.epoch + epoch, ["users"], [3], KEYS, [VALUE] * 3, [stamp] * 3, [1], [ttl]
+        partition, row.epoch + epoch, ["users"], [3], KEYS, [VALUE] * 3, [timestamp] * 3, [1], [ttl]
     )
     handler = holder._rpc._handlers[CopyEntries]
     reply = await run_on(cluster, HOLDER, lambda: handler(message, Peer(owner.id, None)))
@@ -120,7 +120,7 @@ async def test_what_is_later_here_comes_back_with_its_operations(cluster: TestCl
     """The owner has to learn of it, and that a retry of that operation had its effect."""
     replication = node_of(cluster, HOLDER)._services.replication
     replica = replication.replica_of(min(node_of(cluster, OWNER)._services.replication.owned))
-    later = Entry(b"later", replication.stamp() + (1000 << 16), 7, 1e9)
+    later = Entry(b"later", replication.next_timestamp() + (1000 << 16), 7, 1e9)
     replica.apply("users", KEYS[1], later)
     done = OperationRecord(7, "users", KEYS[1], b"result")
     replica.operations.remember(done)
@@ -263,8 +263,8 @@ async def test_an_equal_orphan_is_dropped_without_reading_its_entries(cluster: T
 async def test_a_write_that_reaches_an_equal_orphan_is_offered(cluster: TestCluster) -> None:
     """The replicas are equal when the request leaves, and differ when its response arrives."""
     owner, stray = node_of(cluster, OWNER)._services, node_of(cluster, HOLDER)._services
-    partition, stamp = min(owner.replication.owned), owner.replication.stamp()
-    first, late = Entry(VALUE, stamp, 1, math.inf), Entry(VALUE, stamp + 1, 1, math.inf)
+    partition, timestamp = min(owner.replication.owned), owner.replication.next_timestamp()
+    first, late = Entry(VALUE, timestamp, 1, math.inf), Entry(VALUE, timestamp + 1, 1, math.inf)
     owner.replication.replica_of(partition).apply("users", KEYS[0], first)
     call = RpcEndpoint.call
 
@@ -309,7 +309,7 @@ async def test_what_only_another_copy_has_is_fetched(cluster: TestCluster) -> No
         node_of(cluster, HOLDER)._services.replication,
     )
     partition = min(owner.owned)
-    entry = Entry(VALUE, owner.stamp(), 7, math.inf)
+    entry = Entry(VALUE, owner.next_timestamp(), 7, math.inf)
     holder.replica_of(partition).apply("users", KEYS[0], entry)
 
     async def is_equal() -> bool:

@@ -183,7 +183,7 @@ async def test_a_holder_refuses_those_of_an_older_epoch_and_takes_the_others(
     node = node_of(cluster, 1)
     rows = node.partition_table().rows
     owned = sorted(node_of(cluster, 0)._services.replication.owned)[:2]
-    wall = node_of(cluster, 0)._services.replication.stamp()
+    wall = node_of(cluster, 0)._services.replication.next_timestamp()
 
     reply = await replicate_each(
         cluster,
@@ -215,7 +215,7 @@ async def test_a_holder_that_took_writes_of_an_epoch_takes_them_from_its_owner_o
     node = node_of(cluster, 1)
     partition = min(node_of(cluster, 0)._services.replication.owned)
     rows = node.partition_table().rows
-    stamp = node_of(cluster, 0)._services.replication.stamp()
+    timestamp = node_of(cluster, 0)._services.replication.next_timestamp()
 
     async def replicate(sender: int) -> list[str]:
         reply = await replicate_each(
@@ -223,7 +223,7 @@ async def test_a_holder_that_took_writes_of_an_epoch_takes_them_from_its_owner_o
             1,
             partitions=[partition],
             epochs=[rows[partition].epoch],
-            hlcs=[stamp],
+            hlcs=[timestamp],
             sender=sender,
         )
         return [failure.text for _, failure in reply.refused]
@@ -276,7 +276,7 @@ async def test_gathered_writes_beat_later_versions_left_on_a_copy(cluster: TestC
     values = {f"key-{number}": number for number in range(20)}
     await set_together(cluster, 0, dict.fromkeys(values, 0))
     node, other = node_of(cluster, 0), node_of(cluster, 1)
-    ahead = node._services.replication.stamp() + (
+    ahead = node._services.replication.next_timestamp() + (
         3_600_000 << 16
     )  # An hour, as from a wrong clock.
     mine = [key for key in values if node.map("users").owner_of(key) == node.id]

@@ -300,7 +300,7 @@ def test_a_member_of_another_release_is_named_and_not_suspected(answer: object) 
     async def scenario(cluster: TestCluster) -> None:
         await cluster.sleep(2)
         older = node_of(cluster, 2)
-        with patch.object(older._services.monitoring, "answer", side_effect=[answer]):
+        with patch.object(older._services.monitoring, "report", side_effect=[answer]):
             overview = await look(cluster, "overview")
 
         (problem,) = overview["problems"]
@@ -319,7 +319,7 @@ async def test_no_death_is_predicted_for_a_member_that_only_the_observer_misses(
     await cluster.sleep(2)
     other = node_of(cluster, 1)
 
-    with patch.object(other._services.monitoring, "answer", side_effect=UnavailableError):
+    with patch.object(other._services.monitoring, "report", side_effect=UnavailableError):
         restart = (await look(cluster, "overview"))["restart"]
 
     assert (False, False) == (restart["safe"], "declared dead" in restart["why"])
@@ -529,7 +529,7 @@ async def test_a_group_whose_voters_all_died_is_not_taken_for_unused(cluster: Te
     with ExitStack() as silence:
         for index in range(3):
             monitoring = node_of(cluster, index)._services.monitoring
-            silence.enter_context(patch.object(monitoring, "answer", side_effect=UnavailableError))
+            silence.enter_context(patch.object(monitoring, "report", side_effect=UnavailableError))
         problems = (await look(cluster, "overview", at=3))["problems"]
         assert ["wait"] == [one["level"] for one in problems]  # Only the observer misses them.
 

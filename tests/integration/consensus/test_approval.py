@@ -287,7 +287,7 @@ async def test_members_in_memory_return_by_name_to_a_lost_group(cluster: TestClu
     for index in (1, 2, 3):
         await cluster.kill(index)
     await cluster.sleep(5)
-    node_of(cluster, 0)._services.membership.forget_dead()
+    node_of(cluster, 0)._services.membership.discard_dead()
     stranger = asyncio.ensure_future(cluster.add_member(name="stranger"))
 
     await cluster.restart(1)
@@ -314,7 +314,7 @@ async def test_a_split_heals_without_approval(cluster: TestCluster) -> None:
     cluster.partition([3], [0, 1, 2])
     await cluster.sleep(30)
     for index in range(4):
-        node_of(cluster, index)._services.membership.forget_dead()
+        node_of(cluster, index)._services.membership.discard_dead()
     start = await knock(
         cluster, "stranger", peers=(cluster.member(3).address, cluster.member(0).address)
     )

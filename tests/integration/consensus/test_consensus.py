@@ -40,7 +40,7 @@ async def test_a_group_is_founded_when_it_is_first_used(cluster: TestCluster) ->
     await cluster.sleep(3.0)
     assert [] == await uuids(cluster)
     for member in cluster.members:
-        assert 0 == (await member.inspect("stats"))["rpc.notices"]
+        assert 0 == (await member.inspect("stats"))["rpc.one_way_sent"]
 
     assert 1 == await Counter(cluster, 2).add()
     assert ["m0", "m1", "m2"] == await voters_of(cluster, 3)
@@ -336,7 +336,7 @@ async def test_a_held_question_is_answered_when_the_object_changes(cluster: Test
     leader = await leader_of(cluster)
     asker, other = [Counter(cluster, index) for index in range(3) if index != leader]
     assert await asker.latch(wait=0.5) is None
-    asked_at = cluster.now()
+    requested_at = cluster.now()
     waiting = asyncio.ensure_future(asker.latch(wait=30.0))
     await cluster.sleep(0.2)
     await cluster.kill(leader)
@@ -346,7 +346,7 @@ async def test_a_held_question_is_answered_when_the_object_changes(cluster: Test
     opened_at = cluster.now()
 
     assert (True, 0) == await waiting
-    assert cluster.now() - opened_at < 0.1 < opened_at - asked_at
+    assert cluster.now() - opened_at < 0.1 < opened_at - requested_at
 
 
 @pytest.mark.slow

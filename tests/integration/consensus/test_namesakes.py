@@ -7,9 +7,9 @@ import asyncio
 import pytest
 
 from cache.cluster import ConsistentConfig
-from cache.cluster.raft.directory import ASK_TIMEOUT_MIN, replica_store
+from cache.cluster.raft.directory import REQUEST_TIMEOUT_MIN, replica_store
 from cache.cluster.raft.founding import group_names
-from cache.cluster.raft.messages import Heartbeat, RaftNotice, encode
+from cache.cluster.raft.messages import Heartbeat, RaftEnvelope, encode
 from cache.cluster.transport.rpc import Peer
 from cache.errors import CacheError, StorageMismatchError
 from cache.testing import TestCluster, run_cluster
@@ -79,7 +79,7 @@ async def test_clones_that_met_vote_on_neither_side_of_a_split(cluster: TestClus
     await cluster.add_member(copy_of=0)
     await cluster.resume(0)
     await cluster.wait_for_convergence()
-    await cluster.sleep(2 * ASK_TIMEOUT_MIN)
+    await cluster.sleep(2 * REQUEST_TIMEOUT_MIN)
     cluster.partition([0, 1], [2, 3])
     await cluster.sleep(20.0)
 
@@ -152,11 +152,11 @@ async def test_a_namesake_does_not_speak_for_the_log_of_another(cluster: TestClu
     group = host.group("main")
     assert group.leader is not None
     later = Heartbeat(group.name, group.leader, term=100, commit=0, round=0)
-    notice = RaftNotice(group.witness.known, group.me, encode(later))
+    notice = RaftEnvelope(group.witness.known, group.me, encode(later))
 
     async def term_after_notice_from(index: int) -> int:
         local = node_of(cluster, index)._services.consensus.host.directory.me
-        await run_on(cluster, follower, lambda: host._on_notice(notice, Peer(local, None)))
+        await run_on(cluster, follower, lambda: host._on_envelope(notice, Peer(local, None)))
         await cluster.sleep(0.01)
         return (await cluster.member(follower).raft()).term
 

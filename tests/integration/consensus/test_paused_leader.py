@@ -6,9 +6,9 @@ import asyncio
 from functools import partial
 
 from cache.cluster import Node
-from cache.cluster.consistent.state.commands import LogRead, Records, decode_answer, encode
+from cache.cluster.consistent.state.commands import LogRead, Records, decode_response, encode
 from cache.cluster.raft.calls import Outcome
-from cache.cluster.raft.messages import GroupAnswer, QueryGroup
+from cache.cluster.raft.messages import GroupReply, QueryGroup
 from cache.testing import MemberHandle, TestCluster
 from tests.integration.counting import consensus_test
 from tests.integration.shared_log import append, log_of, observer, others, read
@@ -25,10 +25,10 @@ async def ask(member: MemberHandle, node: Node, uuid: str, *, lease: bool) -> in
     data = encode(LogRead(log_of(node)._access.name, 0, 1000))
     question = QueryGroup("main", bytes.fromhex(uuid), data, 0.0, lease, SOON)
     answer = await node._rpc.call(member.address, question, timeout=2 * SOON)
-    assert isinstance(answer, GroupAnswer)
+    assert isinstance(answer, GroupReply)
     if answer.outcome != Outcome.DONE:
         return None
-    said = decode_answer(answer.data)
+    said = decode_response(answer.data)
     assert isinstance(said, Records)
     return len(said.values)
 

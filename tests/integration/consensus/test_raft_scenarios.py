@@ -11,7 +11,7 @@ from cache.cluster import ConsistentConfig
 from cache.cluster.config import RaftConfig
 from cache.cluster.raft.calls import Outcome
 from cache.cluster.raft.hosted_group import HostedGroup
-from cache.cluster.raft.messages import CallGroup, GroupAnswer, Kind, ReplicaId, TimeoutNow
+from cache.cluster.raft.messages import CallGroup, GroupReply, Kind, ReplicaId, TimeoutNow
 from cache.errors import IndeterminateError
 from cache.testing import TestCluster
 from cache.testing.running import run_cluster
@@ -146,7 +146,7 @@ async def test_a_replica_that_does_not_lead_names_the_leader(cluster: TestCluste
         member = cluster.member(index)
         group = await hosted(member)
 
-        async def call(_: object, group: HostedGroup = group) -> GroupAnswer:
+        async def call(_: object, group: HostedGroup = group) -> GroupReply:
             return await group.call(command)
 
         answer = await member.run(call)

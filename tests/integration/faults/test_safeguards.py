@@ -199,7 +199,7 @@ async def test_a_write_that_one_copy_missed_ends_with_the_ownership(cluster: Tes
 
     async def write() -> None:
         ownership.activate(joining)
-        entry = Entry(encode_value(2), replication.stamp(), replication.origin, math.inf)
+        entry = Entry(encode_value(2), replication.next_timestamp(), replication.origin, math.inf)
         commits = node_of(cluster, owner)._services.commits
         pending = commits.commit(ownership, [("users", encode_key(KEY), entry)], plain=7)
         assert pending is not None

@@ -90,7 +90,7 @@ async def test_a_silent_member_is_suspect_in_json_too(
     shop: tuple[Node, Node, tuple[str, ...]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     _, other, app = shop
-    monkeypatch.setattr(other._services.monitoring, "answer", Mock(side_effect=UnavailableError))
+    monkeypatch.setattr(other._services.monitoring, "report", Mock(side_effect=UnavailableError))
 
     listed = json.loads((await cache(*app, "members", "--json")).stdout)
 
@@ -103,7 +103,7 @@ async def test_figures_that_lack_a_silent_member_say_so(
     shop: tuple[Node, Node, tuple[str, ...]], monkeypatch: pytest.MonkeyPatch, command: str
 ) -> None:
     _, other, app = shop
-    monkeypatch.setattr(other._services.monitoring, "answer", Mock(side_effect=UnavailableError))
+    monkeypatch.setattr(other._services.monitoring, "report", Mock(side_effect=UnavailableError))
     monkeypatch.setattr("cache.cli.observing.MEASURE_TIME", 0.0)
 
     result = await cache(*app, command, "--json")
@@ -116,7 +116,7 @@ async def test_a_member_with_an_invalid_report_is_not_called_silent(
     shop: tuple[Node, Node, tuple[str, ...]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     _, other, app = shop
-    monkeypatch.setattr(other._services.monitoring, "answer", Mock(return_value={}))
+    monkeypatch.setattr(other._services.monitoring, "report", Mock(return_value={}))
     monkeypatch.setattr("cache.cli.observing.MEASURE_TIME", 0.0)
 
     result = await cache(*app, "keys")
@@ -155,7 +155,7 @@ async def test_explain_names_a_silent_owner(
         key = next(key for key in map(str, range(99)) if bob.map("users").owner_of(key) == bob.id)
         await ada.map("users").set(key, 1)
         silence = Mock(side_effect=OperationTimeoutError("no reply"))
-        monkeypatch.setattr(bob._services.monitoring, "answer", silence)
+        monkeypatch.setattr(bob._services.monitoring, "report", silence)
 
         explained = await cache("explain", key, "--map", "users", "--at", ada.address)
 
@@ -232,7 +232,7 @@ async def test_a_worker_keeps_its_process_id_while_it_is_silent_and_when_it_is_d
                 return (state, os.getpid()) == (rows[-1]["state"], rows[-1]["pid"])
 
             with patch.object(
-                shop.node._services.monitoring, "answer", side_effect=UnavailableError
+                shop.node._services.monitoring, "report", side_effect=UnavailableError
             ):
                 assert await is_shown("suspect")
             await shop.node.abort()

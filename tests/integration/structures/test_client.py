@@ -145,7 +145,7 @@ async def test_a_client_asks_for_the_table_when_a_write_fails(cluster: TestClust
 @cluster_test("simulated", "sockets", size=1)
 async def test_one_live_seed_is_enough(cluster: TestCluster) -> None:
     """Dead seeds are skipped, even if there are more than a client queries at once."""
-    dead = [f"127.0.0.1:{port}" for port in range(1, site.ASKED_MAX + 1)]
+    dead = [f"127.0.0.1:{port}" for port in range(1, site.QUERIED_MAX + 1)]
     client = await cluster.client(seeds=[*dead, cluster.member(0).address])
 
     await client.map("m").set("k", "v")
@@ -197,7 +197,7 @@ async def test_a_client_finds_a_large_cluster_at_new_addresses(cluster: TestClus
     old = [member.address for member in cluster.members]
     find = AsyncMock(return_value=old)
     client = await cluster.client(seeds=[], discovery=PeersFunction(find))
-    with patch.object(site, "ASKED_MAX", 2):
+    with patch.object(site, "QUERIED_MAX", 2):
         for index in range(3):
             await cluster.kill(index)
         find.return_value = [*old, (await cluster.add_member()).address]

@@ -487,7 +487,7 @@ async def test_a_version_that_was_merged_meanwhile_stays(cluster: TestCluster) -
     caller = _get(cluster, first, loads)
     await _begun(cluster, loads)
     node = node_of(cluster, owner)
-    merged = Entry(encode_value("merged"), node._services.replication.stamp(), 7, math.inf)
+    merged = Entry(encode_value("merged"), node._services.replication.next_timestamp(), 7, math.inf)
 
     node._services.replication.replicas[partition].apply("users", encode_key(KEY), merged)
     loads.released.set()

@@ -11,7 +11,7 @@ import pytest
 
 from cache.cluster.config import StoreConfig
 from cache.cluster.loads.messages import BeginLoad
-from cache.cluster.owner.answers import outcome
+from cache.cluster.owner.replies import outcome
 from cache.errors import OperationTimeoutError
 from cache.testing import RecordingStore, TestCluster, run_cluster
 from tests.integration.inside import node_of, run_on

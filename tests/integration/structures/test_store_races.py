@@ -11,7 +11,7 @@ import pytest
 
 from cache.cluster import LimitsConfig, MapStore, Node, StoreConfig
 from cache.cluster.maps.messages import GetMany
-from cache.cluster.owner.answers import confirmed
+from cache.cluster.owner.replies import confirmed
 from cache.codec import encode_key
 from cache.errors import NotOwnerError, StoreError, WrongTypeError
 from cache.keys import Key

@@ -14,7 +14,7 @@ from cache.cluster import MapStore, Node
 from cache.cluster.config import LimitsConfig, MapPolicy, StoreConfig
 from cache.cluster.maps.messages import Get
 from cache.cluster.near.settings import NearCache
-from cache.cluster.owner.answers import confirmed
+from cache.cluster.owner.replies import confirmed
 from cache.codec import encode_key
 from cache.errors import BatchError, CacheError, IndeterminateError, RejectedError, StoreError
 from cache.flights import Loaded

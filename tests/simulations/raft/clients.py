@@ -118,7 +118,7 @@ class Client:
     def _open(self, host: Host) -> None:
         def answer(result: Applied | Reason | int, place: int) -> None:
             if isinstance(result, Applied) and result.effect is Effect.APPLIED:
-                self._session, self._sequence = int(result.answer), 0
+                self._session, self._sequence = int(result.response), 0
             self._wait()
 
         request = host.ask(answer)

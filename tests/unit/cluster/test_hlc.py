@@ -37,11 +37,11 @@ def stamp_bytes(clock: HybridClock, wall: float) -> int:
     tracemalloc.start()
     try:
         before, _ = tracemalloc.get_traced_memory()
-        stamp = clock.stamp(wall)
+        timestamp = clock.next_timestamp(wall)
         after, _ = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
-    assert stamp
+    assert timestamp
     return after - before
 
 
@@ -50,16 +50,16 @@ def test_stamps_rise_also_when_the_wall_clock_jumps_back(walls: list[float]) -> 
     """A version is later than every version before it on the same member."""
     clock = HybridClock()
 
-    stamps = [clock.stamp(wall) for wall in walls]
+    timestamps = [clock.next_timestamp(wall) for wall in walls]
 
-    assert all(earlier < later for earlier, later in pairwise(stamps))
+    assert all(earlier < later for earlier, later in pairwise(timestamps))
 
 
 @pytest.mark.parametrize("wall", [WALL, WALL + 1], ids=["counted on", "a later moment"])
 def test_a_stamp_takes_no_more_memory_than_its_number_needs(wall: float) -> None:
     """Python makes sums and shifts with room for a carry, and an entry keeps its stamp for life."""
     clock = HybridClock()
-    first = clock.stamp(WALL)
+    first = clock.next_timestamp(WALL)
 
     assert stamp_bytes(clock, wall) == sys.getsizeof(first)
 
@@ -72,20 +72,20 @@ def test_a_stamp_is_later_than_all_that_were_believed(steps: list[tuple[float, i
 
     for wall, seen in steps:
         believed = [hlc for hlc in (seen,) if clock.observe(hlc, wall)]
-        stamp = clock.stamp(wall)
+        timestamp = clock.next_timestamp(wall)
 
-        assert stamp > max([latest, *believed])
+        assert timestamp > max([latest, *believed])
 
-        latest = stamp
+        latest = timestamp
 
 
 def test_a_stamp_is_milliseconds_and_a_counter() -> None:
     """48 bits of wall clock, 16 bits of counter."""
     clock = HybridClock()
 
-    stamps = [clock.stamp(1.5), clock.stamp(1.5), clock.stamp(1.501)]
+    timestamps = [clock.next_timestamp(1.5), clock.next_timestamp(1.5), clock.next_timestamp(1.501)]
 
-    assert [1500 << 16, (1500 << 16) + 1, 1501 << 16] == stamps
+    assert [1500 << 16, (1500 << 16) + 1, 1501 << 16] == timestamps
 
 
 def test_a_full_counter_runs_over_into_the_milliseconds() -> None:
@@ -93,25 +93,25 @@ def test_a_full_counter_runs_over_into_the_milliseconds() -> None:
     clock = HybridClock()
     clock.observe(stamp_of(1.0) + 0xFFFF, 1.0)
 
-    assert 1001 << 16 == clock.stamp(1.0)
+    assert 1001 << 16 == clock.next_timestamp(1.0)
 
 
 def test_a_clock_set_back_an_hour_goes_on_counting() -> None:
     """Up from its last stamp, until the wall clock has caught up."""
     clock = HybridClock()
-    last = clock.stamp(7200.0)
+    last = clock.next_timestamp(7200.0)
 
-    assert [last + 1, last + 2] == [clock.stamp(3600.0), clock.stamp(3600.0)]
-    assert stamp_of(7201.0) == clock.stamp(7201.0)
+    assert [last + 1, last + 2] == [clock.next_timestamp(3600.0), clock.next_timestamp(3600.0)]
+    assert stamp_of(7201.0) == clock.next_timestamp(7201.0)
 
 
 def test_an_older_stamp_from_elsewhere_changes_nothing() -> None:
     """It is believed, and the clock stays."""
     clock = HybridClock()
-    last = clock.stamp(100.0)
+    last = clock.next_timestamp(100.0)
 
     assert clock.observe(5, 100.0)
-    assert last + 1 == clock.stamp(100.0)
+    assert last + 1 == clock.next_timestamp(100.0)
 
 
 def test_a_stamp_too_far_ahead_is_not_believed() -> None:
@@ -120,9 +120,9 @@ def test_a_stamp_too_far_ahead_is_not_believed() -> None:
     limit = stamp_of(100.0 + DRIFT_MAX)
 
     assert not clock.observe(limit + 1, 100.0)
-    assert stamp_of(100.0) == clock.stamp(100.0)
+    assert stamp_of(100.0) == clock.next_timestamp(100.0)
     assert clock.observe(limit, 100.0)
-    assert limit + 1 == clock.stamp(100.0)
+    assert limit + 1 == clock.next_timestamp(100.0)
 
 
 def test_a_stamp_below_zero_is_not_believed() -> None:
@@ -133,7 +133,7 @@ def test_a_stamp_below_zero_is_not_believed() -> None:
 def test_stamps_up_to_the_clock_are_believed_after_the_wall_was_set_back() -> None:
     """Its own earlier stamps come back from other members."""
     clock = HybridClock()
-    last = clock.stamp(10 * DRIFT_MAX)
+    last = clock.next_timestamp(10 * DRIFT_MAX)
 
     assert clock.observe(last, 0.0)
     assert not clock.observe(last + 1, 0.0)
@@ -147,24 +147,24 @@ def test_origins_are_fixed_32_bit_numbers() -> None:
 
 @given(st.tuples(STAMPS, ORIGINS), STAMPS, ORIGINS, st.tuples(STAMPS, ORIGINS))
 def test_a_load_comes_after_what_it_replaces_and_before_every_later_write(
-    held: tuple[int, int], stamp: int, loader: int, write: tuple[int, int]
+    held: tuple[int, int], timestamp: int, loader: int, write: tuple[int, int]
 ) -> None:
     """Whatever the clock said when it was loaded, and when the other one was written."""
-    loaded = loaded_above(held, stamp, loader)
+    loaded = loaded_above(held, timestamp, loader)
 
     assert held < loaded
     assert (write < loaded) == (write[0] <= held[0])
-    assert loaded_above(None, stamp, loader) < write or write[0] == 0
+    assert loaded_above(None, timestamp, loader) < write or write[0] == 0
 
 
 @given(st.none() | st.tuples(STAMPS, ORIGINS), st.lists(STAMPS, min_size=2), ORIGINS)
 def test_loads_in_place_of_loads_rise_also_when_the_clock_is_set_back(
-    held: tuple[int, int] | None, stamps: list[int], loader: int
+    held: tuple[int, int] | None, timestamps: list[int], loader: int
 ) -> None:
     """They stay above the write that began the row of them, and fit into 63 bits."""
-    row = [loaded_above(held, stamps[0], loader)]
-    for stamp in stamps[1:]:
-        row.append(loaded_above(row[-1], stamp, loader))
+    row = [loaded_above(held, timestamps[0], loader)]
+    for timestamp in timestamps[1:]:
+        row.append(loaded_above(row[-1], timestamp, loader))
 
     assert all(earlier < later for earlier, later in pairwise(row))
     assert {0 if held is None else held[0]} == {hlc for hlc, _ in row}
@@ -181,7 +181,7 @@ def test_a_version_tells_when_it_was_made() -> None:
 
 def test_two_loaders_of_one_instant_differ() -> None:
     """Else copies with different values would look equal."""
-    stamp = stamp_of(1000.0)
+    timestamp = stamp_of(1000.0)
 
-    assert loaded_above(None, stamp, 1) != loaded_above(None, stamp, 2)
-    assert loaded_above(None, stamp, 1) != loaded_above(None, stamp + 1, 1)
+    assert loaded_above(None, timestamp, 1) != loaded_above(None, timestamp, 2)
+    assert loaded_above(None, timestamp, 1) != loaded_above(None, timestamp + 1, 1)

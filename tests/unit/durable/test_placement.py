@@ -33,7 +33,7 @@ from cache.durable import (
 )
 from cache.durable.host.files import LogFile
 from cache.durable.member import Member
-from cache.durable.messages import Answer, Cancel, Request, Reserve, Stage
+from cache.durable.messages import Cancel, Request, Reserve, ShardResponse, Stage
 from cache.durable.owner.dispatch import Dispatcher
 from cache.durable.owner.owner import Owner
 from cache.durable.store import shard_of
@@ -939,7 +939,7 @@ def test_a_failed_cancellation_of_a_placed_step_is_repeated_after_a_pause() -> N
     async def flow() -> None:
         await render()
 
-    async def refuse(owner: Owner, request: Request) -> Answer:
+    async def refuse(owner: Owner, request: Request) -> ShardResponse:
         if isinstance(request, Cancel) and request.operation == "abandoned":
             attempts.append(elapsed())
             if len(attempts) < 3:
@@ -1195,7 +1195,7 @@ def test_a_timeout_cancels_a_placed_step_after_an_outage(monkeypatch: pytest.Mon
     """The retry discards the step's record, so nobody could cancel its run later."""
     (app, flow), ask = timed_render(retries=1), Member.ask
 
-    async def ask_with_outage(member: Member, request: Request) -> Answer:
+    async def ask_with_outage(member: Member, request: Request) -> ShardResponse:
         if isinstance(request, Cancel) and elapsed() < 30:
             await wait(10)
             raise UnavailableError("no worker served it in time")

@@ -111,12 +111,12 @@ def test_the_compiled_side_refuses_wrong_arguments(place: int) -> None:
 
 def test_plain_writes_leak_nothing() -> None:
     core, replica = compiled(), PartitionReplica(tombstone_lifetime=60.0)
-    key, stamps, value = b"sa" * 2, count(2**40), bytes(100)
+    key, timestamps, value = b"sa" * 2, count(2**40), bytes(100)
     replica.apply("m", b"sb", core.Entry(b"v", 1, 1, math.inf))
 
     def use() -> None:
         for one in (value, value * 2, None):
-            try_plain(core, replica, "m", key, core.Entry(one, next(stamps), 1, 5.0))
+            try_plain(core, replica, "m", key, core.Entry(one, next(timestamps), 1, 5.0))
         try_plain(core, replica, "m", key, core.Entry(value, 0, 1, 5.0))
         replica.restore("m", key, None)
 

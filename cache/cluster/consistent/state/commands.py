@@ -367,11 +367,11 @@ AnyQuery = (
 )
 
 
-class Answer(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class CommandResponse(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """Base of the responses."""
 
 
-class CommandFailure(Answer, frozen=True, tag=1):
+class CommandFailure(CommandResponse, frozen=True, tag=1):
     """The command or query was rejected."""
 
     code: int
@@ -380,35 +380,35 @@ class CommandFailure(Answer, frozen=True, tag=1):
     """The exceeded limit, or the object's existing number for `Code.MISMATCH`."""
 
 
-class CommandResult(Answer, frozen=True, tag=2):
+class CommandResult(CommandResponse, frozen=True, tag=2):
     """A flag and a number. Each command or query documents their meaning."""
 
     done: bool
     number: int = 0
 
 
-class MapEntry(Answer, frozen=True, tag=3):
+class MapEntry(CommandResponse, frozen=True, tag=3):
     """An entry of a map; version 0 is absent."""
 
     value: bytes | None
     version: int
 
 
-class Page(Answer, frozen=True, tag=4):
+class Page(CommandResponse, frozen=True, tag=4):
     """Entries (key, value, version) of a map, and whether there are more."""
 
     entries: list[tuple[bytes, bytes, int]]
     more: bool
 
 
-class Granted(Answer, frozen=True, tag=5):
+class Granted(CommandResponse, frozen=True, tag=5):
     """The acquire request is granted."""
 
     token: int
     session: int
 
 
-class Queued(Answer, frozen=True, tag=6):
+class Queued(CommandResponse, frozen=True, tag=6):
     """The acquire request is queued."""
 
     session: int
@@ -416,11 +416,11 @@ class Queued(Answer, frozen=True, tag=6):
     """Number of earlier waiters."""
 
 
-class Ended(Answer, frozen=True, tag=7):
+class Ended(CommandResponse, frozen=True, tag=7):
     """The acquire request does not exist: it was withdrawn, or its session or lease expired."""
 
 
-class Seats(Answer, frozen=True, tag=8):
+class Seats(CommandResponse, frozen=True, tag=8):
     """The holders and waiters of a lock, semaphore or election."""
 
     token: int
@@ -432,7 +432,7 @@ class Seats(Answer, frozen=True, tag=8):
     waiting: int
 
 
-class Records(Answer, frozen=True, tag=9):
+class Records(CommandResponse, frozen=True, tag=9):
     """Records of a log."""
 
     first: int
@@ -446,13 +446,13 @@ class Records(Answer, frozen=True, tag=9):
     """Index of the entry that created the log; 0 if there is no log."""
 
 
-class FencedShards(Answer, frozen=True, tag=10):
+class FencedShards(CommandResponse, frozen=True, tag=10):
     """These shards have other tokens, so nothing was written."""
 
     shards: list[int]
 
 
-class ShardOwners(Answer, frozen=True, tag=11):
+class ShardOwners(CommandResponse, frozen=True, tag=11):
     """The members of an application, and the owners of its shards."""
 
     version: int
@@ -464,7 +464,7 @@ class ShardOwners(Answer, frozen=True, tag=11):
     """The size of all records."""
 
 
-class ShardPage(Answer, frozen=True, tag=12):
+class ShardPage(CommandResponse, frozen=True, tag=12):
     """The first of the requested shards, each with its token and its records."""
 
     shards: list[tuple[int, int, dict[bytes, bytes]]]
@@ -472,7 +472,7 @@ class ShardPage(Answer, frozen=True, tag=12):
     """Number of records that the last of them has beyond this page."""
 
 
-AnyAnswer = (
+AnyResponse = (
     CommandFailure
     | CommandResult
     | MapEntry
@@ -496,7 +496,7 @@ _query_of: Final[Callable[[bytes], AnyQuery]] = exact_decoder(
 )
 
 
-def encode(value: Command | Query | Answer) -> bytes:
+def encode(value: Command | Query | CommandResponse) -> bytes:
     """Return the bytes of a command, query or response."""
     return _ENCODER.encode(value)
 
@@ -517,7 +517,7 @@ def decode_query(data: bytes) -> AnyQuery | None:
         return None
 
 
-decode_answer: Final[Callable[[bytes], AnyAnswer]] = exact_decoder(
-    msgspec.msgpack.Decoder(AnyAnswer), "an answer of a consistent structure"
+decode_response: Final[Callable[[bytes], AnyResponse]] = exact_decoder(
+    msgspec.msgpack.Decoder(AnyResponse), "an answer of a consistent structure"
 )
 """Decodes a member's response, or raises `RemoteProtocolError`."""

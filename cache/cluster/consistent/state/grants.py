@@ -26,10 +26,10 @@ from cache.cluster.consistent.state.commands import (
     WAITERS_MAX,
     WITHDRAWN_MAX,
     Acquire,
-    Answer,
     AwaitGrant,
     Code,
     CommandFailure,
+    CommandResponse,
     CommandResult,
     Ended,
     Granted,
@@ -107,7 +107,7 @@ class Grants:
 
     def apply(
         self, command: Acquire | Release | Withdraw | Renew, session: int, index: int
-    ) -> Answer:
+    ) -> CommandResponse:
         """Apply a command of a session."""
         match command:
             case Acquire():
@@ -119,7 +119,7 @@ class Grants:
             case Renew():
                 return self._renew(command, session)
 
-    def _acquire(self, command: Acquire, session: int, index: int) -> Answer:
+    def _acquire(self, command: Acquire, session: int, index: int) -> CommandResponse:
         """Queue a claim. Grant it at once if there are no waiters and enough free permits."""
         if failure := _refusal(command, session):
             return failure
@@ -146,7 +146,7 @@ class Grants:
             return Granted(index, session)
         return Queued(session, len(held.waiting) - 1)
 
-    def _release(self, command: Release, session: int, index: int) -> Answer:
+    def _release(self, command: Release, session: int, index: int) -> CommandResponse:
         """Release the grant with the command's token."""
         claim = self._held(command, session)
         if claim is None:
@@ -154,7 +154,7 @@ class Grants:
         self._leave((command.kind, command.name), (session, command.owner), index)
         return CommandResult(True)
 
-    def _withdraw(self, command: Withdraw, session: int, index: int) -> Answer:
+    def _withdraw(self, command: Withdraw, session: int, index: int) -> CommandResponse:
         """Remove a claim. If it has not arrived yet, remember to reject it."""
         if session == 0:
             return CommandFailure(Code.NO_SESSION)
@@ -167,7 +167,7 @@ class Grants:
             del withdrawn[next(iter(withdrawn))]
         return CommandResult(False)
 
-    def _renew(self, command: Renew, session: int) -> Answer:
+    def _renew(self, command: Renew, session: int) -> CommandResponse:
         """Restart a lease."""
         claim = self._held(command, session)
         if claim is None:
@@ -202,7 +202,7 @@ class Grants:
 
     # -- queries ---------------------------------------------------------------------------------
 
-    def await_grant(self, query: AwaitGrant) -> Answer | None:
+    def await_grant(self, query: AwaitGrant) -> CommandResponse | None:
         """Return `Granted` or `Ended` for a claim; None while it is queued."""
         held = self._objects.get((query.kind, query.name))
         holder = (query.session, query.owner)
@@ -212,7 +212,7 @@ class Grants:
             return Ended()
         return Granted(held.holding[holder].token, query.session)
 
-    def look(self, query: Look) -> Answer | None:
+    def look(self, query: Look) -> CommandResponse | None:
         """Return an object's holders; None while the latest token equals `query.unless`."""
         seats = self._seats(query.kind, query.name)
         return None if seats.token == query.unless else seats

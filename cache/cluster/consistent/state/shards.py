@@ -20,10 +20,10 @@ from cache.cluster.consistent.state.commands import (
     COST,
     INT64_MAX,
     NAME_BYTES_MAX,
-    Answer,
     ClaimShards,
     Code,
     CommandFailure,
+    CommandResponse,
     CommandResult,
     EvictOwner,
     FencedShards,
@@ -114,7 +114,7 @@ class Shards:
 
     def apply(
         self, command: JoinOwners | EvictOwner | ClaimShards | WriteShards, session: int, index: int
-    ) -> Answer:
+    ) -> CommandResponse:
         """Apply a command of a session."""
         application = self._applications.get(command.name) or _Application()
         if isinstance(command, WriteShards):
@@ -255,7 +255,7 @@ def _claim(application: _Application, command: ClaimShards) -> bool:
     return has_changed
 
 
-def _write(application: _Application, command: WriteShards, overlays: _Overlays) -> Answer:
+def _write(application: _Application, command: WriteShards, overlays: _Overlays) -> CommandResponse:
     member = application.members.get(command.member)
     if member is None:
         return CommandResult(False)

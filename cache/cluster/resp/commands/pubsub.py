@@ -44,7 +44,7 @@ def _check_limits(client: Client, words: list[bytes]) -> None:
         to_topic(name)
     if client.subscription_count + len(words) - 1 > SUBSCRIPTIONS_MAX:
         raise CommandError(f"ERR a client listens to {SUBSCRIPTIONS_MAX} channels at most")
-    client.shared.channels.check_room(len(words) - 1)
+    client.shared.channels.check_capacity(len(words) - 1)
 
 
 async def _each(
@@ -54,11 +54,11 @@ async def _each(
     names: list[bytes],
 ) -> Reply:
     """Change the subscriptions one by one, and reply to each change with the new subscription count."""
-    answers: list[Reply] = []
+    responses: list[Reply] = []
     for name in names:
         await change(client, name)
-        answers.append(Push((kind, name, client.subscription_count)))
-    return Several(tuple(answers) or (Push((kind, None, client.subscription_count)),))
+        responses.append(Push((kind, name, client.subscription_count)))
+    return Several(tuple(responses) or (Push((kind, None, client.subscription_count)),))
 
 
 def publish(client: Client, words: list[bytes]) -> Reply:

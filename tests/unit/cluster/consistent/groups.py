@@ -266,7 +266,7 @@ class RaftClient:
         if self.lose_answers:
             self.lose_answers -= 1
             raise OperationTimeoutError("the answer was lost")
-        return applied.answer
+        return applied.response
 
     async def query(
         self,
@@ -332,7 +332,7 @@ class RaftClient:
             data = str(self.ttl).encode()
             applied = await self._propose(Kind.OPEN_SESSION, data, 0, 0, began_at + self.timeout)
             if self._session == 0:  # Two may have asked; the other session ends by itself.
-                self._session, self._sequence = int(applied.answer), 0
+                self._session, self._sequence = int(applied.response), 0
                 self._good_until = began_at + self.ttl
                 self._tasks = []
         return self._session

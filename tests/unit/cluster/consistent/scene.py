@@ -7,18 +7,18 @@ from typing import TypeVar
 from cache.cluster.consistent.machine import ConsistentMachine
 from cache.cluster.consistent.state.commands import (
     Acquire,
-    Answer,
-    AnyAnswer,
+    AnyResponse,
     AwaitGrant,
     Command,
+    CommandResponse,
     Granted,
     Query,
     StructureKind,
-    decode_answer,
+    decode_response,
     encode,
 )
 
-A = TypeVar("A", bound=Answer)
+A = TypeVar("A", bound=CommandResponse)
 LOCK = StructureKind.LOCK
 
 
@@ -31,16 +31,16 @@ class Scene:
         self.time = 0.0
         self.steps: list[tuple[bytes | int, int, float, int]] = []
 
-    def tell(self, command: Command, *, session: int = 0) -> AnyAnswer:
+    def tell(self, command: Command, *, session: int = 0) -> AnyResponse:
         """Apply a command."""
         return self.tell_bytes(encode(command), session=session)
 
-    def tell_bytes(self, data: bytes, *, session: int = 0) -> AnyAnswer:
+    def tell_bytes(self, data: bytes, *, session: int = 0) -> AnyResponse:
         """Apply whatever bytes."""
         self.index += 1
         self.steps.append((data, self.index, self.time, session))
         answer = self.machine.apply(data, index=self.index, time=self.time, session=session)
-        return decode_answer(answer)
+        return decode_response(answer)
 
     def tick(self) -> None:
         """Apply an empty entry; `replay` sends an empty command, which has the same effect."""
@@ -54,12 +54,12 @@ class Scene:
         self.steps.append((session, self.index, self.time, session))
         self.machine.session_ended(session, index=self.index, time=self.time)
 
-    def ask(self, query: Query) -> AnyAnswer | None:
+    def ask(self, query: Query) -> AnyResponse | None:
         """Ask; None: held."""
         answer = self.machine.query(encode(query))
-        return None if answer is None else decode_answer(answer)
+        return None if answer is None else decode_response(answer)
 
-    def acquire(self, session: int, owner: int = 1, *, kind: StructureKind = LOCK) -> AnyAnswer:
+    def acquire(self, session: int, owner: int = 1, *, kind: StructureKind = LOCK) -> AnyResponse:
         """Claim the object `x`."""
         return self.tell(Acquire(b"x", kind, owner), session=session)
 

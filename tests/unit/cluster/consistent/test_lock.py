@@ -14,7 +14,7 @@ from cache.cluster.consistent.state.commands import (
     Look,
     Seats,
     StructureKind,
-    decode_answer,
+    decode_response,
     encode,
 )
 from cache.cluster.locks.caller import LockToken
@@ -43,7 +43,7 @@ async def until_waiting(
     """Return when so many wait for the object `x`."""
     async with asyncio.timeout(10.0):
         while True:
-            answer = decode_answer(await client.query(encode(Look(b"x", kind))) or b"")
+            answer = decode_response(await client.query(encode(Look(b"x", kind))) or b"")
             assert isinstance(answer, Seats)
             if answer.waiting == count:
                 return

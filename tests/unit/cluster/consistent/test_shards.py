@@ -13,7 +13,7 @@ from cache.cluster.consistent.machine import ConsistentMachine
 from cache.cluster.consistent.state import shards
 from cache.cluster.consistent.state.commands import (
     COST,
-    AnyAnswer,
+    AnyResponse,
     ClaimShards,
     Code,
     CommandFailure,
@@ -43,7 +43,7 @@ class Work(Scene):
         self.tell(JoinOwners(APP, "b", b""), session=2)
         self.tell(ClaimShards(APP, [(0, 0, 10, "a"), (1, 0, 10, "a")]))
 
-    def write(self, member: str, *writes: object, number: int = 0) -> AnyAnswer:
+    def write(self, member: str, *writes: object, number: int = 0) -> AnyResponse:
         data = msgspec.msgpack.encode(writes)
         return self.tell(WriteShards(APP, member, number or next(self._numbers), 0, data, True))
 

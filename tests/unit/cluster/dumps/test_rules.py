@@ -47,10 +47,10 @@ def test_what_a_short_run_leaves_behind_does_not_outdate_what_it_loaded() -> Non
 
 def test_the_history_is_cut_when_short_runs_add_up_to_the_lifetime() -> None:
     """It still covers all of those runs, and the downtime between them."""
-    earlier = Runs(seconds=2 * HOUR, lived=LIFETIME - 10, cut_stamp=20, history_stamp=10)
+    earlier = Runs(seconds=2 * HOUR, lived=LIFETIME - 10, cut_timestamp=20, history_timestamp=10)
     history = DeleteHistory(began_at=0.0, before=9 * HOUR, downtime=HOUR, runs=earlier)
 
     longer = earlier._replace(seconds=3 * HOUR + 9, lived=LIFETIME - 1)
     assert (9 * HOUR + 9, longer) == history.to_pass_on(9.0, LIFETIME, 30)
-    cut = Runs(cut_stamp=30, history_stamp=20)
+    cut = Runs(cut_timestamp=30, history_timestamp=20)
     assert (3 * HOUR + 10, cut) == history.to_pass_on(10.0, LIFETIME, 30)

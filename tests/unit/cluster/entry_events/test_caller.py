@@ -14,8 +14,8 @@ from cache.cluster.entry_events.messages import EntryChanges
 from cache.cluster.ids import MemberId
 
 
-def answer(*stamps: int, missed: int = 0, owned: int = 1, unread: int = 0) -> EntryChanges:
-    count = len(stamps)
+def answer(*timestamps: int, missed: int = 0, owned: int = 1, unread: int = 0) -> EntryChanges:
+    count = len(timestamps)
     return EntryChanges(
         journal=1,
         sequence=count,
@@ -26,7 +26,7 @@ def answer(*stamps: int, missed: int = 0, owned: int = 1, unread: int = 0) -> En
         kinds=[EVENT_UPDATED] * count,
         keys=[b"sk"] * count,
         values=[None] * count,
-        stamps=list(stamps),
+        timestamps=list(timestamps),
         member="m#1",
     )
 

@@ -10,8 +10,8 @@ KEY: LockKey = (3, "locks", b"sann")
 OTHER: LockKey = (3, "locks", b"sbob")
 
 
-def waiter(attempt: bytes, asked_at: float, *, kept_until: float = 100.0) -> Waiter:
-    return Waiter(attempt, f"m#{attempt.decode()}", 10.0, asked_at, kept_until)
+def waiter(attempt: bytes, requested_at: float, *, kept_until: float = 100.0) -> Waiter:
+    return Waiter(attempt, f"m#{attempt.decode()}", 10.0, requested_at, kept_until)
 
 
 def everybody(member: str) -> bool:
@@ -32,8 +32,8 @@ def drained(queues: LockQueues, now: float = 1.0) -> list[bytes]:
 
 def test_the_first_who_asked_is_next(queues: LockQueues) -> None:
     """Also one who arrives later than others that asked later: it waited for another owner."""
-    for attempt, asked_at in ((b"b", 2.0), (b"a", 1.0), (b"c", 3.0)):
-        assert queues.join(KEY, waiter(attempt, asked_at))
+    for attempt, requested_at in ((b"b", 2.0), (b"a", 1.0), (b"c", 3.0)):
+        assert queues.join(KEY, waiter(attempt, requested_at))
 
     assert [b"a", b"b", b"c"] == drained(queues)
     assert KEY not in queues

@@ -34,8 +34,8 @@ from cache.cluster.membership.outputs import (
     PacketReceived,
     SendPacket,
     StartExchange,
-    StreamAnswered,
     StreamProbe,
+    StreamProbed,
 )
 from cache.cluster.membership.swim import Swim
 from cache.cluster.wire.packets import MemberUpdate, Packet, PacketCodec, Part
@@ -364,11 +364,11 @@ class World:
         if other.frozen or other.deaf:
             other.waiting.append(partial(self._asked, question))
             return
-        answer: StreamAnswered | MembersCompared | PushPull
+        answer: StreamProbed | MembersCompared | PushPull
         match question.ask:
             case StreamProbe(token, member, _, _):
                 alive = other.member.id == member
-                answer = StreamAnswered(token, alive, gone=not alive)
+                answer = StreamProbed(token, alive, gone=not alive)
             case CompareMembers(digest):
                 answer = MembersCompared(other.swim.view.agrees(digest))
             case PushPull(_, records):
@@ -379,15 +379,15 @@ class World:
         self._at(self.now + delay, partial(self._answered, question, answer))
 
     def _weigh_exchange(
-        self, question: Question, other: Host, answer: StreamAnswered | MembersCompared | PushPull
+        self, question: Question, other: Host, answer: StreamProbed | MembersCompared | PushPull
     ) -> None:
-        if self._weigh and not isinstance(answer, StreamAnswered):
+        if self._weigh and not isinstance(answer, StreamProbed):
             both_ways = sum(len(msgspec.msgpack.encode(m)) for m in (question.ask, answer))
             question.source.stream_bytes += both_ways
             other.stream_bytes += both_ways
 
     def _answered(
-        self, question: Question, answer: StreamAnswered | MembersCompared | PushPull
+        self, question: Question, answer: StreamProbed | MembersCompared | PushPull
     ) -> None:
         source = question.source
         if not question.open or self._reachable(source, question.to) is None:
@@ -400,7 +400,7 @@ class World:
             self._put(question)
             return
         self._close(question)
-        if isinstance(answer, StreamAnswered):
+        if isinstance(answer, StreamProbed):
             self._deliver(source, answer)
         elif isinstance(answer, PushPull):
             self._deliver(source, Exchanged(answer.records))
@@ -410,7 +410,7 @@ class World:
             return
         self._close(question)
         if isinstance(question.ask, StreamProbe):
-            failed = StreamAnswered(question.ask.token, alive=False, gone=False)
+            failed = StreamProbed(question.ask.token, alive=False, gone=False)
             if question.source.deaf:  # It is a timer that says so.
                 self._run(question.source, (failed,))
             else:

@@ -18,8 +18,8 @@ from cache.cluster.membership.outputs import (
     PacketReceived,
     SendPacket,
     StartExchange,
-    StreamAnswered,
     StreamProbe,
+    StreamProbed,
 )
 from cache.cluster.membership.swim import Swim
 from cache.cluster.wire.packets import MemberUpdate, Packet, PacketCodec, Part
@@ -180,7 +180,7 @@ class Mesh:
             case StreamProbe(token, member, address, _):
                 other = self.swims.get(address.partition(":")[0])
                 alive = self.streams and other is not None and other.view.local.id == member
-                answer = StreamAnswered(token, alive, gone=False)
+                answer = StreamProbed(token, alive, gone=False)
                 self.swims[name].handle(answer, self.now)
                 return [name]
             case StartExchange(address):

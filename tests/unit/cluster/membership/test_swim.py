@@ -18,8 +18,8 @@ from cache.cluster.membership.outputs import (
     Refused,
     SendPacket,
     StartExchange,
-    StreamAnswered,
     StreamProbe,
+    StreamProbed,
 )
 from cache.cluster.membership.swim import Swim
 from cache.cluster.wire.packets import Ack, MemberUpdate, Nack, Ping, PingRequest
@@ -180,7 +180,7 @@ def test_answer_by_stream_saves_the_target() -> None:
     _, ping = begin_probe(swim)
     ask_relays(swim)
 
-    swim.handle(StreamAnswered(ping.sequence, alive=True, gone=False), 1.8)
+    swim.handle(StreamProbed(ping.sequence, alive=True, gone=False), 1.8)
     swim.tick(2.0)
 
     assert ALIVE == state_of(swim.view, B)
@@ -278,7 +278,7 @@ def test_refused_stream_probe_buries_at_once() -> None:
     _, ping = begin_probe(swim)
     ask_relays(swim)
 
-    swim.handle(StreamAnswered(ping.sequence, alive=False, gone=True), 1.6)
+    swim.handle(StreamProbed(ping.sequence, alive=False, gone=True), 1.6)
 
     assert DEAD == state_of(swim.view, B)
 
@@ -289,7 +289,7 @@ def test_unanswered_stream_probe_alone_buries_nobody() -> None:
     _, ping = begin_probe(swim)
     ask_relays(swim)
 
-    swim.handle(StreamAnswered(ping.sequence, alive=False, gone=False), 1.6)
+    swim.handle(StreamProbed(ping.sequence, alive=False, gone=False), 1.6)
 
     assert ALIVE == state_of(swim.view, B)
 
@@ -298,7 +298,7 @@ def test_answer_to_a_stream_probe_never_made_is_ignored() -> None:
     """Stale tokens change nothing (foca: stale timers are ignored by token)."""
     swim = a_swim(B)
 
-    swim.handle(StreamAnswered(12345, alive=False, gone=True), 1.6)
+    swim.handle(StreamProbed(12345, alive=False, gone=True), 1.6)
 
     assert [] == swim.take_outputs()
 

@@ -40,8 +40,8 @@ def run(
 
 
 def stamper() -> Stamper:
-    stamp = count(STAMP).__next__
-    return Stamper(now=NOW, stamp=stamp, origin=ORIGIN, tombstone_lifetime=LIFETIME)
+    timestamp = count(STAMP).__next__
+    return Stamper(now=NOW, timestamp=timestamp, origin=ORIGIN, tombstone_lifetime=LIFETIME)
 
 
 def holding(value: bytes, expires_at: float = math.inf) -> Entry:
@@ -191,6 +191,6 @@ def test_every_entry_gets_a_stamp_of_its_own() -> None:
     """Two versions of one key are never equal."""
     made = stamper()
 
-    stamps = [made.live(b"v", 1.0).hlc, made.tombstone().hlc, made.live(b"v", 1.0).hlc]
+    timestamps = [made.live(b"v", 1.0).hlc, made.tombstone().hlc, made.live(b"v", 1.0).hlc]
 
-    assert [STAMP, STAMP + 1, STAMP + 2] == stamps
+    assert [STAMP, STAMP + 1, STAMP + 2] == timestamps

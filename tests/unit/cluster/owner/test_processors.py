@@ -21,8 +21,8 @@ TOMBSTONE = Entry(None, STAMP, ORIGIN, NOW + LIFETIME)
 
 
 def entry_of(held: Entry | None, *, default_ttl: float = 5.0) -> MutableEntry:
-    stamp = count(STAMP).__next__
-    stamper = Stamper(now=NOW, stamp=stamp, origin=ORIGIN, tombstone_lifetime=LIFETIME)
+    timestamp = count(STAMP).__next__
+    stamper = Stamper(now=NOW, timestamp=timestamp, origin=ORIGIN, tombstone_lifetime=LIFETIME)
     return MutableEntry(encode_key("k"), held, stamper, default_ttl=default_ttl)
 
 

@@ -21,8 +21,8 @@ from cache.cluster.raft.messages import (
     Enlisted,
     GroupId,
     GroupView,
-    OfferAnswer,
     OfferGroup,
+    OfferReply,
     ReplicaId,
     ReserveMember,
 )
@@ -59,11 +59,11 @@ class Willing:
                 return Enlisted(f"{member.name}/log")
             case OfferGroup():
                 self.offered.append(member.id)
-                return OfferAnswer(Reply.ACCEPTED)
+                return OfferReply(Reply.ACCEPTED)
             case _:
                 return GroupView(NO_GROUP, False, 3, 0, "", 0, [], [])
 
-    async def ask_all(
+    async def request_all(
         self, members: Iterable[Member], request: object, kind: type
     ) -> dict[MemberId, object]:
         answers = {one.id: await self.ask(one, request) for one in members if one.id != self.me}

@@ -17,7 +17,7 @@ from cache.cluster.raft.founding import (
     Wait,
     Witness,
     decide,
-    may_ask,
+    why_not_create,
 )
 from cache.cluster.raft.messages import ReplicaId
 
@@ -83,9 +83,11 @@ def test_a_founding_that_was_given_up_frees_the_member() -> None:
 
 def test_the_lowest_member_founds_when_enough_are_there() -> None:
     """One that is present, so that the founding of one that dies is taken over."""
-    assert may_ask(A, (A, B, C), 3) is None
-    assert Wait("waits for 3 members, sees 2 (consistent.expected_size)") == may_ask(A, (A, B), 3)
-    assert Wait("waits for a to create it") == may_ask(B, (C, B, A), 3)
+    assert why_not_create(A, (A, B, C), 3) is None
+    assert Wait("waits for 3 members, sees 2 (consistent.expected_size)") == why_not_create(
+        A, (A, B), 3
+    )
+    assert Wait("waits for a to create it") == why_not_create(B, (C, B, A), 3)
 
 
 def test_a_founding_takes_the_expected_members_of_all_that_agree() -> None:

@@ -166,8 +166,8 @@ def test_a_command_is_answered_when_it_is_applied() -> None:
         leader = await trio.leader()
         first = await leader.propose(b"x=1", timeout=1.0)
         second = await leader.propose(b"x=2", timeout=1.0)
-        assert (Effect.APPLIED, b"") == (first.effect, first.answer)
-        assert (Effect.APPLIED, b"1") == (second.effect, second.answer)
+        assert (Effect.APPLIED, b"") == (first.effect, first.response)
+        assert (Effect.APPLIED, b"1") == (second.effect, second.response)
 
     play(scene)
 

@@ -30,7 +30,7 @@ class Scene:
     def open(self, lifetime: float = 10.0) -> int:
         """Return a new session."""
         applied = self.state.apply(self.entry(Kind.OPEN_SESSION, data=str(lifetime).encode()))
-        return int(applied.answer)
+        return int(applied.response)
 
     def command(self, session: int, sequence: int, value: int, answered: int = 0) -> Effect:
         """Set x in a session."""
@@ -59,7 +59,7 @@ def test_a_repeated_command_gets_the_first_answer_again() -> None:
     again = scene.state.apply(scene.entry(session=session, sequence=1, data=b"x=1"))
 
     assert Effect.REPEATED is again.effect
-    assert first.answer == again.answer
+    assert first.response == again.response
     assert "2" == scene.registers.values["x"]
 
 
@@ -144,7 +144,7 @@ def test_answers_of_one_session_are_bounded() -> None:
     """A client that never says what it has cannot fill the memory."""
     scene = Scene()
     session = scene.open()
-    for sequence in range(1, sessions.ANSWERS_MAX + 2):
+    for sequence in range(1, sessions.RESPONSES_MAX + 2):
         scene.command(session, sequence, sequence)
 
     assert Effect.FORGOTTEN is scene.command(session, 1, 0)

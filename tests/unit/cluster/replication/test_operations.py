@@ -94,7 +94,7 @@ def test_what_a_caller_does_not_ask_for_again_is_forgotten() -> None:
     bytes_before = usage.result_bytes
 
     callers.advance(5)
-    operations.forget_over(callers)
+    operations.discard_finished(callers)
 
     assert [5, other] == [operation.id for operation in operations.all()]
     assert bytes_before / 2 == usage.result_bytes == usage.bytes
@@ -250,7 +250,7 @@ def test_exactly_what_is_under_way_can_be_found(steps: list[tuple[int, int]]) ->
         elif step == 1 and under_way:
             ids.end(under_way.pop(which % len(under_way)))
         elif step == 2:
-            operations.forget_over(callers)
+            operations.discard_finished(callers)
         elif step == 3:
             first, count = ids.begin(1 + which), 1 + which
             under_way.append(first)
@@ -266,6 +266,6 @@ def test_exactly_what_is_under_way_can_be_found(steps: list[tuple[int, int]]) ->
         last = ids.begin()
         callers.advance(ids.lowest())
         ids.end(last)
-    operations.forget_over(callers)
+    operations.discard_finished(callers)
     assert [] == operations.all()
     assert 0 == len(operations) == operations.size_bytes

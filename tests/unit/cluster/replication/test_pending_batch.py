@@ -37,13 +37,13 @@ class Asked:
         self.answers += 1
 
 
-def write(*places: tuple[Ownership, bytes], stamp: int = 5) -> tuple[PendingBatch, Asked]:
+def write(*places: tuple[Ownership, bytes], timestamp: int = 5) -> tuple[PendingBatch, Asked]:
     """Apply a batch like `Commits.put_each`, without sending it."""
     asked = Asked()
     holders = places[0][0].held_by
     batch = PendingBatch("m", holders, math.inf, 9.0, asked.unconfirmed.remove, asked.split)
     for place, (ownership, key) in enumerate(places):
-        entry = Entry(b"v%d" % place, stamp + place, 1, math.inf)
+        entry = Entry(b"v%d" % place, timestamp + place, 1, math.inf)
         before = ownership.replica.entry("m", key)
         ownership.replica.apply("m", key, entry)
         batch.add(place, ownership, key, entry, before)
@@ -52,8 +52,8 @@ def write(*places: tuple[Ownership, bytes], stamp: int = 5) -> tuple[PendingBatc
     return batch, asked
 
 
-def alone(ownership: Ownership, key: bytes, stamp: int) -> PendingWrite:
-    entry = Entry(b"alone", stamp, 1, math.inf)
+def alone(ownership: Ownership, key: bytes, timestamp: int) -> PendingWrite:
+    entry = Entry(b"alone", timestamp, 1, math.inf)
     before = ownership.replica.entry("m", key)
     ownership.replica.apply("m", key, entry)
     pending = PendingWrite(ownership, [("m", key, entry)], [before], None, 9.0, lambda _: None)
@@ -143,7 +143,7 @@ def test_parts_stand_in_the_place_of_their_batch() -> None:
     """Writes are taken back from the last one on."""
     one = owning(1, B)
     first = alone(one, b"k", 1)
-    batch, _ = write((one, b"k"), (one, b"k"), stamp=2)
+    batch, _ = write((one, b"k"), (one, b"k"), timestamp=2)
     last = alone(one, b"k", 9)
 
     parts = batch.take_apart()

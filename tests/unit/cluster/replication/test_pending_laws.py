@@ -48,7 +48,7 @@ class Owner:
 
     def __init__(self, *, together: bool) -> None:
         self.together = together
-        self.stamp = 0
+        self.timestamp = 0
         self.unconfirmed: dict[Unconfirmed, None] = {}
         self.owned = [
             Ownership(
@@ -72,9 +72,9 @@ class Owner:
         """Write, as `Commits.put_each` does."""
         groups: dict[tuple[MemberId, ...], list[Unconfirmed]] = {}
         for place, (partition, number) in enumerate(writes):
-            self.stamp += 1
+            self.timestamp += 1
             ownership, key = self.owned[partition], b"k%d" % number
-            entry = Entry(b"v%d" % self.stamp, self.stamp, 1, math.inf)
+            entry = Entry(b"v%d" % self.timestamp, self.timestamp, 1, math.inf)
             before = ownership.replica.entry("m", key)
             ownership.replica.apply("m", key, entry)
             if not ownership.holders:

@@ -70,7 +70,7 @@ class Scene:
             callers=Callers(),
             origin=1,
             hlc=hlc,
-            stamp=lambda: hlc.stamp(1e9),
+            next_timestamp=lambda: hlc.next_timestamp(1e9),
             address_of=lambda member: self.address,
             refresh_serving=lambda partition: None,
             partitions=SimpleNamespace(
@@ -355,9 +355,9 @@ async def test_a_write_with_a_later_stamp_is_sent_to_every_holder() -> None:
 
     await scene.answer(1, ReplicatedEach([], [(0, Replicated([held], []))]))
 
-    stamps = [request.entries[0].hlc for request, _ in scene.calls[2:]]
-    assert 2 == len(stamps)
-    assert min(stamps) > 2**40
+    timestamps = [request.entries[0].hlc for request, _ in scene.calls[2:]]
+    assert 2 == len(timestamps)
+    assert min(timestamps) > 2**40
     assert not batch.is_over
 
 

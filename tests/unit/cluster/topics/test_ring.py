@@ -69,8 +69,8 @@ def test_numbers_are_never_given_twice() -> None:
 def test_what_made_room_is_counted_as_missed() -> None:
     """For a reader that was behind; not for one that was not."""
     ring = Ring()
-    for stamp in range(5):
-        ring.confirm(ring.append(10 + stamp, 1, 1))
+    for timestamp in range(5):
+        ring.confirm(ring.append(10 + timestamp, 1, 1))
     removed = ring.evict(2, 1000)
 
     assert [(10, 1, 1), (10, 1, 2), (10, 1, 3)] == removed

@@ -89,7 +89,7 @@ def test_mismatch_is_refused_with_both_values(
     _run(initiator, acceptor)
 
     assert initiator.state is acceptor.state is HandshakeState.REFUSED
-    assert (initiator.refused_by_peer, acceptor.refused_by_peer) == (True, False)
+    assert (initiator.rejected_by_peer, acceptor.rejected_by_peer) == (True, False)
     assert initiator.reason == acceptor.reason
     assert all(word in acceptor.reason for word in words)
 
@@ -114,7 +114,7 @@ def test_initiator_refuses_too() -> None:
 
     assert isinstance(decode_greeting(answers[0]), Refusal)
     assert initiator.state is HandshakeState.REFUSED
-    assert not initiator.refused_by_peer
+    assert not initiator.rejected_by_peer
 
 
 def test_client_needs_no_partition_count() -> None:

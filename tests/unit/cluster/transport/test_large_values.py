@@ -14,15 +14,15 @@ import trustme
 
 from cache.cluster.config import TlsConfig
 from cache.cluster.maps.messages import Get, GetMany, Many, Set, SetMany, Value
-from cache.cluster.raft.messages import RaftNotice
+from cache.cluster.raft.messages import RaftEnvelope
 from cache.cluster.transport.connection import LOOKED_AT, Connection, write_apart
 from cache.cluster.transport.handshake import Side
 from cache.cluster.transport.link import Link
 from cache.cluster.wire import frames
-from cache.cluster.wire.detached import DETACHED_BYTES, DETACHED_BYTES_MIN
 from cache.cluster.wire.encoding import encode_message
 from cache.cluster.wire.frames import HEADER_BYTES, encode_frame, encode_header
 from cache.cluster.wire.messages import Done
+from cache.cluster.wire.out_of_band import OUT_OF_BAND_BYTES, OUT_OF_BAND_BYTES_MIN
 from cache.errors import CodecError, ConnectionLostError, OverloadedError
 from tests.unit.cluster.transport.support import GET, Endpoint, Endpoints, RawPeer, eventually
 from tests.unit.cluster.transport.test_link import RawServer
@@ -106,13 +106,15 @@ def _is_complete(connection: Connection) -> bool:
 def _set_frames(value: bytes, request_id: int = 1) -> bytes:
     """Return a request to set a value that was detached."""
     rest = encode_message(Set("m", 1, b"k", b"", -1.0, 7))
-    return encode_frame(frames.DETACHED, 0, value) + encode_frame(frames.REQUEST, request_id, rest)
+    return encode_frame(frames.OUT_OF_BAND, 0, value) + encode_frame(
+        frames.REQUEST, request_id, rest
+    )
 
 
 # -- values pass ---------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("size", [DETACHED_BYTES - 1, DETACHED_BYTES, MIB, 5 * MIB + 1])
+@pytest.mark.parametrize("size", [OUT_OF_BAND_BYTES - 1, OUT_OF_BAND_BYTES, MIB, 5 * MIB + 1])
 async def test_values_of_any_size_pass_both_ways(endpoints: Endpoints, size: int) -> None:
     """Encoded whole, detached, and larger than what is set aside for a body at first."""
     caller, server = await endpoints.member(), await endpoints.member()
@@ -145,7 +147,7 @@ async def test_many_large_calls_at_once_are_each_answered(endpoints: Endpoints) 
     """Small ones between them keep their order, whatever protocol the stream has meanwhile."""
     caller, server = await endpoints.member(), await endpoints.member()
     kept = Kept(server)
-    sizes = [100, MIB, 200, DETACHED_BYTES, 50_000, 3 * MIB, 300, 400]
+    sizes = [100, MIB, 200, OUT_OF_BAND_BYTES, 50_000, 3 * MIB, 300, 400]
 
     requests = [Set("m", 1, b"k", bytes([n]) * size, -1.0, 7) for n, size in enumerate(sizes)]
     await asyncio.gather(*(caller.rpc.call(server.address, r, timeout=10) for r in requests))
@@ -279,7 +281,7 @@ async def test_a_call_whose_large_reply_is_cut_is_lost(
     assert peer.stream is not None
     link = caller.rpc._links[raw.address]
 
-    peer.write(encode_header(frames.DETACHED, 0, MIB) + bytes(1000))
+    peer.write(encode_header(frames.OUT_OF_BAND, 0, MIB) + bytes(1000))
     await eventually(lambda: link._parser.body is not None)
     peer.stream.abort()
 
@@ -297,7 +299,7 @@ async def test_a_large_reply_on_its_way_is_a_sign_of_life(
     await eventually(lambda: len(peer.frames()) == 3)
     link = caller.rpc._links[raw.address]
     reply = encode_frame(frames.REPLY, 1, encode_message(Value(b"")))
-    sent = encode_frame(frames.DETACHED, 0, LARGE) + reply
+    sent = encode_frame(frames.OUT_OF_BAND, 0, LARGE) + reply
 
     for start in range(0, len(sent), 200_000):
         piece = sent[start : start + 200_000]
@@ -314,17 +316,17 @@ async def test_a_large_reply_on_its_way_is_a_sign_of_life(
 @pytest.mark.parametrize(
     "lie",
     [
-        encode_frame(frames.DETACHED, 0, b"v" * (DETACHED_BYTES_MIN - 1)),
-        encode_frame(frames.DETACHED, 0, LARGE) + encode_frame(frames.REQUEST, 1, b"\xc1"),
-        encode_frame(frames.DETACHED, 1, LARGE)
+        encode_frame(frames.OUT_OF_BAND, 0, b"v" * (OUT_OF_BAND_BYTES_MIN - 1)),
+        encode_frame(frames.OUT_OF_BAND, 0, LARGE) + encode_frame(frames.REQUEST, 1, b"\xc1"),
+        encode_frame(frames.OUT_OF_BAND, 1, LARGE)
         + encode_frame(frames.REQUEST, 1, encode_message(Set("m", 1, b"k", b"", -1.0, 7))),
-        encode_frame(frames.DETACHED, 0, LARGE)
+        encode_frame(frames.OUT_OF_BAND, 0, LARGE)
         + encode_frame(frames.REQUEST, 1, encode_message(Set("m", 1, b"k", b"v", -1.0, 7))),
-        encode_frame(frames.DETACHED, 0, LARGE)
+        encode_frame(frames.OUT_OF_BAND, 0, LARGE)
         + encode_frame(frames.REQUEST, 1, encode_message(GET)),
-        encode_frame(frames.DETACHED, 0, LARGE)
-        + encode_frame(frames.NOTICE, 0, encode_message(RaftNotice(b"u", "m/1", b""))),
-        struct.pack(">IBQ", 2**31, frames.DETACHED, 0),
+        encode_frame(frames.OUT_OF_BAND, 0, LARGE)
+        + encode_frame(frames.ONE_WAY, 0, encode_message(RaftEnvelope(b"u", "m/1", b""))),
+        struct.pack(">IBQ", 2**31, frames.OUT_OF_BAND, 0),
     ],
     ids=["small", "garbage", "no such place", "taken place", "no value", "notice", "2 GiB"],
 )
@@ -349,15 +351,15 @@ async def test_values_without_a_message_are_bounded(endpoints: Endpoints) -> Non
     """A peer that only sends values may leave as many bytes as one frame may have, and one more frame."""
     server = await endpoints.member(SMALL_FRAMES)
     peer, connection = await _greeted(endpoints, server)
-    value = encode_frame(frames.DETACHED, 0, b"v" * (MIB - 13))
+    value = encode_frame(frames.OUT_OF_BAND, 0, b"v" * (MIB - 13))
 
     peer.write(2 * value)
-    await eventually(lambda: len(connection._detached) == 1 and _is_complete(connection))
+    await eventually(lambda: len(connection._out_of_band) == 1 and _is_complete(connection))
     peer.write(value + value[:HEADER_BYTES])
     await eventually(lambda: peer.lost)
 
     assert server.count("malformed") == 1
-    assert connection._detached == []
+    assert connection._out_of_band == []
 
 
 async def test_a_header_that_is_followed_by_nothing_costs_little(endpoints: Endpoints) -> None:
@@ -366,13 +368,13 @@ async def test_a_header_that_is_followed_by_nothing_costs_little(endpoints: Endp
     peer, connection = await _greeted(endpoints, server)
     assert peer.stream is not None
 
-    peer.write(encode_header(frames.DETACHED, 0, 79 * MIB))
+    peer.write(encode_header(frames.OUT_OF_BAND, 0, 79 * MIB))
     await eventually(lambda: connection._parser.body is not None)
     held = connection._parser.held_bytes
     peer.stream.abort()
     await eventually(lambda: connection.ended)
 
-    assert held == frames.ROOM_FIRST
+    assert held == frames.FIRST_BUFFER_BYTES
     assert connection._parser.held_bytes == 0
 
 
@@ -381,7 +383,7 @@ async def test_a_stranger_has_no_large_body(endpoints: Endpoints) -> None:
     server = await endpoints.member()
     stranger = await endpoints.connect_raw(server.address)
 
-    stranger.write(encode_header(frames.DETACHED, 0, MIB))
+    stranger.write(encode_header(frames.OUT_OF_BAND, 0, MIB))
     await eventually(lambda: stranger.lost)
 
     assert server.count("malformed") == 1

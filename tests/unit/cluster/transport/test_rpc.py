@@ -718,6 +718,13 @@ async def test_a_handler_that_a_close_overtakes_is_closed(endpoints: Endpoints) 
 
 def test_heartbeat_kinds_are_distinct() -> None:
     """The numbers of frame kinds never change."""
-    kinds = [frames.GREETING, frames.REQUEST, frames.REPLY, frames.PING, frames.PONG, frames.NOTICE]
+    kinds = [
+        frames.GREETING,
+        frames.REQUEST,
+        frames.REPLY,
+        frames.PING,
+        frames.PONG,
+        frames.ONE_WAY,
+    ]
 
     assert kinds == [1, 2, 3, 4, 5, 6]

@@ -30,7 +30,7 @@ from cache.cluster.wire.encoding import encode_message
 from cache.cluster.wire.frames import encode_frame
 from cache.errors import CacheError, RemoteProtocolError
 from tests.unit.cluster.transport.support import GET, Endpoint, Endpoints, Relay, eventually
-from tests.unit.cluster.transport.test_notices import notice
+from tests.unit.cluster.transport.test_one_way import notice
 
 KEY = b"k" * 32
 SECRET = "a secret of these tests"

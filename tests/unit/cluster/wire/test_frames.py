@@ -10,9 +10,9 @@ from hypothesis import strategies as st
 
 from cache.cluster.wire import frames
 from cache.cluster.wire.frames import (
+    FIRST_BUFFER_BYTES,
     HEADER_BYTES,
     LARGE_BODY_BYTES,
-    ROOM_FIRST,
     FrameParser,
     encode_frame,
     encode_header,
@@ -129,13 +129,15 @@ def _receive_in_place(parser: FrameParser, data: bytes, piece: int) -> None:
         data = data[count:]
 
 
-@pytest.mark.parametrize("size", [LARGE_BODY_BYTES, ROOM_FIRST, ROOM_FIRST + 1, 5 * ROOM_FIRST])
+@pytest.mark.parametrize(
+    "size", [LARGE_BODY_BYTES, FIRST_BUFFER_BYTES, FIRST_BUFFER_BYTES + 1, 5 * FIRST_BUFFER_BYTES]
+)
 @pytest.mark.parametrize("begun", [0, 1, LARGE_BODY_BYTES - 100])
 def test_large_body_received_in_place_is_whole(size: int, begun: int) -> None:
     """However large, and however much of it came with its header; what follows is cut as ever."""
     body = bytes(range(251)) * (size // 251) + b"x" * (size % 251)
     frame = encode_frame(2, 1, body)
-    parser = FrameParser(10 * ROOM_FIRST)
+    parser = FrameParser(10 * FIRST_BUFFER_BYTES)
 
     assert parser.feed(frame[: HEADER_BYTES + begun]) == []
     _receive_in_place(parser, body[begun:], piece=300_001)
@@ -155,7 +157,7 @@ def test_frames_survive_any_mixture_of_pieces_and_places(
     sizes: list[int], cuts: list[tuple[bool, int]]
 ) -> None:
     """Whether a piece is fed, or put where a large body wants it: the same frames come out."""
-    sent = [(frames.DETACHED, n, bytes([n]) * size) for n, size in enumerate(sizes)]
+    sent = [(frames.OUT_OF_BAND, n, bytes([n]) * size) for n, size in enumerate(sizes)]
     stream = b"".join(encode_frame(*frame) for frame in sent)
     parser = FrameParser(1 << 20)
     received: list[frames.Frame] = []
@@ -177,7 +179,7 @@ def test_frames_survive_any_mixture_of_pieces_and_places(
 def test_large_body_received_in_place_is_not_copied() -> None:
     """The memory that was received into is what is handed out."""
     parser = FrameParser(1 << 20)
-    parser.feed(encode_header(frames.DETACHED, 0, LARGE_BODY_BYTES))
+    parser.feed(encode_header(frames.OUT_OF_BAND, 0, LARGE_BODY_BYTES))
     _receive_in_place(parser, b"v" * LARGE_BODY_BYTES, piece=10_000)
     body = parser.body
     assert body is not None
@@ -191,13 +193,13 @@ def test_announced_length_sets_little_aside() -> None:
     """A header is believed for 2 MiB; the rest follows what has come, by no more than as much again."""
     parser = FrameParser(1 << 30)
 
-    parser.feed(encode_header(frames.DETACHED, 0, 1 << 29))
+    parser.feed(encode_header(frames.OUT_OF_BAND, 0, 1 << 29))
     announced = parser.held_bytes
-    _receive_in_place(parser, bytes(ROOM_FIRST), piece=ROOM_FIRST)
+    _receive_in_place(parser, bytes(FIRST_BUFFER_BYTES), piece=FIRST_BUFFER_BYTES)
     _receive_in_place(parser, b"x", piece=1)
 
-    assert announced == ROOM_FIRST
-    assert parser.held_bytes == 2 * ROOM_FIRST
+    assert announced == FIRST_BUFFER_BYTES
+    assert parser.held_bytes == 2 * FIRST_BUFFER_BYTES
 
 
 def test_body_is_large_only_within_the_limit() -> None:
@@ -205,6 +207,6 @@ def test_body_is_large_only_within_the_limit() -> None:
     parser = FrameParser(frames.GREETING_BYTES_MAX)
 
     with pytest.raises(RemoteProtocolError, match="outside"):
-        parser.feed(encode_header(frames.DETACHED, 0, LARGE_BODY_BYTES))
+        parser.feed(encode_header(frames.OUT_OF_BAND, 0, LARGE_BODY_BYTES))
 
     assert parser.held_bytes == 0

@@ -11,7 +11,7 @@ import msgspec
 
 import cache.cluster
 from cache.cluster.raft.messages import Message
-from cache.cluster.wire.registry import Greeting, Notice, Reply, Request
+from cache.cluster.wire.registry import Greeting, OneWayMessage, Reply, Request
 
 
 def tagged_classes() -> set[type[msgspec.Struct]]:
@@ -37,4 +37,4 @@ def test_every_message_is_registered() -> None:
     """A peer cannot decode an unregistered message. Messages between Raft replicas have their own decoder."""
     defined = {message for message in tagged_classes() if not issubclass(message, Message)}
 
-    assert defined == set(get_args(Request | Reply | Notice | Greeting))
+    assert defined == set(get_args(Request | Reply | OneWayMessage | Greeting))

@@ -13,8 +13,8 @@ from unittest.mock import Mock
 
 from cache.cluster.maps.owner import PIPELINED
 from cache.cluster.near.entries import NearEntries
-from cache.cluster.owner.answers import Handler
 from cache.cluster.owner.committed import read_committed
+from cache.cluster.owner.replies import Handler
 from cache.cluster.stores.loading import Loading
 from cache.cluster.wire.registry import Request
 
@@ -55,8 +55,8 @@ TRAITS: Final = {
     "PushTable TableChanges FetchTable CheckTable": Trait.NONE,
     "CaughtUp ReleasePartitions Unreachable Fenced": Trait.NONE,
     "ShareMemory": Trait.NONE,
-    "FetchProgress FetchView Inspect Drain AskToJoin ReviewJoins": Trait.NONE,
-    "FindGroup KnowGroup ForgetGroup ReserveMember EnlistReplica": Trait.NONE,
+    "FetchProgress FetchView Inspect Drain RequestApproval ReviewJoins": Trait.NONE,
+    "FindGroup KnowGroup DiscardGroup ReserveMember EnlistReplica": Trait.NONE,
     "OfferGroup CallGroup QueryGroup CallShard": Trait.NONE,
 }
 

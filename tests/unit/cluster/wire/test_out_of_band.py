@@ -32,13 +32,13 @@ from cache.cluster.replication.messages import (
     Replicated,
     ReplicateEach,
 )
-from cache.cluster.wire.detached import DETACHED_BYTES, Detached, attach, bytes_of, detach
 from cache.cluster.wire.encoding import decode_reply, decode_request, encode_apart
 from cache.cluster.wire.messages import Done
+from cache.cluster.wire.out_of_band import OUT_OF_BAND_BYTES, OutOfBand, attach, bytes_of, detach
 from cache.cluster.wire.registry import Reply, Request
 from cache.errors import RemoteProtocolError
 
-LARGE = b"\x00" + bytes(range(256)) * (DETACHED_BYTES // 256)
+LARGE = b"\x00" + bytes(range(256)) * (OUT_OF_BAND_BYTES // 256)
 OTHER = LARGE[::-1]
 SMALL = b"\x00small"
 VALUES = st.lists(st.sampled_from([None, b"", SMALL, LARGE, OTHER, LARGE[1:]]), max_size=6)
@@ -87,28 +87,28 @@ def test_large_values_are_detached_uncopied_and_come_back(message: Request | Rep
     """The body has only placeholders, and the out-of-band values are the message's original objects."""
     decode = decode_request if message in REQUESTS else decode_reply
 
-    body, detached = encode_apart(message)
+    body, out_of_band = encode_apart(message)
 
     assert len(body) < 1000
-    assert all(value is LARGE or value is OTHER for _, value in detached)
-    assert attach(decode(body), detached) == message
+    assert all(value is LARGE or value is OTHER for _, value in out_of_band)
+    assert attach(decode(body), out_of_band) == message
 
 
 @given(values=VALUES)
 def test_a_column_is_what_it_was(values: list[bytes | None]) -> None:
     """Whichever of its values are large; those that are empty or None are not mixed up with them."""
-    body, detached = encode_apart(Many(values))
+    body, out_of_band = encode_apart(Many(values))
 
-    assert list(detached) == [
+    assert list(out_of_band) == [
         (n, v) for n, v in enumerate(values) if v in (LARGE, OTHER, LARGE[1:])
     ]
-    assert attach(decode_reply(body), detached) == Many(values)
+    assert attach(decode_reply(body), out_of_band) == Many(values)
 
 
 def test_small_values_stay_where_they_are() -> None:
     """The message itself is returned, not a copy of it."""
     messages: Sequence[Request | Reply] = (
-        Value(LARGE[: DETACHED_BYTES - 1]),
+        Value(LARGE[: OUT_OF_BAND_BYTES - 1]),
         Value(None),
         Many([]),
         Many([None, SMALL]),
@@ -122,7 +122,7 @@ def test_small_values_stay_where_they_are() -> None:
 
 
 @pytest.mark.parametrize(
-    ("message", "detached"),
+    ("message", "out_of_band"),
     [
         (Done(), [(0, LARGE)]),
         (Value(None), [(0, LARGE)]),
@@ -137,10 +137,10 @@ def test_small_values_stay_where_they_are() -> None:
     ],
     ids=repr,
 )
-def test_a_value_without_a_place_is_refused(message: Reply, detached: Detached) -> None:
+def test_a_value_without_a_place_is_refused(message: Reply, out_of_band: OutOfBand) -> None:
     """A peer cannot overwrite what a message has, nor add to it."""
     with pytest.raises(RemoteProtocolError, match=type(message).__name__):
-        attach(message, detached)
+        attach(message, out_of_band)
 
 
 def test_their_bytes_are_those_on_the_wire() -> None:

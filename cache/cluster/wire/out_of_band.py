@@ -39,13 +39,13 @@ from cache.cluster.wire.frames import HEADER_BYTES
 from cache.codec import largest_size
 from cache.errors import RemoteProtocolError
 
-DETACHED_BYTES: Final = 64 * 1024
+OUT_OF_BAND_BYTES: Final = 64 * 1024
 """Size from which a value is sent out of band. Smaller values are cheaper to copy."""
 
-DETACHED_BYTES_MIN: Final = 1024
+OUT_OF_BAND_BYTES_MIN: Final = 1024
 """Smallest out-of-band value accepted from a peer, so that the byte limit also limits their number."""
 
-Detached = Sequence[tuple[int, bytes]]
+OutOfBand = Sequence[tuple[int, bytes]]
 """(index, value) of each out-of-band value."""
 
 M = TypeVar("M", bound=msgspec.Struct)
@@ -75,7 +75,7 @@ _FIELDS: Final[Mapping[type, str]] = MappingProxyType(
 """The field of each type of message that may carry large values: one value, or a column."""
 
 
-def detach(message: M) -> tuple[M, Detached]:
+def detach(message: M) -> tuple[M, OutOfBand]:
     """Return the message without its large values, and those values. It is copied only if it has any."""
     field = _FIELDS.get(type(message))
     if field is None:
@@ -83,22 +83,22 @@ def detach(message: M) -> tuple[M, Detached]:
     held = getattr(message, field)
     column: list[Any] = held if type(held) is list else [held]  # Any: bytes, None or records
     values = [one.value for one in column] if _is_records(column) else column
-    if largest_size(values) < DETACHED_BYTES:
+    if largest_size(values) < OUT_OF_BAND_BYTES:
         return message, ()
-    rest, detached = list(column), []
+    rest, out_of_band = list(column), []
     for index, value in enumerate(values):
         if is_large(value):
             rest[index] = _put(column[index], b"")
-            detached.append((index, value))
-    return _with(message, field, rest), detached
+            out_of_band.append((index, value))
+    return _with(message, field, rest), out_of_band
 
 
 def is_large(value: bytes | None) -> bool:
     """Return whether a value is large enough to be sent out of band."""
-    return value is not None and len(value) >= DETACHED_BYTES
+    return value is not None and len(value) >= OUT_OF_BAND_BYTES
 
 
-def attach(message: M, detached: Detached) -> M:
+def attach(message: M, out_of_band: OutOfBand) -> M:
     """Return the message with its out-of-band values restored.
 
     Raises:
@@ -109,7 +109,7 @@ def attach(message: M, detached: Detached) -> M:
         raise RemoteProtocolError(f"{type(message).__name__} with a detached value")
     held = getattr(message, field)
     column: list[Any] = list(held) if type(held) is list else [held]  # Any: values or records
-    for index, value in detached:
+    for index, value in out_of_band:
         if index >= len(column) or _value(column[index]) != b"":
             raise RemoteProtocolError(
                 f"{type(message).__name__} has no empty slot for value {index}"
@@ -118,9 +118,9 @@ def attach(message: M, detached: Detached) -> M:
     return _with(message, field, column)
 
 
-def bytes_of(detached: Detached) -> int:
+def bytes_of(out_of_band: OutOfBand) -> int:
     """Return the bytes that out-of-band values take on the wire."""
-    return sum(HEADER_BYTES + len(value) for _, value in detached)
+    return sum(HEADER_BYTES + len(value) for _, value in out_of_band)
 
 
 def _is_records(column: list[Any]) -> bool:  # Any: values or records

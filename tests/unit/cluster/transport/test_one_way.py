@@ -10,7 +10,7 @@ import pytest
 
 from cache.cluster.ids import Address
 from cache.cluster.maps.messages import Get, Value
-from cache.cluster.raft.messages import RaftNotice, ReplicaGone
+from cache.cluster.raft.messages import RaftEnvelope, ReplicaGone
 from cache.cluster.transport.handshake import Side
 from cache.cluster.transport.link import SILENCE_AFTER_PING, SILENCE_BEFORE_PING
 from cache.cluster.transport.rpc import Peer
@@ -30,19 +30,19 @@ from tests.unit.cluster.transport.test_link import RawServer
 NOBODY = Address("127.0.0.1:1")
 
 
-def notice(number: int = 0, size: int = 0) -> RaftNotice:
-    return RaftNotice(b"u" * 16, f"m/{number}", b"b" * size)
+def notice(number: int = 0, size: int = 0) -> RaftEnvelope:
+    return RaftEnvelope(b"u" * 16, f"m/{number}", b"b" * size)
 
 
 class Heard:
     """Takes notices of one endpoint."""
 
     def __init__(self, endpoint: Endpoint) -> None:
-        self.notices: list[RaftNotice] = []
+        self.notices: list[RaftEnvelope] = []
         self.peers: list[Peer] = []
-        endpoint.rpc.register_notice(RaftNotice, self._take)
+        endpoint.rpc.register_one_way(RaftEnvelope, self._take)
 
-    def _take(self, told: RaftNotice, peer: Peer) -> None:
+    def _take(self, told: RaftEnvelope, peer: Peer) -> None:
         self.notices.append(told)
         self.peers.append(peer)
 
@@ -83,8 +83,8 @@ async def test_notices_open_a_link_and_arrive_in_order(endpoints: Endpoints) -> 
 
     assert [notice(n) for n in range(6)] == heard.notices
     assert {teller.address} == {peer.address for peer in heard.peers}
-    assert (6, 0, 1) == tuple(teller.count(n) for n in ("notices", "notices_dropped", "links"))
-    assert (6, 1) == (hearer.count("notices_served"), hearer.count("inbound_connections"))
+    assert (6, 0, 1) == tuple(teller.count(n) for n in ("one_way_sent", "one_way_dropped", "links"))
+    assert (6, 1) == (hearer.count("one_way_served"), hearer.count("inbound_connections"))
 
 
 async def test_a_tick_of_notices_and_calls_is_one_write(endpoints: Endpoints) -> None:
@@ -122,7 +122,7 @@ async def test_nothing_is_kept_for_a_notice_that_arrived(endpoints: Endpoints) -
     teller.clock.pushed += SILENCE_BEFORE_PING
 
     await eventually(lambda: teller.rpc._sweep_timer is None)
-    assert (1, 1) == (link._arrived_count, link._notice_count)
+    assert (1, 1) == (link._arrived_count, link._one_way_count)
     assert not link.is_waiting
 
 
@@ -138,7 +138,7 @@ async def test_notices_to_nobody_are_dropped_and_counted(endpoints: Endpoints) -
     assert all(teller.rpc.notify(NOBODY, notice(n)) for n in range(3))
     await eventually(lambda: teller.count("links") == 0)
 
-    assert (3, 3) == (teller.count("notices"), teller.count("notices_dropped"))
+    assert (3, 3) == (teller.count("one_way_sent"), teller.count("one_way_dropped"))
     assert [NOBODY] == refused
 
 
@@ -155,9 +155,9 @@ async def test_notices_that_wait_for_a_link_are_bounded(
     peer.write(encode_frame(frames.REPLY, 1, encode_message(Done())))
 
     assert told == [True, True, True, False, False]
-    assert (2, 2) == (teller.count("notices_dropped"), teller.count("overloads"))
+    assert (2, 2) == (teller.count("one_way_dropped"), teller.count("overloads"))
     assert [encode_message(notice(n)) for n in range(3)] == [
-        body for kind, _, body in peer.frames() if kind == frames.NOTICE
+        body for kind, _, body in peer.frames() if kind == frames.ONE_WAY
     ]
     assert Done() == await call
 
@@ -169,7 +169,7 @@ async def test_bytes_that_wait_for_a_link_are_bounded(endpoints: Endpoints, raw:
 
     assert not teller.rpc.notify(raw.address, notice(size=100))
 
-    assert 1 == teller.count("notices_dropped")
+    assert 1 == teller.count("one_way_dropped")
     link = teller.rpc._links[raw.address]
     assert 900 < link._unsent_bytes <= 1000
 
@@ -188,7 +188,7 @@ async def test_an_open_link_that_does_not_drain_drops(endpoints: Endpoints, raw:
     told = [teller.rpc.notify(raw.address, notice(size=1024 * 1024)) for _ in range(200)]
 
     assert 0 < told.count(True) < 200
-    assert told.count(False) == teller.count("notices_dropped")
+    assert told.count(False) == teller.count("one_way_dropped")
     assert link.buffered_bytes() <= limit
 
 
@@ -204,7 +204,7 @@ async def test_a_notice_over_the_frame_limit_is_dropped_and_said(
         assert not teller.rpc.notify(hearer.address, notice(size=70_000))
 
     assert "limits.frame_bytes_max" in caplog.text
-    assert 1 == teller.count("notices_dropped")
+    assert 1 == teller.count("one_way_dropped")
 
 
 async def test_a_closed_endpoint_drops(endpoints: Endpoints) -> None:
@@ -214,7 +214,7 @@ async def test_a_closed_endpoint_drops(endpoints: Endpoints) -> None:
 
     assert not teller.rpc.notify(hearer.address, notice())
 
-    assert 1 == teller.count("notices_dropped")
+    assert 1 == teller.count("one_way_dropped")
 
 
 # -- a peer that is gone -----------------------------------------------------------------------------
@@ -291,8 +291,8 @@ async def test_a_malformed_notice_ends_the_stream(
     peer = await endpoints.connect_raw(hearer.address)
     await peer.greet(Side.INITIATOR)
 
-    good = encode_frame(frames.NOTICE, 0, encode_message(notice()))
-    peer.write(encode_frame(frames.NOTICE, request_id, body) + good)
+    good = encode_frame(frames.ONE_WAY, 0, encode_message(notice()))
+    peer.write(encode_frame(frames.ONE_WAY, request_id, body) + good)
     await eventually(lambda: peer.lost)
 
     assert [] == heard.notices
@@ -305,7 +305,7 @@ async def test_a_notice_before_the_handshake_ends_the_stream(endpoints: Endpoint
     heard = Heard(hearer)
     peer = await endpoints.connect_raw(hearer.address)
 
-    peer.write(encode_frame(frames.NOTICE, 0, encode_message(notice())))
+    peer.write(encode_frame(frames.ONE_WAY, 0, encode_message(notice())))
     await eventually(lambda: peer.lost)
 
     assert [] == heard.notices
@@ -316,7 +316,7 @@ async def test_the_serving_side_tells_nothing(endpoints: Endpoints, raw: RawServ
     """Notices go from the calling side; each member opens its own link."""
     teller, peer = await _silent_link(endpoints, raw)
 
-    peer.write(encode_frame(frames.NOTICE, 0, encode_message(notice())))
+    peer.write(encode_frame(frames.ONE_WAY, 0, encode_message(notice())))
 
     await eventually(lambda: teller.count("malformed") == 1)
     assert 0 == teller.count("links")
@@ -331,7 +331,7 @@ async def test_a_notice_that_nobody_takes_is_counted(endpoints: Endpoints) -> No
     assert teller.rpc.notify(hearer.address, notice())
     await eventually(lambda: len(heard.notices) == 1)
 
-    assert (1, 1) == (hearer.count("notices_unserved"), hearer.count("notices_served"))
+    assert (1, 1) == (hearer.count("one_way_unserved"), hearer.count("one_way_served"))
 
 
 async def test_what_a_handler_raises_is_its_own_affair(
@@ -344,7 +344,7 @@ async def test_what_a_handler_raises_is_its_own_affair(
     def fail(told: ReplicaGone, peer: Peer) -> None:
         raise ZeroDivisionError
 
-    hearer.rpc.register_notice(ReplicaGone, fail)
+    hearer.rpc.register_one_way(ReplicaGone, fail)
 
     assert teller.rpc.notify(hearer.address, ReplicaGone(b"u", "main", "m/1"))
     assert teller.rpc.notify(hearer.address, notice())
@@ -365,7 +365,7 @@ async def test_notices_are_not_read_while_answers_are_not(endpoints: Endpoints) 
     peer.stream.pause_reading()
 
     peer.write(encode_frame(frames.REQUEST, 1, encode_message(GET)))
-    peer.write(encode_frame(frames.NOTICE, 0, encode_message(notice())))
+    peer.write(encode_frame(frames.ONE_WAY, 0, encode_message(notice())))
     await eventually(lambda: any(c.congested for c in hearer.rpc._inbound))
     assert [] == heard.notices
     peer.stream.resume_reading()

@@ -18,17 +18,19 @@ from cache.cluster.wire.messages import Failure
 from cache.cluster.wire.registry import Reply
 from cache.errors import CacheError, OperationTimeoutError
 
-Verdict = Reply | asyncio.Future[Reply]
+ReplyOrFuture = Reply | asyncio.Future[Reply]
 """The result of a handler that has done its work: the reply, or the future of a commit or a long poll."""
 
-Answer = Reply | Awaitable[Reply]
-"""A `Verdict`, or a coroutine that has yet to do the handler's work. Later requests may overtake that."""
+ReplyOrAwaitable = Reply | Awaitable[Reply]
+"""A `ReplyOrFuture`, or a coroutine that has yet to do the handler's work. Later requests may overtake it."""
 
-Handler = Callable[[Any, Peer | None], Answer]  # Any: the request type that it is registered for
+Handler = Callable[
+    [Any, Peer | None], ReplyOrAwaitable
+]  # Any: the request type that it is registered for
 """Handles one type of request on the owner. The peer is None for this member's own requests."""
 
 
-def after_each(written: Written) -> Verdict:
+def after_each(written: Written) -> ReplyOrFuture:
     """Return the `Outcomes` of many writes, or a future that gives them once all have ended."""
     alone = [
         one for one in written.alone.values() if isinstance(one, PendingWrite) and not one.is_over
@@ -36,19 +38,19 @@ def after_each(written: Written) -> Verdict:
     left = len(alone) + len(written.batches)
     if not left:
         return Outcomes(_codes(written))
-    answer: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
+    response: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
 
     def finish(_: CacheError | None) -> None:
         nonlocal left
         left -= 1
-        if not left and not answer.done():
-            answer.set_result(Outcomes(_codes(written)))
+        if not left and not response.done():
+            response.set_result(Outcomes(_codes(written)))
 
     for pending in alone:
         pending.watch(finish)
     for batch in written.batches:
         batch.watch(finish)
-    return answer
+    return response
 
 
 def _codes(written: Written) -> list[int]:
@@ -64,22 +66,22 @@ def _codes(written: Written) -> list[int]:
     return codes
 
 
-async def outcomes(answers: Sequence[Answer | CacheError]) -> list[Reply]:
+async def outcomes(responses: Sequence[ReplyOrAwaitable | CacheError]) -> list[Reply]:
     """Wait for each answer; return the replies, with a `Failure` in place of each error."""
     replies: list[Reply] = []
-    for answer in answers:
+    for response in responses:
         try:
-            if isinstance(answer, CacheError):
-                raise answer
-            replies.append(await answer if isinstance(answer, Awaitable) else answer)
+            if isinstance(response, CacheError):
+                raise response
+            replies.append(await response if isinstance(response, Awaitable) else response)
         except CacheError as error:
             replies.append(exception_to_failure(error))
     return replies
 
 
-async def settle_each(answers: Sequence[Answer | CacheError]) -> Reply:
+async def settle_each(responses: Sequence[ReplyOrAwaitable | CacheError]) -> Reply:
     """Wait for each answer; return their `Outcomes`."""
-    return Outcomes([_code(reply) for reply in await outcomes(answers)])
+    return Outcomes([_code(reply) for reply in await outcomes(responses)])
 
 
 def _code(reply: Reply) -> int:
@@ -88,65 +90,67 @@ def _code(reply: Reply) -> int:
     return 0 if isinstance(reply, Value) and reply.value is None else 1
 
 
-async def confirmed(answer: Answer, remaining: float | None) -> Reply:
-    """Return the reply in `answer`, waiting at most `remaining` seconds.
+async def confirmed(response: ReplyOrAwaitable, remaining: float | None) -> Reply:
+    """Return the reply in `response`, waiting at most `remaining` seconds.
 
-    Pass None if `answer` has its own deadline, as requests to other members do.
+    Pass None if `response` has its own deadline, as requests to other members do.
     """
-    if not isinstance(answer, Awaitable):
-        return answer
+    if not isinstance(response, Awaitable):
+        return response
     if remaining is None:
-        return await answer
+        return await response
     try:
         async with time_limit(remaining):
-            return await answer
+            return await response
     except TimeoutError as error:
         raise OperationTimeoutError(
             f"not confirmed by enough replicas within {remaining:.3f} s"
         ) from error
 
 
-async def outcome(answer: Answer | CacheError, timeout: float | None) -> Reply | CacheError:
-    """Return the reply in `answer`, or its error, waiting at most `timeout` seconds."""
-    if isinstance(answer, CacheError):
-        return answer
+async def outcome(
+    response: ReplyOrAwaitable | CacheError, timeout: float | None
+) -> Reply | CacheError:
+    """Return the reply in `response`, or its error, waiting at most `timeout` seconds."""
+    if isinstance(response, CacheError):
+        return response
     try:
-        return await confirmed(answer, timeout)
+        return await confirmed(response, timeout)
     except CacheError as error:
         return error
 
 
-def watch_answer(
-    answer: Answer,
+def watch_reply(
+    response: ReplyOrAwaitable,
     on_end: Callable[[BaseException | None], None],
     context: Callable[[], AbstractContextManager[object]] = nullcontext,
-) -> Answer:
-    """Call `on_end` with the error or None when `answer` ends; return an answer of the same kind.
+) -> ReplyOrAwaitable:
+    """Call `on_end` with the error or None when `response` ends; return an answer of the same kind.
 
     A coroutine runs inside `context()`. If it is closed before it starts, `on_end` is not called.
     """
-    if isinstance(answer, asyncio.Future):
-        answer.add_done_callback(
+    if isinstance(response, asyncio.Future):
+        response.add_done_callback(
             lambda done: on_end(asyncio.CancelledError() if done.cancelled() else done.exception())
         )
-    elif isinstance(answer, Coroutine):
-        watched = _watched(answer, on_end, context)
+    elif isinstance(response, Coroutine):
+        watched = _watched(response, on_end, context)
         # `watched` may be closed before it starts. At exit, a background loop may still run it.
-        weakref.finalize(watched, answer.close).atexit = False
+        weakref.finalize(watched, response.close).atexit = False
         return watched
     else:
         on_end(None)
-    return answer
+    return response
 
 
 async def _watched(
-    answer: Awaitable[Reply],
+    response: Awaitable[Reply],
     on_end: Callable[[BaseException | None], None],
     context: Callable[[], AbstractContextManager[object]],
 ) -> Reply:
     try:
         with context():
-            reply = await answer
+            reply = await response
     except BaseException as error:
         on_end(error)
         raise

@@ -40,9 +40,9 @@ async def _use(target: Target, work: Callable[[Members], Awaitable[T]]) -> T:
 
 
 async def _answer(target: Target, request: Awaitable[T]) -> T:
-    from cache.cli.members import NO_ANSWER
+    from cache.cli.members import NO_RESPONSE
 
     try:
         return await request
-    except NO_ANSWER as error:
+    except NO_RESPONSE as error:
         fail(target.describe_failure(str(error)), NO_CONNECTION)
