@@ -132,7 +132,7 @@ class Bench:
         staying = list(self.cluster.nodes)
         async with self.load(staying, "join"):
             started_at = self.clock.monotonic()
-            newcomer = await self.cluster.start_node("node-3")
+            joiner = await self.cluster.start_node("node-3")
             self.note("join: process started and serving", self.clock.monotonic() - started_at)
             ids = self.ids()
 
@@ -142,7 +142,7 @@ class Bench:
 
             at = await self.cluster.until("balance", balanced)
         self.note(BALANCED, at - started_at)
-        assert newcomer.id in ids
+        assert joiner.id in ids
 
     async def crash(self, signum: signal.Signals) -> None:
         """Kill or pause a member. After SIGSTOP its sockets stay open but do not respond."""
@@ -152,7 +152,7 @@ class Bench:
         async with self.load(staying, step):
             killed_at = self.clock.monotonic()
             os.kill(victim.process.pid, signum)
-            await self.cluster.forget(victim, step)
+            await self.cluster.remove(victim, step)
             times = CrashTimes(victim.id, self.ids())
             await self.cluster.until("copies restored", times.take)
         detected = max(times.detected.values())
@@ -171,7 +171,7 @@ class Bench:
         async with self.load(staying, "drain"):
             receipt = await leaver.member.drain()
         self.note("drain: handed over", receipt["seconds"])
-        await self.cluster.forget(leaver, "drained")
+        await self.cluster.remove(leaver, "drained")
         if not receipt["complete"]:
             self.failures.append("the drain's receipt is not complete")
 

@@ -39,7 +39,7 @@ class AsyncCallable:
     __defaults__ = __kwdefaults__ = None
 
 
-# Frameworks ask whether a handler is async before they call it. The class has the mark, because
+# Frameworks check whether a handler is async before they call it. The class has the mark, because
 # `functools.wraps` would copy it from an instance to a sync wrapper.
 if sys.version_info >= (3, 12):
     inspect.markcoroutinefunction(AsyncCallable)

@@ -43,10 +43,10 @@ def watch(
     """
     watched = _watched()
 
-    def forget(gone: ref[OwnerT]) -> None:
+    def discard(gone: ref[OwnerT]) -> None:
         watched.pop(gone, None)
 
-    watched[ref(owner, forget)] = _Hooks(in_child, before, in_parent)
+    watched[ref(owner, discard)] = _Hooks(in_child, before, in_parent)
 
 
 @functools.cache

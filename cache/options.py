@@ -112,7 +112,7 @@ def _flag(text: str) -> bool:
         raise ValueError("neither true nor false") from None
 
 
-def _refuse(text: str) -> object:
+def _reject(text: str) -> object:
     raise ValueError("text")
 
 
@@ -136,7 +136,7 @@ FLAG: Final = Option(_flag, "true or false")
 TEXT: Final = Option(str, "text")
 SECRET: Final = Option(str, "text", is_secret=True)
 LIST: Final = Option(_list, "a list with commas, such as a,b")
-OBJECT: Final = Option(_refuse, "a Python object, given as a keyword")
+OBJECT: Final = Option(_reject, "a Python object, given as a keyword")
 PAIRS: Final = Option(_pairs, "pairs with colons and commas, such as role:web,team:blue")
 
 

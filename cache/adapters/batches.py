@@ -55,11 +55,11 @@ def batches_of(
 
 def _cut(items: Sequence[T], weights: Sequence[int], *, count: int, weight: int) -> list[list[T]]:
     parts: list[list[T]] = []
-    room = 0
+    free = 0
     for item, own in zip(items, weights, strict=True):
-        if not parts or len(parts[-1]) == count or room < own:
+        if not parts or len(parts[-1]) == count or free < own:
             parts.append([])
-            room = weight
+            free = weight
         parts[-1].append(item)
-        room -= own
+        free -= own
     return parts

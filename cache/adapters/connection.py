@@ -129,11 +129,11 @@ class Connection(asyncio.Protocol):
         self._parser.feed(data)
         try:
             while (reply := self._parser.gets()) is not _MORE:
-                self._answered(reply)
+                self._deliver(reply)
         except ProtocolError as error:
             self.abort(f"not a RESP server: {error}")
 
-    def _answered(self, reply: Reply) -> None:
+    def _deliver(self, reply: Reply) -> None:
         if not self._waiting:
             self.abort("the server sent an unexpected response")
             return

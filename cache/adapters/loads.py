@@ -80,8 +80,8 @@ class ServerAttempt(Attempt):
         least: Word = "" if min_ttl <= 0 else "inf" if min_ttl == math.inf else int(min_ttl * 1000)
         seen, pause, rng = b"", WAIT_MIN, Random(self._token)
         while True:
-            asking = self._run_script(BEGIN_LOAD, LEASE_MS, least, seen, *self._tags)
-            reply: tuple[bytes, bytes] = await self._limit(asking)
+            request = self._run_script(BEGIN_LOAD, LEASE_MS, least, seen, *self._tags)
+            reply: tuple[bytes, bytes] = await self._limit(request)
             turn, payload = reply
             if turn == b"Y":
                 return None

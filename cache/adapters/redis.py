@@ -244,7 +244,7 @@ class RedisCache(ConnectedCache[V]):
 
     async def _fetch_info(self, state: LoopState, server: Server) -> ServerInfo:
         try:
-            info = await state.router.ask(server, (("INFO", "stats"), ("INFO", "memory")))
+            info = await state.router.query(server, (("INFO", "stats"), ("INFO", "memory")))
         except ConfigError as error:
             if "NOPERM" not in str(error):
                 raise
@@ -478,10 +478,10 @@ class RedisCache(ConnectedCache[V]):
 
     async def get_many(self, keys: Iterable[K]) -> dict[K, V]:
         """Return the values of those `keys` that are present. Sends one command per bucket and 256 keys."""
-        asked = list(dict.fromkeys(check_keys(keys)))
+        distinct = list(dict.fromkeys(check_keys(keys)))
         state = await self._begun(self._here())
-        raws: list[bytes | None] = [None] * len(asked)
-        for batches in batches_of(self._layout, asked):
+        raws: list[bytes | None] = [None] * len(distinct)
+        for batches in batches_of(self._layout, distinct):
             calls: list[Call] = [(batch.bucket, ("MGET", *batch.names)) for batch in batches]
             for batch, reply in zip(
                 batches, await state.router.many(calls, is_read=True), strict=True
@@ -489,10 +489,10 @@ class RedisCache(ConnectedCache[V]):
                 for index, raw in zip(batch.indexes, reply, strict=True):
                     raws[index] = raw
         if self._last.may_evict:
-            await self._verify(state, asked, raws)
-        found = self._unusable.read_items(self._values.decode, zip(asked, raws, strict=True))
+            await self._verify(state, distinct, raws)
+        found = self._unusable.read_items(self._values.decode, zip(distinct, raws, strict=True))
         self._hits += len(found)
-        self._misses += len(asked) - len(found)
+        self._misses += len(distinct) - len(found)
         return found
 
     async def _verify(
@@ -542,12 +542,12 @@ class RedisCache(ConnectedCache[V]):
         Raises:
             BatchError: some keys failed; the error lists them.
         """
-        asked = list(dict.fromkeys(check_keys(keys)))
+        distinct = list(dict.fromkeys(check_keys(keys)))
         state = await self._begun(self._here())
-        parts = batches_of(self._layout, asked)
-        for key in asked:
+        parts = batches_of(self._layout, distinct)
+        for key in distinct:
             state.flights.outdate(key)
-        removed = await self._write(state, asked, parts, lambda each: each.run(DELETE))
+        removed = await self._write(state, distinct, parts, lambda each: each.run(DELETE))
         self._deletes += removed
         return removed
 
@@ -590,7 +590,7 @@ class RedisCache(ConnectedCache[V]):
             cursor = b"0"
             while True:
                 command = ("SCAN", cursor, "MATCH", pattern, "COUNT", SCAN_COUNT)
-                cursor, names = (await state.router.ask(server, (command,)))[0]
+                cursor, names = (await state.router.query(server, (command,)))[0]
                 found = (self._layout.key_of(name) for name in names)
                 page = [key for key in found if key is not None and has_prefix(key, prefix)]
                 fresh = [key for key in dict.fromkeys(page) if key not in seen]

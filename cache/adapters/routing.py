@@ -96,13 +96,13 @@ class Router:
         self, bucket: int, command: Command, *, is_read: bool, deadline: float
     ) -> Reply:
         failures = 0
-        asked: Server | None = None
+        redirected_to: Server | None = None
         has_learned = self._slots is None
         while True:
             version = self._version
-            server = asked or await self._owner(bucket, deadline)
-            commands = (command,) if asked is None else (("ASKING",), command)
-            asked = None
+            server = redirected_to or await self._owner(bucket, deadline)
+            commands = (command,) if redirected_to is None else (("ASKING",), command)
+            redirected_to = None
             try:
                 reply = (await server.call(commands, deadline))[-1]
             except IndeterminateError as error:
@@ -128,7 +128,7 @@ class Router:
                 self._owners[bucket] = self.server(_target(reply, server.place))
                 await self._learn(version, deadline)
             elif kind == "ASK" and is_read:
-                asked = self.server(_target(reply, server.place))
+                redirected_to = self.server(_target(reply, server.place))
             elif kind in TRANSIENT | {"ASK"} and await self._pause(failures + 1, deadline):
                 failures += 1
                 if kind == "CLUSTERDOWN" and self._slots is not None:
@@ -219,7 +219,7 @@ class Router:
             await self._learn(self._version, self.deadline())
         return list(dict.fromkeys(owner for owner in self._owners if owner is not None))
 
-    async def ask(self, server: Server, commands: Sequence[Command]) -> list[Reply]:
+    async def query(self, server: Server, commands: Sequence[Command]) -> list[Reply]:
         """Send read-only commands to one server and return the responses.
 
         Raises:

@@ -167,7 +167,7 @@ if not value then
   redis.call('DEL', KEYS[2])
   return redis.call('GET', data)
 end
--- The server itself counts, exactly in 64 bits; Lua's numbers are not exact. Tags are put aside meanwhile.
+-- The server itself counts, exactly in 64 bits; Lua's numbers are not exact. The script sets the tags aside.
 local tags, start = tags_of(data)
 local digits = string.sub(value, start + 1)
 if not string.match(digits, '^-?%d+$') then return wrong end

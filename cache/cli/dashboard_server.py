@@ -107,7 +107,7 @@ async def metrics(observer: Observer, work: VisitedWork | None) -> str:
 
     if text := "".join(await asyncio.gather(or_nothing(observer.metrics), or_nothing(of_tasks))):
         return text
-    raise UnavailableError("neither a member nor the store of durable work answers")
+    raise UnavailableError("neither a member nor the store of durable work responds")
 
 
 async def _require_cluster_or_work(

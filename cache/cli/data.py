@@ -17,7 +17,7 @@ from cache.cli.options import (
     ttl_option,
 )
 from cache.cli.outcome import NOT_FOUND, fail, say
-from cache.cli.requests import ask
+from cache.cli.requests import call_member
 
 
 @click.command()
@@ -120,4 +120,6 @@ def _map_of(target: Target, map_name: str | None) -> str:
 
 def _call(target: Target, map_name: str | None, method: str, **arguments: object) -> Any:
     # Any: the result of the map's method.
-    return ask(target, lambda member: member.call(_map_of(target, map_name), method, **arguments))
+    return call_member(
+        target, lambda member: member.call(_map_of(target, map_name), method, **arguments)
+    )

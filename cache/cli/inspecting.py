@@ -11,7 +11,7 @@ import click
 
 from cache.cli.options import Target, json_option, target_options
 from cache.cli.outcome import NOT_FOUND, say, say_json
-from cache.cli.requests import ask, observe
+from cache.cli.requests import call_member, observe
 from cache.errors import ClosedError, IndeterminateError, UnavailableError
 
 if TYPE_CHECKING:
@@ -31,7 +31,7 @@ def stats(*, as_json: bool, target: Target) -> None:
     async def read(member: RemoteMember) -> dict[str, Any]:  # Any: numbers, text and flags
         return {**await member.inspect("status"), **await member.inspect("stats")}
 
-    readings = ask(target, read)
+    readings = call_member(target, read)
     if as_json:
         say_json(readings)
         return
@@ -76,7 +76,7 @@ async def _ready(members: Members, wait: float) -> str:
         except (UnavailableError, IndeterminateError):  # The process may not listen yet.
             if time.monotonic() >= deadline:
                 raise
-            unfinished = "no answer"
+            unfinished = "no response"
         if not unfinished or time.monotonic() >= deadline:
             return unfinished
         await asyncio.sleep(READY_INTERVAL)
@@ -105,7 +105,7 @@ def drain(wait: float, *, as_json: bool, target: Target) -> None:
     """
     if target.app is not None:
         raise click.UsageError("drain stops one member: name it with --at instead of --app")
-    receipt = ask(target, lambda member: member.drain(timeout=wait))
+    receipt = call_member(target, lambda member: member.drain(timeout=wait))
     say(json.dumps(receipt) if as_json else describe_receipt(receipt))
     if not receipt["complete"]:
         raise SystemExit(NOT_FOUND)

@@ -8,7 +8,7 @@ import click
 
 from cache.cli.options import Target, json_option, target_options
 from cache.cli.outcome import NOT_FOUND, fail, say, say_json
-from cache.cli.requests import ask
+from cache.cli.requests import call_member
 
 
 @click.command()
@@ -16,7 +16,7 @@ from cache.cli.requests import ask
 @target_options
 def pending(*, as_json: bool, target: Target) -> None:
     """List the nodes that wait for approval: name, address and host, oldest first."""
-    requests = ask(target, lambda member: member.review_joins("pending"))
+    requests = call_member(target, lambda member: member.review_joins("pending"))
     if as_json:
         say_json(requests)
         return
@@ -41,6 +41,6 @@ def reject(name: str, *, target: Target) -> None:
 
 
 def _decide(target: Target, action: Literal["approve", "reject"], name: str, outcome: str) -> None:
-    if not ask(target, lambda member: member.review_joins(action, name)):
+    if not call_member(target, lambda member: member.review_joins(action, name)):
         fail(f"{name} has no pending request; `cache pending` lists them", NOT_FOUND)
     say(f"{outcome} {name}")

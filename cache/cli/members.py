@@ -15,10 +15,10 @@ from cache.errors import ClosedError, IndeterminateError, JoinRefusedError, Unav
 # Any: MessagePack values, in this whole module.
 
 MEMBER_TIMEOUT: Final = 3.0
-"""Longest wait in seconds for one of several members, so that a frozen one does not hold up the answer."""
+"""Longest wait in seconds for one of several members, so that a frozen one does not delay the output."""
 
 NO_RESPONSE: Final = (UnavailableError, IndeterminateError, JoinRefusedError)
-"""The errors of a member that is absent, silent or of another cluster."""
+"""The errors of a member that is absent, does not respond, or belongs to another cluster."""
 
 
 class Members:
@@ -32,7 +32,7 @@ class Members:
         self.observer = Observer(self._inspect, self._seeds)
 
     async def first(self) -> RemoteMember:
-        """Return the first member that answers.
+        """Return the first member that responds.
 
         Raises:
             CacheError: the error of the last member: one of `NO_RESPONSE`, or `ClosedError` if it is starting

@@ -126,7 +126,7 @@ def events(*, as_json: bool, target: Target) -> None:
 @json_option
 @target_options
 def explain(key: str, map_name: str | None, *, as_json: bool, target: Target) -> None:
-    """Show the owner, copies, version and expiry of KEY, never its value; exit with 1 if it is absent."""
+    """Show the owner, replicas, version and expiry of KEY, never its value; exit with 1 if it is absent."""
     from cache.cluster.monitoring.meter import MAPS_MAX
 
     async def read(observer: Observer) -> tuple[list[ExplainedKey], int]:
@@ -159,7 +159,7 @@ async def _warn_of_missing_reports(observer: Observer) -> None:
     for one in picture.view["members"]:
         if one["id"] not in picture.samples:
             is_unreadable = one["id"] in picture.unreadable
-            why = "sends an invalid report" if is_unreadable else "does not answer"
+            why = "sends an invalid report" if is_unreadable else "does not respond"
             warn(f"{one['name']} at {one['address']} {why}, so its part is missing")
 
 
@@ -220,8 +220,8 @@ def _members(overview: Overview) -> Iterator[str]:
     yield from table(headings, rows, right=range(3, 9))
     yield from ("* coordinator", "")
     restart = overview["restart"]
-    response = f"Yes, {restart['next']} is next" if restart["safe"] else "No"
-    yield from _wrapped(f"May a member restart? {response}. {restart['why']}")
+    verdict = f"Yes, {restart['next']} is next" if restart["safe"] else "No"
+    yield from _wrapped(f"May a member restart? {verdict}. {restart['why']}")
     if restart["command"]:
         yield f"  {restart['command']}"
 
@@ -295,7 +295,7 @@ def _explained(found: list[ExplainedKey]) -> Iterator[str]:
             "copies": ", ".join(one["copies"]) or "no other member has one",
         }
         if one["owner"] not in (None, one["seen_by"]):
-            facts["seen by"] = f"{one['seen_by']}, because the owner does not answer"
+            facts["seen by"] = f"{one['seen_by']}, because the owner does not respond"
         if one["present"]:
             # A loaded value names no writer, and a member that is gone has no name.
             writer = f", on {one['written_by']}" if one["written_by"] else ""

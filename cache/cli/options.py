@@ -56,7 +56,7 @@ class Target:
         return found, secret
 
     def describe_failure(self, reason: str) -> str:
-        """Return the message for a cluster that does not answer."""
+        """Return the message for a cluster that does not respond."""
         if self.app is not None and not self.find()[0]:
             return (
                 f"no worker of cluster://siblings/{self.app} is running; start the application first, run"
@@ -106,7 +106,7 @@ def target_options(command: F) -> Callable[..., Any]:  # Any: as click's own dec
         show_default=True,
         metavar="SECONDS",
         type=click.FloatRange(min=0, min_open=True),
-        help="Limit for each request. A command that asks several members waits at most 3 s for each.",
+        help="Limit for each request. A command that queries several members waits at most 3 s for each.",
     )
     @tls_options
     @wraps(command)

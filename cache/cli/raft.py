@@ -8,7 +8,7 @@ import click
 
 from cache.cli.options import Target, json_option, target_options
 from cache.cli.outcome import say, say_json
-from cache.cli.requests import ask
+from cache.cli.requests import call_member
 
 
 @click.group()
@@ -25,7 +25,7 @@ def info(*, as_json: bool, target: Target) -> None:
     Only the leader knows the lag; select it with `--at`. Worker processes on one host share a log instead
     of electing a leader, and its file is shown.
     """
-    groups = ask(target, lambda member: member.inspect("consensus"))
+    groups = call_member(target, lambda member: member.inspect("consensus"))
     if as_json:
         say_json(groups)
         return

@@ -17,16 +17,16 @@ T = TypeVar("T")
 
 def observe(target: Target, read: Callable[[Members], Awaitable[T]]) -> T:
     """Return the result of `read`, which must change nothing. A timeout is reported as no connection."""
-    return run(_use(target, lambda members: _answer(target, read(members))))
+    return run(_use(target, lambda members: _or_exit(target, read(members))))
 
 
-def ask(target: Target, request: Callable[[RemoteMember], Awaitable[T]]) -> T:
-    """Return the result of `request` at the first member that answers."""
+def call_member(target: Target, request: Callable[[RemoteMember], Awaitable[T]]) -> T:
+    """Return the result of `request` at the first member that responds."""
 
-    async def ask_first(members: Members) -> T:
-        return await request(await _answer(target, members.first()))
+    async def call_first(members: Members) -> T:
+        return await request(await _or_exit(target, members.first()))
 
-    return run(_use(target, ask_first))
+    return run(_use(target, call_first))
 
 
 async def _use(target: Target, work: Callable[[Members], Awaitable[T]]) -> T:
@@ -39,7 +39,7 @@ async def _use(target: Target, work: Callable[[Members], Awaitable[T]]) -> T:
         await members.close()
 
 
-async def _answer(target: Target, request: Awaitable[T]) -> T:
+async def _or_exit(target: Target, request: Awaitable[T]) -> T:
     from cache.cli.members import NO_RESPONSE
 
     try:

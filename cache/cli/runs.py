@@ -106,7 +106,7 @@ def show(run_id: str, *, as_json: bool, app: App) -> None:
     """Show one run, with its steps as a timeline."""
     report = _report(app)
     if (status := report.run(run_id)) is None:
-        fail(f"no run has the id {run_id}; finished runs are forgotten after a while", NOT_FOUND)
+        fail(f"no run has the id {run_id}; finished runs are removed after a while", NOT_FOUND)
     steps, trace = report.steps(run_id), report.traceback(run_id)
     if as_json:
         _say_records({"run": status, "steps": steps, "traceback": trace})
@@ -167,8 +167,8 @@ def retry(run_ids: tuple[str, ...], *, task: str | None, app: App) -> None:
         fail("name either runs, or a task with --failed", USAGE)
     if task is not None:
         run_ids = tuple(one.id for one in _report(app).runs(state="failed", task=task))
-    refusal = "has not failed, or is a step, which only its workflow can retry"
-    _change(app, run_ids, lambda one: one.retry(), "retried", refusal)
+    reason = "has not failed, or is a step, which only its workflow can retry"
+    _change(app, run_ids, lambda one: one.retry(), "retried", reason)
 
 
 @runs.command()

@@ -166,7 +166,7 @@ class BlockingCalls(Decisions[Future[Any]]):
             with suppress(RuntimeError):
                 refresh = self._threads.submit(detached_context().run, _run_unless_exiting, work)
                 self._refreshes[key] = refresh
-                refresh.add_done_callback(partial(self._forget, key))
+                refresh.add_done_callback(partial(self._discard_refresh, key))
                 return refresh
         # No thread can start, for example after the main thread has ended, so the caller does the work.
         refresh = Future()
@@ -179,7 +179,7 @@ class BlockingCalls(Decisions[Future[Any]]):
         except (TimeoutError, CancelledError):  # `close` cancels reloads.
             return ABSENT
 
-    def _forget(self, key: Key | None, refresh: Future[Any]) -> None:
+    def _discard_refresh(self, key: Key | None, refresh: Future[Any]) -> None:
         with self._lock:
             if self._refreshes.get(key) is refresh:
                 del self._refreshes[key]

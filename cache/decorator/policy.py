@@ -103,8 +103,8 @@ class Policy:
         self.is_skipping = False
         """Whether calls skip the cache until it responds to a probe."""
         self._probe_at = 0.0
-        self._unanswered_count = 0
-        self._unanswered_call = 0  # The number of the last call whose read got no response.
+        self._failed_read_count = 0
+        self._last_failed_call = 0  # The number of the last call whose read got no response.
         self._has_logged_unstorable = False
         self._function_name = function_name
         self._grace, self._early = settings.grace, settings.early
@@ -199,10 +199,10 @@ class Policy:
         if isinstance(error, NO_RESPONSE):
             # The counts reveal a success in between, so a hit has nothing to reset.
             call = counts.hits + counts.stale + counts.misses
-            is_next = call == self._unanswered_call + 1
-            self._unanswered_count = self._unanswered_count + 1 if is_next else 1
-            self._unanswered_call = call
-            if self._unanswered_count >= FAILED_READS_MAX:
+            is_next = call == self._last_failed_call + 1
+            self._failed_read_count = self._failed_read_count + 1 if is_next else 1
+            self._last_failed_call = call
+            if self._failed_read_count >= FAILED_READS_MAX:
                 self._skip_cache()
 
     def _skip_cache(self) -> None:
@@ -220,16 +220,16 @@ class Policy:
         A cancelled probe also stops the skipping. Otherwise a program that runs each call in its own event
         loop would never use the cache again.
         """
-        is_silent = False
+        is_unresponsive = False
         try:
             yield
         except Exception as error:  # noqa: BLE001  # The next call reports other errors.
-            is_silent = isinstance(error, NO_RESPONSE)
+            is_unresponsive = isinstance(error, NO_RESPONSE)
             with lock:
                 self.cache_failed(error)
                 self._skip_cache()
         finally:
-            self.is_skipping = is_silent
+            self.is_skipping = is_unresponsive
 
     def reload_failed(self, key: Key, error: Exception) -> None:
         """Pause reloads of `key` for `RETRY_PAUSE` seconds."""

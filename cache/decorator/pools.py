@@ -104,12 +104,12 @@ class LoadPool(Executor):
         return sum(not load.is_waiting for load in self._running)
 
     def _start_awaited(self) -> None:
-        room = min(self._size - self._working_count(), self._ceiling - len(self._running))
-        if self._queued and room > 0:
+        free_count = min(self._size - self._working_count(), self._ceiling - len(self._running))
+        if self._queued and free_count > 0:
             pools = filter(None, (reference() for reference in busy_pools(LoadPool).valuerefs()))
             awaited = reachable(load for pool in pools for load in pool._running.copy())
             with suppress(RuntimeError):  # No thread can start now. `_watch` tries again.
-                for load in [load for load in awaited if load in self._queued][:room]:
+                for load in [load for load in awaited if load in self._queued][:free_count]:
                     self._start(load)
 
     def _watch(self) -> None:

@@ -50,16 +50,16 @@ async def read_everything(
     summary.add(step, f"keys lost, read through each of {names}", len(summary.lost))
 
 
-async def count_copies(
+async def count_replicas(
     cluster: DemoCluster,
     records: Mapping[str, Record],
     summary: Summary,
     view: View,
     *,
     step: str,
-    copies: int,
+    replicas: int,
 ) -> None:
-    """Check that each key is stored on exactly `copies` distinct nodes."""
+    """Check that each key is stored on exactly `replicas` distinct nodes."""
     holders = dict.fromkeys((encode_key(key) for key in records), 0)
     unknown = 0
     for node in cluster.nodes:
@@ -70,12 +70,12 @@ async def count_copies(
                     holders[key] += 1
                 else:
                     unknown += 1
-    exact = sum(count == copies for count in holders.values())
-    view.say(f"{exact:,} of {len(records):,} keys are on exactly {copies} nodes")
-    summary.add(step, f"keys on exactly {copies} nodes", exact)
+    exact = sum(count == replicas for count in holders.values())
+    view.say(f"{exact:,} of {len(records):,} keys are on exactly {replicas} nodes")
+    summary.add(step, f"keys on exactly {replicas} nodes", exact)
     summary.require(
         exact == len(records) and unknown == 0,
-        f"{step}: {len(records) - exact:,} keys are not on exactly {copies} nodes "
+        f"{step}: {len(records) - exact:,} keys are not on exactly {replicas} nodes "
         f"({unknown} unknown keys)",
     )
 

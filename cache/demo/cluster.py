@@ -92,7 +92,7 @@ class DemoCluster:
         self.nodes.append(node)
         return node
 
-    async def forget(self, node: DemoNode, state: str) -> None:
+    async def remove(self, node: DemoNode, state: str) -> None:
         """Remove a stopped node, and show it as `state` in the view."""
         self.nodes.remove(node)
         self._gone.append(NodeRow(node.name, node.process.address, node.process.pid, state))
@@ -139,7 +139,7 @@ class DemoCluster:
 
 
 def is_settled(reports: Sequence[NodeReport], ids: Sequence[str]) -> bool:
-    """Return whether all nodes see exactly the members `ids`, and nothing is left to copy or migrate."""
+    """Return whether all nodes see exactly the members `ids`, and nothing is left to replicate or migrate."""
     return (
         len({report.status["table_id"]: None for report in reports}) == 1
         and all(report.member_ids() == sorted(ids) for report in reports)

@@ -118,7 +118,7 @@ class ProcessGroup:
                 stdout=asyncio.subprocess.PIPE,
                 stderr=stderr,
                 env=self._environment,
-                start_new_session=True,  # Ctrl-C is for the demo alone, which then stops its nodes.
+                start_new_session=True,  # Ctrl-C is only for the demo, which then stops its nodes.
             )
         node = NodeProcess(process, name, log)
         self._started.append(node)

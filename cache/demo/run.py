@@ -15,7 +15,7 @@ from cache.demo import steps
 from cache.demo.cluster import DemoCluster, DemoError
 from cache.demo.processes import ProcessError, ProcessGroup
 from cache.demo.source import TooFewLinesError, count_files, load_records
-from cache.demo.steps import COPIES, Demo
+from cache.demo.steps import REPLICAS, Demo
 from cache.demo.summary import Summary
 from cache.demo.view import View, make_view
 from cache.errors import CacheError
@@ -50,7 +50,7 @@ async def _run_steps(summary: Summary, view: View, folder: Path) -> None:
     # A random name and secret keep other clusters on this machine from interfering.
     cluster_name = f"demo-{secrets.token_hex(4)}"
     secret = secrets.token_hex(16)
-    options = ["--preset", "local", "--replicas", str(COPIES), "--log-level", "warning"]
+    options = ["--preset", "local", "--replicas", str(REPLICAS), "--log-level", "warning"]
     processes = ProcessGroup(
         folder, secret=secret, options=[*options, "--cluster-name", cluster_name]
     )

@@ -7,13 +7,13 @@ from dataclasses import dataclass
 from typing import Final
 
 from cache.cluster.scope import Scope
-from cache.demo.checks import MAP, Reader, batches, count_copies, read_everything
+from cache.demo.checks import MAP, Reader, batches, count_replicas, read_everything
 from cache.demo.cluster import DemoCluster, NodeReport, is_settled
 from cache.demo.source import Record
 from cache.demo.summary import Summary
 from cache.demo.view import View
 
-COPIES: Final = 2
+REPLICAS: Final = 2
 SIGKILL_EXIT: Final = -9
 FAIR_SHARE_MIN: Final = 0.8
 """Fraction of an equal share of partitions that every member must own for the cluster to be balanced."""
@@ -40,8 +40,8 @@ class Demo:
         """Read every key through every node, and count the replicas."""
         self.view.print_nodes()
         await read_everything(self.cluster, self.records, self.summary, self.view, step)
-        await count_copies(
-            self.cluster, self.records, self.summary, self.view, step=step, copies=COPIES
+        await count_replicas(
+            self.cluster, self.records, self.summary, self.view, step=step, replicas=REPLICAS
         )
 
 
@@ -74,7 +74,7 @@ async def write(demo: Demo) -> None:
             advance(len(batch))
     seconds = demo.now() - started_at
     demo.view.say(
-        f"written and acknowledged by {COPIES} replicas: {len(keys) / seconds:,.0f} keys/s"
+        f"written and acknowledged by {REPLICAS} replicas: {len(keys) / seconds:,.0f} keys/s"
     )
     demo.summary.add("write", "keys written", len(keys))
     demo.summary.add("write", "written and acknowledged by both replicas in", seconds, "s")
@@ -99,7 +99,7 @@ async def crash(demo: Demo) -> None:
         demo.summary.require(
             code == SIGKILL_EXIT, f"{victim.name} ended with {code}, not by SIGKILL"
         )
-        await demo.cluster.forget(victim, "killed")
+        await demo.cluster.remove(victim, "killed")
         times = CrashTimes(victim.id, demo.ids())
         await demo.cluster.until("the replicas are restored", times.take)
     finally:
@@ -142,7 +142,9 @@ def _note_crash(demo: Demo, times: CrashTimes, killed_at: float, owned: int) -> 
         add("crash", f"detected by {name} after", at - killed_at, "s")
     demo.view.say(f"every partition has a live owner after {times.promoted - killed_at:.2f} s")
     add("crash", "every partition has a live owner after", times.promoted - killed_at, "s")
-    demo.view.say(f"{COPIES} replicas of everything again after {times.restored - killed_at:.2f} s")
+    demo.view.say(
+        f"{REPLICAS} replicas of everything again after {times.restored - killed_at:.2f} s"
+    )
     add("crash", "all replicas restored after", times.restored - killed_at, "s")
 
 
@@ -162,9 +164,9 @@ async def join(demo: Demo) -> None:
     """Start a fourth process, and wait until it owns its share of the partitions."""
     demo.view.step("4. A fourth process joins")
     started_at = demo.now()
-    newcomer = await demo.cluster.start_node("node-4")
+    joiner = await demo.cluster.start_node("node-4")
     served_at = demo.now()
-    demo.view.say(f"{newcomer.name} serves after {served_at - started_at:.2f} s")
+    demo.view.say(f"{joiner.name} serves after {served_at - started_at:.2f} s")
     ids = demo.ids()
 
     def in_balance(reports: Sequence[NodeReport]) -> bool:
@@ -174,7 +176,7 @@ async def join(demo: Demo) -> None:
 
     balanced_at = await demo.cluster.until("the new member has its share", in_balance)
     reports = await demo.cluster.look()
-    owned, partitions = reports[0].owned_by(newcomer.id), len(reports[0].rows)
+    owned, partitions = reports[0].owned_by(joiner.id), len(reports[0].rows)
     demo.view.say(
         f"in balance after {balanced_at - started_at:.2f} s: it owns {owned} of {partitions} "
         f"partitions ({100 * owned / partitions:.1f} %)"
@@ -197,7 +199,7 @@ async def drain(demo: Demo) -> None:
         f"drain result: complete={receipt['complete']}, {receipt['partitions']} partitions and "
         f"{receipt['keys']:,} keys migrated in {receipt['seconds']:.2f} s"
     )
-    await demo.cluster.forget(leaver, "drained")
+    await demo.cluster.remove(leaver, "drained")
     ids = demo.ids()
     known_at = await demo.cluster.until(
         "the others know that it has left",

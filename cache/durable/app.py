@@ -178,7 +178,7 @@ class App:
     def cron(self, when: str, *, tz: str = "UTC", **options: Unpack[TaskOptions]) -> TaskDecorator:
         """Declare a task that one worker submits at each tick of a schedule. It receives a `Tick`.
 
-        A tick waits until the run of the previous one has ended. Ticks that were missed meanwhile, or while
+        A tick waits until the run of the previous one has ended. Ticks missed during that run, or while
         no worker ran, become one.
 
         Consistency: each tick has one run, or is counted in the next one's `missed`. See also `Task`.
@@ -361,7 +361,7 @@ class App:
             if isinstance(self._location, OnCluster) and self._location.link is not None:
                 self._location.link.board = self._board(self.report)
         except BaseException:
-            self._forget_member()
+            self._discard_member()
             raise
 
     async def close(self) -> None:
@@ -371,19 +371,19 @@ class App:
                 await member.close()
             finally:
                 if self._caller.member is member:
-                    self._forget_member()
+                    self._discard_member()
 
     def _hurry(self) -> None:
         if (member := self._caller.member) is not None:
             member.hurry()
 
-    def _forget_member(self) -> None:
+    def _discard_member(self) -> None:
         self._is_open, self._caller.member = False, None
 
     def _forked(self) -> None:
         self._inherited = self._caller.member or self._inherited
         CURRENT.set(None)  # A process pool serves other runs than the one that forked it.
-        self._forget_member()
+        self._discard_member()
 
     def _running_loop(self) -> asyncio.AbstractEventLoop | None:
         member = self._caller.member
@@ -411,9 +411,9 @@ class App:
 
     @asynccontextmanager
     async def _reading(self) -> AsyncIterator[Callable[[], Awaitable[Report]]]:
-        """Yield a function that reads a report and asks whether a worker lives.
+        """Yield a function that reads a report and checks whether a worker is alive.
 
-        Its store stays open, even if the app starts or closes meanwhile.
+        The store stays open during the block, even if the app starts or closes.
         """
         async with self._own_store() as (store, clock):
 

@@ -96,8 +96,8 @@ class Board:
         finally:
             self._pages.outdate()
         if not is_done:
-            refusal = "not failed, or is a step, which only its workflow can retry"
-            raise ConfigError(f"{run.id} has {refusal if action == 'retry' else 'already ended'}")
+            reason = "not failed, or is a step, which only its workflow can retry"
+            raise ConfigError(f"{run.id} has {reason if action == 'retry' else 'already ended'}")
         return f"{run.id} {said}."
 
     async def _retry_causes(self, causes: object, until: object) -> str:
@@ -134,7 +134,7 @@ class Board:
 
 
 class _Pages:
-    """The answers for one report. A thread builds them, because that visits every run."""
+    """The responses for one report. A thread builds them, because that visits every run."""
 
     def __init__(self, report: Report, tasks: Mapping[str, TaskSpec]) -> None:
         self._report, self._tasks, self._now = report, tasks, report.now

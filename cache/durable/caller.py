@@ -73,7 +73,7 @@ class Caller:
         branch = _current_branch(name)
         if branch is None:
             operation = self.new_id()
-            response = await self.running().ask(make(operation, False))
+            response = await self.running().call_owner(make(operation, False))
             return decode(response.check().value), operation
 
         async def work(_: Step) -> bytes | Failure:
@@ -83,7 +83,7 @@ class Caller:
         return await branch.step(kind, name, digest, work, decode), branch.operation()
 
     async def _insist(self, branch: Branch, request: Request) -> ShardResponse:
-        """Repeat the request of a step until it has an answer. An outage is not an outcome to record."""
+        """Repeat the request of a step until it has a response. An outage is not an outcome to record."""
         execution = branch.execution
         if isinstance(request, Submit | Send | CallEntity):
             request = replace(request, is_step=True)
@@ -94,7 +94,7 @@ class Caller:
         async def park(seconds: float) -> None:
             await execution.pause(Why.RETRY, execution.workplace.clock.wall() + seconds)
 
-        return await FOREGROUND.run(lambda: self.running().ask(request), sleep=park)
+        return await FOREGROUND.run(lambda: self.running().call_owner(request), sleep=park)
 
     async def delegate(
         self, branch: Branch, make: MakeSubmit, call: Callable[[Elsewhere], Awaitable[T]]
@@ -118,7 +118,7 @@ class Caller:
                 # A retry discards the record. The owner of a cancelled run repeats the request itself.
                 with suppress(CacheError):
                     await FOREGROUND.run(
-                        lambda: self.running().ask(cancel),
+                        lambda: self.running().call_owner(cancel),
                         may_repeat=lambda: execution.mode is mode,
                     )
             raise
@@ -152,7 +152,7 @@ class Caller:
             raise UsageError(
                 f"the status of a run differs in each replay of {branch.call_id}; await its result instead"
             )
-        record = (await self.running().ask(Watch(run_id, 0.0))).check().run
+        record = (await self.running().call_owner(Watch(run_id, 0.0))).check().run
         assert record is not None
         return record
 

@@ -76,7 +76,7 @@ class ClaimingStore(ABC):
 
     @abstractmethod
     async def _observe(self, offer: Offer) -> View:
-        """Publish that this member lives, and return a view that includes its earlier claims."""
+        """Publish that this member is alive, and return a view that includes its earlier claims."""
 
     @abstractmethod
     async def has_members(self) -> bool:

@@ -91,7 +91,7 @@ class AppConfig:
     """Size of all steps of one run. Its unread signals may take as much again."""
 
     raft_bytes_max: int = 128 * MIB
-    """Size of all records in a Raft group above which new work is refused. Voters keep them in memory."""
+    """Size of all records in a Raft group above which new work is rejected. Voters keep them in memory."""
 
     keep_finished: float = 90.0
     """Time for which a finished run without a key is remembered. It outlasts every retry of `submit`."""

@@ -34,7 +34,7 @@ class Entity:
 
     Consistency: linearizable. The library's own retries take effect once.
     An ack means: the new state is as durable as a submitted call of a `Task`.
-    Under pause: a paused worker stores nothing and answers nothing after another one has taken over.
+    Under pause: a paused worker stores nothing and serves no call after another one has taken over.
     Tested by: `tests/unit/durable/test_entities.py`, `tests/integration/durable`.
     """
 

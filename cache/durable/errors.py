@@ -29,7 +29,7 @@ class RunCancelledError(CacheError):
 
 
 class UnknownRunError(CacheError, LookupError):
-    """No run has this id. It was never submitted, or it ended and has been forgotten."""
+    """No run has this id. It was never submitted, or it ended and has been removed."""
 
 
 class KeyConflictError(CacheError):

@@ -14,7 +14,7 @@ from cache.durable.owner.gates import Gate, Slot
 
 
 class Holds:
-    """Lets `limit` requests wait at each address. Further ones wait here, and then ask without waiting."""
+    """Lets `limit` requests wait at each address. Further ones wait here, and then poll."""
 
     def __init__(self, limit: int, rng: Random) -> None:
         self._limit = limit
@@ -23,7 +23,7 @@ class Holds:
 
     @asynccontextmanager
     async def enter(self, address: Address | None, wait: float) -> AsyncIterator[bool]:
-        """Wait for room for up to `wait` seconds; yield whether the request may wait at `address`."""
+        """Wait up to `wait` seconds for a slot; yield whether the request may wait at `address`."""
         granted = asyncio.Event()
         slot = Slot([self._gates.setdefault(address, Gate(self._limit))], granted.set)
         slot.request()

@@ -117,7 +117,7 @@ class OnCluster:
         source, close = self.source, None
         if is_worker:
             settings = source if isinstance(source, ClusterConfig) else source.config
-            _refuse_stranded_work(settings, self.name)
+            _reject_stranded_work(settings, self.name)
         if isinstance(source, ClusterCache) and source.loop is None and not is_worker:
             source = source.config  # The workers of this host may have its port and its folder.
         if isinstance(source, ClusterConfig):
@@ -151,7 +151,7 @@ def _own_settings(config: ClusterConfig, *, is_worker: bool) -> ClusterConfig:
     )
 
 
-def _refuse_stranded_work(config: ClusterConfig, name: str) -> None:
+def _reject_stranded_work(config: ClusterConfig, name: str) -> None:
     """Raise `ConfigError` if this host has stored work from before it had peers."""
     if isinstance(config.discovery, Siblings) and (folder := _host_folder(config, name)).is_dir():
         raise ConfigError(

@@ -63,7 +63,7 @@ logger = logging.getLogger(__name__)
 LAST_WRITE_TIMEOUT: Final = 2.0
 """Seconds for which a leaving member waits for its last write."""
 
-ALONE: Final = Address("local:0")
+LOCAL_ADDRESS: Final = Address("local:0")
 """The address of a member that has no network."""
 
 
@@ -99,15 +99,15 @@ class Member:
         )
         self._computations = Computations(self._workplace, store)
         # Waits for results and for slots have separate shares of a connection. A quarter stays free.
-        room = sys.maxsize if self._network is None else self._network.in_flight_max
-        self._watches = Holds(max(1, room // 2), self.rng)
-        holds = Holds(max(1, room // 4), self.rng)
+        in_flight_max = sys.maxsize if self._network is None else self._network.in_flight_max
+        self._watches = Holds(max(1, in_flight_max // 2), self.rng)
+        holds = Holds(max(1, in_flight_max // 4), self.rng)
         self._dispatcher = Dispatcher(self._workplace, self._call_worker, holds)
         profile = Profile(
             config.worker_name or socket.gethostname(), tuple(config.tags), dict(config.resources)
         )
         self._offer = Offer(
-            ALONE, Rank.WORKER if is_worker else Rank.CALLER, config.weight, profile
+            LOCAL_ADDRESS, Rank.WORKER if is_worker else Rank.CALLER, config.weight, profile
         )
         self._owners: dict[int, Owner] = {}
         self._fenced: dict[int, int] = {}
@@ -286,7 +286,9 @@ class Member:
             except UnreadableRecordError as error:
                 unreadable[number] = error
                 continue
-            owner = Owner(number, tokens[number], self._workplace, self._dispatcher, self.ask)
+            owner = Owner(
+                number, tokens[number], self._workplace, self._dispatcher, self.call_owner
+            )
             self._owners[number] = owner  # Its first runs may start while it restores the others.
             await owner.restore(records)
             if stored:
@@ -310,7 +312,7 @@ class Member:
 
     # -- calls -----------------------------------------------------------------------------------
 
-    async def ask(self, request: Request) -> ShardResponse:
+    async def call_owner(self, request: Request) -> ShardResponse:
         """Send a request to the owner of its shard, and repeat it until `operation_timeout` has passed.
 
         Raises:
@@ -326,7 +328,7 @@ class Member:
             has_own_timeout = isinstance(request, CallEntity) and request.is_step
             own = self.loop.time() + self.config.operation_timeout if has_own_timeout else deadline
             try:
-                return await self._ask_once(number, request, own)
+                return await self._call_owner_once(number, request, own)
             except ClosedError as error:  # Either member may have stopped during the call.
                 raise IndeterminateError(str(error)) from error
 
@@ -355,17 +357,19 @@ class Member:
         """Wait for the end of a run, and return its record. The wait may end early, so the caller repeats it.
 
         A request waits at another member only while few others do, because they would fill the connection.
-        Otherwise this call waits here, and then polls. It raises the errors of `ask`.
+        Otherwise this call waits here, and then polls. It raises the errors of `call_owner`.
         """
         number, wait = shard_of(run_id), self.config.operation_timeout / 2
         if (owner := self._owners.get(number)) is not None:
             await owner.runs.wait_for_end(run_id)
         if self._network is None or number in self._owners:
-            return await self.ask(Watch(run_id, wait))
+            return await self.call_owner(Watch(run_id, wait))
         async with self._watches.enter(self.store.owner(number), wait) as may_wait:
-            return await self.ask(Watch(run_id, wait if may_wait else 0.0))
+            return await self.call_owner(Watch(run_id, wait if may_wait else 0.0))
 
-    async def _ask_once(self, number: int, request: Request, deadline: float) -> ShardResponse:
+    async def _call_owner_once(
+        self, number: int, request: Request, deadline: float
+    ) -> ShardResponse:
         address = self.store.owner(number)
         if self._network is None or address in (None, self._offer.address):
             return await self._serve(number, request, deadline)

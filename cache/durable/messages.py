@@ -23,7 +23,7 @@ class _Request(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Fence(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Lets an owner refuse the step of a worker that has lost its run. `replies.py` explains the race."""
+    """Lets an owner reject the step of a worker that has lost its run. `replies.py` explains the race."""
 
     step: str
     """The id of the step, which is the same in every worker."""
@@ -108,7 +108,7 @@ class ShardResponse(msgspec.Struct, frozen=True, array_like=True):
     run: RunRecord | None = None
 
     def check(self) -> ShardResponse:
-        """Return this answer, or raise its failure."""
+        """Return this response, or raise its failure."""
         if self.failure is not None:
             raise self.failure.rebuild()
         return self
@@ -120,7 +120,7 @@ class _ToWorker(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Reserve(_ToWorker, frozen=True, tag=7):
-    """Queue for a slot, at the latest `priority`. Another process at the address of `worker` refuses it."""
+    """Queue for a slot, at the latest `priority`. Another process at the address of `worker` rejects it."""
 
     owner: str
     worker: str
@@ -134,7 +134,7 @@ class Reserve(_ToWorker, frozen=True, tag=7):
     lease: float = 0.0
     """The owner's `reservation_lease`, which a deploy may have changed. With 0, the worker uses its own."""
     version: int = 1
-    """The version of the run. A worker whose task has an earlier one refuses it."""
+    """The version of the run. A worker whose task has an earlier one rejects it."""
 
 
 class Compute(_ToWorker, frozen=True, tag=8):
@@ -169,7 +169,7 @@ class Stage(IntEnum):
 
 
 class Progress(msgspec.Struct, frozen=True, array_like=True):
-    """The answer of a worker."""
+    """The response of a worker."""
 
     stage: Stage
     value: bytes = b""

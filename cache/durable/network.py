@@ -48,7 +48,7 @@ class Network:
         return self._calls.rpc.call(to, CallShard(self._name, request), timeout=timeout)
 
     async def close(self) -> None:
-        """Refuse further requests. Idempotent."""
+        """Reject further requests. Idempotent."""
         if self._handler is not None:
             self._calls.withdraw(self._name, self._handler)
 

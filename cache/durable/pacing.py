@@ -16,7 +16,7 @@ ITEMS_PER_TURN: Final = 500
 """Records or runs in one turn of the event loop. That many runs take approximately 20 ms."""
 
 REPLAYED_STEPS_PER_TURN: Final = 100
-"""Recorded steps of the replays that begin in one turn. A longer replay has its turn alone."""
+"""Recorded steps of the replays that begin in one loop iteration. A longer replay gets its own."""
 
 
 class LoopTurns:

@@ -143,14 +143,14 @@ class RaftStore(ClaimingStore):
         await self._access.apply(ClaimShards(self._name, flat), CommandResult)
 
     async def _release(self) -> None:
-        context, farewell = self._access.context, EvictOwner(self._name, self._member)
+        context, leave = self._access.context, EvictOwner(self._name, self._member)
         try:
             if self._has_joined:
                 self._has_joined = False
-                context.settle(farewell)
+                context.settle(leave)
                 with suppress(CacheError):
                     deadline = self._clock.monotonic() + EVICTION_TIMEOUT
-                    await self._access.apply(farewell, CommandResult, deadline=deadline)
+                    await self._access.apply(leave, CommandResult, deadline=deadline)
         finally:
             context.group.release_session(self)
             if self._on_closed is not None:

@@ -31,10 +31,10 @@ BODY_BYTES_MAX: Final = 1024 * 1024
 """Size of the largest HTTP response."""
 
 RETRIED_STATUSES: Final = frozenset({408, 409, 425, 429})
-"""The 4xx statuses that are retried. An API answers 409 while it still works on the same idempotency key."""
+"""The 4xx statuses that are retried. An API returns 409 while it still works on the same idempotency key."""
 
 RETRY_AFTER_MAX: Final = 3600.0
-"""Seconds of the longest pause that a server can ask for."""
+"""Seconds of the longest pause that a server can request."""
 
 _WATCHED: Final = (
     'exec 3<&0 </dev/null; (trap "" TERM; (read _ <&3; kill -KILL 0) >/dev/null 2>&1 & );'
@@ -170,7 +170,7 @@ class HttpResponse:
 
 
 class HttpError(RetryLaterError):
-    """The server has answered `http` with a status of 400 or above."""
+    """The server has responded to `http` with a status of 400 or above."""
 
     def __init__(self, status: int, body: bytes, retry_after: float = 0.0) -> None:
         super().__init__(f"status {status}: {body[:200].decode(errors='replace')}")
@@ -233,7 +233,7 @@ async def http(
 
 
 def _retry_after(headers: Mapping[str, str]) -> float:
-    """Return the seconds that `Retry-After` asks for; 0 if it is missing or malformed (RFC 9110 §10.2.3)."""
+    """Return the seconds that `Retry-After` specifies; 0 if it is missing or malformed (RFC 9110 §10.2.3)."""
     from email.utils import mktime_tz, parsedate_tz  # noqa: PLC0415  # heavy
 
     text, pause = headers.get("Retry-After", "").strip(), 0.0

@@ -57,7 +57,7 @@ def call_id() -> str:
 def token() -> int:
     """Return the fencing token of the current run, turn or singleton. A later owner has a higher one.
 
-    Store it beside the data in your database, and refuse writes with a lower token. It fits into 63 bits.
+    Store it beside the data in your database, and reject writes with a lower token. It fits into 63 bits.
     """
     return _frame("token").token
 

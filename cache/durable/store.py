@@ -65,7 +65,7 @@ class Keeper(Protocol):
         ...
 
     async def join(self, offer: Offer) -> None:
-        """Offer to own a share of the shards. A member that is no worker gets some only while none lives."""
+        """Offer to own a share of the shards. A non-worker gets some only while no worker is alive."""
         ...
 
     def owned(self) -> Mapping[int, int]:
@@ -84,7 +84,7 @@ class Keeper(Protocol):
         ...
 
     async def has_members(self) -> bool:
-        """Return whether any member lives, for reports. It needs no `join`, and may raise a `CacheError`."""
+        """Return whether any member is alive, for reports. It needs no `join`, and may raise `CacheError`."""
         ...
 
     def unwanted(self) -> Collection[int]:
@@ -104,7 +104,7 @@ class Keeper(Protocol):
         ...
 
     def leave(self) -> None:
-        """Announce that this member leaves, so that its shards become `unwanted` if another one lives."""
+        """Announce that this member leaves, so that its shards become `unwanted` if another one is alive."""
         ...
 
     async def close(self) -> None:
@@ -119,7 +119,7 @@ class Records(Protocol):
         """Raise `OverloadedError` if no new work should be added. Writes go on, so that work can end.
 
         Args:
-            is_step: whether a stored run asks. Steps have a higher limit, because their run frees its
+            is_step: whether a stored run submits. Steps have a higher limit, because their run frees its
                 space only when it ends.
         """
         ...
@@ -155,7 +155,7 @@ class Store(Keeper, Records, Protocol):
 
 
 class MemoryStore:
-    """A `Store` for one member, which owns all shards. It forgets everything when the process ends."""
+    """A `Store` for one member, which owns all shards. It loses everything when the process ends."""
 
     problem = None
     is_cut_off = False

@@ -143,7 +143,7 @@ class SyncRun(Generic[R]):
 
         async def wait() -> R:
             if limit == 0 and (await self._run.status()).state.has_ended:
-                return await self._run.result()  # `wait_for` would not even ask the owner.
+                return await self._run.result()  # `wait_for` would not even call the owner.
             try:
                 return await asyncio.wait_for(self._run.result(), limit)
             except TimeoutError as error:

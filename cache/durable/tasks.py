@@ -48,7 +48,7 @@ def check_name(what: str, name: object, *, length_max: int = NAME_LENGTH_MAX) ->
 class Run(Generic[R]):
     """A handle of a recorded call. Any process of the application can get one with `app.run(id)`.
 
-    Each method raises `UnknownRunError` if the run has been forgotten, see `AppConfig.keep_finished`. Inside
+    Each method raises `UnknownRunError` if the run has been removed, see `AppConfig.keep_finished`. Inside
     another run, `status` raises `UsageError`, and each other method is a step.
     """
 
@@ -80,7 +80,7 @@ class Run(Generic[R]):
     async def send(self, name: str, value: object = None) -> bool:
         """Store a signal for `signal(name)`; return False if the run is done or cancelled.
 
-        The run receives each signal once, in the order of sending, even if it asks for it later.
+        The run receives each signal once, in the order of sending, even if it waits for it later.
         `value` is plain data, an instance of a dataclass, model or enum, or a list of one such class.
         """
         check_name("name", name)

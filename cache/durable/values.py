@@ -308,7 +308,7 @@ class Failure(msgspec.Struct, frozen=True, array_like=True, gc=False):
         error = self._instance(own) if is_complete else None
         if error is None:
             error = self._stand_in(known)
-        if self.trace:  # A frozen class refuses an assignment.
+        if self.trace:  # A frozen class rejects an assignment.
             vars(error)["__notes__"] = [f"It was raised here:\n{self.trace.rstrip()}"]
         if self.cause is not None:
             object.__setattr__(error, "__cause__", self.cause.rebuild())

@@ -57,7 +57,7 @@ def lifetime(status: int, response: Headers) -> int:
 
 
 def is_bypassing(request: Headers) -> bool:
-    """Return whether only the application can answer a request. A body is not part of the key."""
+    """Return whether only the application can serve a request. A body is not part of the key."""
     names = ("range", "if-match", "if-unmodified-since", "transfer-encoding")
     has_body = field(request, "content-length") not in ("", "0")
     return has_body or "no-store" in directives(request) or any(field(request, n) for n in names)

@@ -180,8 +180,8 @@ class S3Fifo:
         while True:
             main = len(self._main) - self._gone_main
             small = len(self.entries) - main
-            room = max(1, int(len(self.entries) * self._share))
-            from_main = main > 0 and small <= room
+            small_max = max(1, int(len(self.entries) * self._share))
+            from_main = main > 0 and small <= small_max
             key = (self._main if from_main else self._small).popleft()
             if key in self._gone:
                 self._gone_main -= self._gone.pop(key)
@@ -189,7 +189,7 @@ class S3Fifo:
             entry = self.entries[key]
             uses = entry[3]
             if not from_main:
-                self._adapt(small, room, promoted=uses > 0)
+                self._adapt(small, small_max, promoted=uses > 0)
                 if uses == 0:
                     self._ghosts.add(key, limit=len(self.entries))
             if uses == 0:
@@ -197,9 +197,9 @@ class S3Fifo:
             self._mark(key, entry, uses - 1 if from_main else 0, in_main=True)
             self._main.append(key)
 
-    def _adapt(self, small: int, room: int, *, promoted: bool) -> None:
+    def _adapt(self, small: int, small_max: int, *, promoted: bool) -> None:
         """Adjust the small queue's share after its head was promoted or evicted."""
-        if small > 1.1 * room + 1:
+        if small > 1.1 * small_max + 1:
             return  # The queue is far too long (after the first fill), so its keys had extra time.
         held = len(self.entries)
         step = SHARE_GROWTH / max(held, 1_000)
@@ -361,9 +361,9 @@ class TinyLfu:
     def removed(self, key: Key) -> None:
         """Stop tracking the key, but keep its count."""
         self._settle()
-        self._forget(key)
+        self._untrack(key)
 
-    def _forget(self, key: Key) -> None:
+    def _untrack(self, key: Key) -> None:
         for part in (self._window, self._probation, self._protected):
             if key in part:
                 del part[key]
@@ -377,7 +377,7 @@ class TinyLfu:
         if candidate is not None and candidate in self._probation:
             if self._frequency(candidate) <= self._frequency(victim):
                 victim = candidate
-        self._forget(victim)
+        self._untrack(victim)
         return victim
 
     def _oldest(self, candidate: Key | None) -> Key:

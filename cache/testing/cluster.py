@@ -146,7 +146,7 @@ class TestCluster:
         """Let a member leave gracefully, and return its drain result."""
         receipt = await self._members[index].drain()
         del self._members[index]
-        await self._world.forget(index)
+        await self._world.clean_up(index)
         return receipt
 
     async def kill(self, index: int, *, power_loss: bool = False) -> None:
@@ -345,7 +345,7 @@ class TestCluster:
         expected = sorted(member.id for member in self.members)
         tables = []
         for member in self.members:
-            status = await _ask(member, "status")
+            status = await _try_inspect(member, "status")
             if status is None or status["members"] != count or not status["ready"]:
                 return False
             if any(status[work] for work in UNFINISHED):
@@ -362,7 +362,7 @@ class TestCluster:
             return False
         with suppress(TimeoutError):
             async with time_limit(RESPONSE_TIMEOUT):
-                return await _ask(member, "status") is not None
+                return await _try_inspect(member, "status") is not None
         return False
 
     # -- Raft groups -------------------------------------------------------------------------
@@ -446,14 +446,14 @@ class TestCluster:
     async def _describe(self) -> list[str]:
         lines = []
         for member in self.members:
-            status = await _ask(member, "status")
-            seen = await _ask(member, "members") or []
+            status = await _try_inspect(member, "status")
+            seen = await _try_inspect(member, "members") or []
             names = [f"{m['name']}:{m['state']}{'(leaving)' * m['leaving']}" for m in seen]
             lines.append(f"{member!r} sees {names}; {status}")
         return lines
 
 
-async def _ask(member: MemberHandle, what: str) -> Any:  # Any: MessagePack values
+async def _try_inspect(member: MemberHandle, what: str) -> Any:  # Any: MessagePack values
     try:
         return await member.inspect(what)
     except CacheError:

@@ -54,7 +54,7 @@ class GroupView:
 
     async def infos(self) -> Infos:
         """Query each member about the group."""
-        return {member.index: await _ask(member, self._group) for member in self._members}
+        return {member.index: await _try_info(member, self._group) for member in self._members}
 
     async def leader(self) -> int | None:
         """Return the index of the member that claims leadership in the highest term, or None."""
@@ -123,7 +123,7 @@ class GroupView:
         return found
 
     async def _states(self) -> dict[int, tuple[int, int]] | None:
-        """Return index and digest of each replica; None if a member does not answer."""
+        """Return index and digest of each replica; None if a member does not respond."""
         states: dict[int, tuple[int, int]] = {}
         for member in self._members:
             try:
@@ -157,7 +157,7 @@ def is_quorum(alive: int, size: int) -> bool:
     return 2 * alive > size
 
 
-async def _ask(member: MemberHandle, group: str) -> GroupInfo | None:
+async def _try_info(member: MemberHandle, group: str) -> GroupInfo | None:
     try:
         return await member.raft(group)
     except CacheError:
@@ -185,10 +185,10 @@ def _agreed(infos: Infos) -> list[int]:
     replicas = [info for info in infos.values() if info is not None and info.role is not None]
     named = {(info.leader, info.term) for info in replicas}
     leads = infos[leader]
-    alone = sum(info.role == LEADER for info in replicas) == 1
+    is_sole_leader = sum(info.role == LEADER for info in replicas) == 1
     if not all(info.applied for info in replicas):
         return []  # A new follower knows its leader before it knows the group's first entry.
-    return [leader] if leads and alone and named == {(leads.replica, leads.term)} else []
+    return [leader] if leads and is_sole_leader and named == {(leads.replica, leads.term)} else []
 
 
 def _settled(infos: Infos, count: int) -> list[str]:
@@ -205,7 +205,7 @@ def _settled(infos: Infos, count: int) -> list[str]:
 
 def _line(index: int, info: GroupInfo | None) -> str:
     if info is None:
-        return f"member {index} does not answer"
+        return f"member {index} does not respond"
     if not info.uuid:
         return f"member {index} knows no group: {info.waits_for}"
     return (

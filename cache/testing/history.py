@@ -62,9 +62,9 @@ class Operation:
 
     def __str__(self) -> str:
         argument = "" if self.argument is None else repr(self.argument)
-        response = {Outcome.OK: f" -> {self.result!r}", Outcome.FAIL: " failed"}
+        endings = {Outcome.OK: f" -> {self.result!r}", Outcome.FAIL: " failed"}
         key = f" {self.key}" if self.key else ""
-        return f"{self.name}({argument}){key}{response.get(self.outcome, ' unknown')}"
+        return f"{self.name}({argument}){key}{endings.get(self.outcome, ' unknown')}"
 
 
 class Recorder:
@@ -106,7 +106,7 @@ class Recorder:
             self._write(_completion(operation, number))
 
     def _write(self, event: dict[str, Any]) -> None:  # Any: JSON
-        assert self._file is not None, "asked by the caller"
+        assert self._file is not None, "checked by the caller"
         self._file.write(json.dumps(event) + "\n")
         self._file.flush()
 

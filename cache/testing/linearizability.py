@@ -89,7 +89,7 @@ class KeyReport:
             return text
         dropped = len(self.prefix) - len(self.core)
         lines = [
-            f"{text}: no order of the first {len(self.prefix)} explains their answers.",
+            f"{text}: no order of the first {len(self.prefix)} explains their results.",
             f"These {len(self.core)} are enough; {dropped} others make no difference:",
             *draw(self.core, blocked=self._marked()),
         ]

@@ -1,4 +1,4 @@
-"""Handles on the members of a test cluster: the same calls whichever world the member lives in."""
+"""Handles on the members of a test cluster. They offer the same calls in every world."""
 
 from __future__ import annotations
 

@@ -45,12 +45,12 @@ class Special(Enum):
 
     ANY = auto()
     """A result that matches any recorded result."""
-    REFUSED = auto()
+    IMPOSSIBLE = auto()
     """Returned instead of a state if the recorded result is impossible."""
 
 
 ANY: Final = Special.ANY
-REFUSED: Final = Special.REFUSED
+IMPOSSIBLE: Final = Special.IMPOSSIBLE
 
 
 class Model(ABC):
@@ -72,13 +72,13 @@ class Model(ABC):
         raise self.unknown(operation)
 
     def step(self, state: State, operation: Operation) -> State:
-        """Return the state after the operation, or `REFUSED` if its result is impossible in `state`.
+        """Return the state after the operation, or `IMPOSSIBLE` if its result is impossible in `state`.
 
         An operation with an unknown outcome has no result to check.
         """
-        after, response = self.apply(state, operation)
-        if operation.outcome is Outcome.OK and response is not ANY and response != operation.result:
-            return REFUSED
+        after, result = self.apply(state, operation)
+        if operation.outcome is Outcome.OK and result is not ANY and result != operation.result:
+            return IMPOSSIBLE
         return after
 
     def is_read(self, operation: Operation) -> bool:
@@ -159,11 +159,11 @@ class Register(Model):
 
     def is_read(self, operation: Operation) -> bool:
         """Return True for reads, and for a `cas` that returned False."""
-        return operation.name == "read" or _was_refused(operation, "cas")
+        return operation.name == "read" or _was_rejected(operation, "cas")
 
     def prune(self, operations: Sequence[Operation]) -> list[Operation]:
         """Leave out unknown writes of values that nobody saw or expected."""
-        if any(_was_refused(operation, "cas") for operation in operations):
+        if any(_was_rejected(operation, "cas") for operation in operations):
             return list(operations)  # Any write may have caused the failed `cas`.
         seen = {o.result for o in operations if o.name == "read"}
         seen |= {o.argument[0] for o in operations if o.name == "cas"}
@@ -198,7 +198,7 @@ def _exchanged(state: State, operation: Operation) -> tuple[State, bool]:
     return (new, True) if state == expected else (state, False)
 
 
-def _was_refused(operation: Operation, name: str) -> bool:
+def _was_rejected(operation: Operation, name: str) -> bool:
     known = operation.outcome is Outcome.OK and operation.result is False
     return known and operation.name == name
 
@@ -239,8 +239,8 @@ class CasMap(Model):
 
     def is_read(self, operation: Operation) -> bool:
         """Return True for reads, and for conditional writes that returned False."""
-        refused = any(_was_refused(operation, name) for name in self.conditional)
-        return operation.name == "get" or refused
+        is_rejected = any(_was_rejected(operation, name) for name in self.conditional)
+        return operation.name == "get" or is_rejected
 
 
 class Counter(Model):
@@ -278,17 +278,19 @@ class FencedLock(Model):
         return None, None, 0
 
     def step(self, state: State, operation: Operation) -> State:
-        """Return the lock's next state, or `REFUSED`. An unknown acquisition holds an unknown token."""
+        """Return the lock's next state, or `IMPOSSIBLE`. An unknown acquisition holds an unknown token."""
         holder, _, latest = state
         known = operation.outcome is Outcome.OK
         match operation.name:
             case "acquire" if known and operation.result is None:
-                return state if holder is not None else REFUSED
+                return state if holder is not None else IMPOSSIBLE
             case "acquire" if holder is not None:
-                return REFUSED
+                return IMPOSSIBLE
             case "acquire" if known:
                 risen = operation.result > latest
-                return (operation.client, operation.result, operation.result) if risen else REFUSED
+                return (
+                    (operation.client, operation.result, operation.result) if risen else IMPOSSIBLE
+                )
             case "acquire":
                 return operation.client, None, latest
             case _:
@@ -299,21 +301,21 @@ class FencedLock(Model):
         known, token = operation.outcome is Outcome.OK, operation.argument
         is_held = holder is not None and (held == token or (held is None and token > latest))
         if operation.name == "validate":
-            return state if operation.result is is_held else REFUSED
+            return state if operation.result is is_held else IMPOSSIBLE
         if not is_held:
-            refused = known and (operation.name == "expire" or operation.result is True)
-            return REFUSED if refused else state
+            is_rejected = known and (operation.name == "expire" or operation.result is True)
+            return IMPOSSIBLE if is_rejected else state
         if known and operation.name == "release" and operation.result is False:
-            return REFUSED
+            return IMPOSSIBLE
         return None, None, max(latest, token)
 
     def is_read(self, operation: Operation) -> bool:
         """Return True for `validate`, and for an unsuccessful `acquire` or `release`."""
-        refused = operation.outcome is Outcome.OK and operation.result is None
+        is_rejected = operation.outcome is Outcome.OK and operation.result is None
         return (
             operation.name == "validate"
-            or (operation.name == "acquire" and refused)
-            or _was_refused(operation, "release")
+            or (operation.name == "acquire" and is_rejected)
+            or _was_rejected(operation, "release")
         )
 
 

@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
 from cache.testing.history import Operation, Outcome
-from cache.testing.models import REFUSED, Model, State
+from cache.testing.models import IMPOSSIBLE, Model, State
 
 CLOCK_INTERVAL: Final = 256
 """Steps between two checks of the deadline."""
@@ -73,7 +73,7 @@ class _Configuration(NamedTuple):
     used: int
     """One bit for each unknown operation that has taken effect."""
     before: State
-    """The state before the latest operation, if that is unknown and nothing has needed it. Else `REFUSED`."""
+    """The state before the latest operation, if that is unknown and not needed yet. Else `IMPOSSIBLE`."""
     path: Path
 
 
@@ -148,7 +148,7 @@ class Search:
 
     def run(self, budget: Budget) -> Found:
         """Search for an order within `budget`."""
-        first = self._settled(_Configuration(0, self.model.initial(), 0, 0, REFUSED, None))
+        first = self._settled(_Configuration(0, self.model.initial(), 0, 0, IMPOSSIBLE, None))
         stack = [first]
         deepest = 0
         while stack:
@@ -178,11 +178,11 @@ class Search:
         while point < len(self._points):
             ending, reads, _, _ = self._points[point]
             for index in reads:
-                if not done & self._bits[index] and self._step(state, index) is not REFUSED:
+                if not done & self._bits[index] and self._step(state, index) is not IMPOSSIBLE:
                     done |= self._bits[index]
                     path = (path, index)
-                    if before is not REFUSED and self._step(before, index) is REFUSED:
-                        before = REFUSED
+                    if before is not IMPOSSIBLE and self._step(before, index) is IMPOSSIBLE:
+                        before = IMPOSSIBLE
             if not done & self._bits[ending]:
                 break
             done &= ~self._bits[ending]
@@ -204,23 +204,23 @@ class Search:
             if not is_unknown and done & bit:
                 continue
             after = self._step(state, index)
-            if after is REFUSED or (is_unknown and after == state) or self._is_dead(after):
+            if after is IMPOSSIBLE or (is_unknown and after == state) or self._is_dead(after):
                 continue
             if after != state and self._needed_until.get(state, 0) > point:
                 continue
-            if before is not REFUSED and after == self._step(before, index):
+            if before is not IMPOSSIBLE and after == self._step(before, index):
                 continue  # The preceding unknown operation was not needed.
             following = _Configuration(
                 point,
                 after,
                 done if is_unknown else done | bit,
                 used | bit if is_unknown else used,
-                state if is_unknown else REFUSED,
+                state if is_unknown else IMPOSSIBLE,
                 (path, index),
             )
             if not is_unknown and self._hidden and self.model.overwrites(self.operations[index]):
                 following = self._hide(following, path, others)
-            enables = index == ending or self._step(after, ending) is not REFUSED
+            enables = index == ending or self._step(after, ending) is not IMPOSSIBLE
             (promising if enables else rest).append(self._settled(following))
         return rest + promising
 

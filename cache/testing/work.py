@@ -145,4 +145,4 @@ class WorkSimulator:
             return world.run(worker.run(main()), limit=LIMIT)
         finally:
             app._location, app._catalog, app._wait_for = location, catalog, wait_for
-            app._forget_member()
+            app._discard_member()

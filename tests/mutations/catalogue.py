@@ -457,7 +457,7 @@ MUTATIONS: Final = (
     Mutation(
         "checker: accept any answer",
         "Model.step",
-        never("response result"),
+        never("ANY result"),
         f"{CHECKER}::test_figures_of_herlihy_and_wing",
     ),
     Mutation(

@@ -44,7 +44,7 @@ DURABLE_MUTATIONS: Final[tuple[Mutation, ...]] = (
     ),
     Mutation(
         "durable: a key is forgotten at the end of its run",
-        "Runs._forget_later",
+        "Runs._remove_later",
         assign("keep_keyed", "0"),
         f"{UNIT}/test_tasks.py",
     ),

@@ -55,7 +55,7 @@ class Silences:
         """The last count of each member, and the seconds since it changed."""
 
     def responsive(self, beats: Mapping[str, Heartbeat], elapsed: float) -> dict[str, Offer]:
-        """Return the members that are not silent, `elapsed` seconds after the last call."""
+        """Return the members whose heartbeat is recent, `elapsed` seconds after the last call."""
         before, self._seen = self._seen, {}
         for member, beat in beats.items():
             count, silence = before.get(member, (-1, 0.0))

@@ -44,7 +44,7 @@ OnDamage = Callable[[Path, str], None]
 """Receives a file and its damage. If it returns, the reader continues without the damaged part."""
 
 
-def refuse(path: Path, damage: str) -> NoReturn:
+def raise_damage(path: Path, damage: str) -> NoReturn:
     """Raise the error for a damaged file."""
     raise CorruptStorageError(
         f"{path} is damaged: {damage}. Stop all workers. Then restore the folder, or continue without"
@@ -81,7 +81,7 @@ class LogFile:
     entry reveals the loss of a flushed one by its checksum.
     """
 
-    def __init__(self, path: Path, on_damage: OnDamage = refuse) -> None:
+    def __init__(self, path: Path, on_damage: OnDamage = raise_damage) -> None:
         self.path = path
         self.read_bytes = 0
         self.has_ended = False
@@ -165,7 +165,7 @@ class BaseFile:
     """
 
     def __init__(
-        self, path: Path | None, on_damage: OnDamage = refuse, *, older: Path | None = None
+        self, path: Path | None, on_damage: OnDamage = raise_damage, *, older: Path | None = None
     ) -> None:
         self.grants: dict[int, Grant] = {}
         self.size_bytes = 0

@@ -33,7 +33,7 @@ from cache.durable.host.files import (
     base_parts,
     create_log,
     publish,
-    refuse,
+    raise_damage,
 )
 from cache.durable.store import SHARD_COUNT, Changes, Contents, apply_changes
 from cache.errors import CorruptStorageError, StorageError, StorageFailedError
@@ -94,7 +94,7 @@ class Journal:
                     self._is_receipt_due = True
                     return fenced
                 if not log.has_ended:
-                    refuse(log.path, "an entry was lost right after its write")
+                    raise_damage(log.path, "an entry was lost right after its write")
 
     def maintain(self) -> int | None:
         """Append a receipt, and end the log if it is long; return the number of a log to `compact`.
@@ -176,7 +176,7 @@ class Journal:
             self._read(self._log)
             if not self._log.has_ended:
                 if self._is_followed:  # An append could hide the damage behind a new end.
-                    refuse(self._log.path, "its end is missing")
+                    raise_damage(self._log.path, "its end is missing")
                 return self._log
 
     def _open_next(self) -> None:
@@ -215,7 +215,7 @@ class _Replay:
     """The state after the latest base and the logs that follow it, up to the ended log `last`."""
 
     def __init__(
-        self, folder: Path, base_number: int, last: int | None, on_damage: OnDamage = refuse
+        self, folder: Path, base_number: int, last: int | None, on_damage: OnDamage = raise_damage
     ) -> None:
         older = max((one for one in _numbers(folder, ".base") if one < base_number), default=0)
         self._base = BaseFile(
@@ -308,7 +308,7 @@ def _unless_compacted(folder: Path, base_number: int) -> Iterator[None]:
         if isinstance(error, CorruptStorageError):
             raise
         if not str(error.filename).endswith(DRAFT):  # A compaction removes the drafts of others.
-            refuse(Path(error.filename), "it is missing")
+            raise_damage(Path(error.filename), "it is missing")
 
 
 def _numbers(folder: Path, suffix: str) -> list[int]:

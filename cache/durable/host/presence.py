@@ -1,6 +1,6 @@
 """The files by which the members of a host know of each other. All methods block.
 
-    <member>.member   the member's heartbeat, locked while its process lives
+    <member>.member   the member's heartbeat, locked while its process runs
     <member>.sock     its Unix socket
     secret            authenticates the connections between members
 

@@ -40,8 +40,8 @@ the cancellation, because a replay is cancelled only when it reaches a step with
 ATTEMPTS_KEPT: Final = 10
 """Number of a step's latest attempts that its record shows."""
 
-REFUSALS_MAX: Final = 10
-"""Number of refused steps at which a branch counts as a loop. Nested handlers request fewer."""
+REJECTIONS_MAX: Final = 10
+"""Number of rejected steps at which a branch counts as a loop. Nested handlers request fewer."""
 
 
 async def execute(execution: Execution) -> Outcome:
@@ -118,7 +118,7 @@ class Branch(Frame):
         "_mark",
         "_origin",
         "_prefix",
-        "_refusals",
+        "_rejections",
         "_task",
         "_tasks",
         "execution",
@@ -147,7 +147,7 @@ class Branch(Frame):
         assert self._task is not None
         self._tasks = {self._task, *tasks}
         """The asyncio tasks of the enclosing branches, and of this one."""
-        self._count = self._refusals = 0
+        self._count = self._rejections = 0
         self._cancellations = self._task.cancelling()
         """Number of the task's cancellations before this branch began. A clean-up step begins after one."""
         self._is_interrupted = False
@@ -267,7 +267,7 @@ class Branch(Frame):
                 step = Step(execution, place, record)
                 if has_waited or execution.mode is Mode.CLEANUP:
                     # See `_has_waited`. The replay of a clean-up also needs this record: it must find the
-                    # cancellation, and must notice if it cleans up in another way.
+                    # cancellation, and must detect it if it cleans up in another way.
                     step.save()
                     await execution.commit()
                 outcome = await work(step)
@@ -321,7 +321,7 @@ class Branch(Frame):
     async def _next(self, kind: StepKind, name: str, digest: int) -> tuple[str, StepRecord]:
         """Return the place and the record of the next step, after checking that it may be made.
 
-        A refusal does not yield, so a loop that catches it would block the event loop endlessly. Such a
+        A rejection does not yield, so a loop that catches it would block the event loop endlessly. Such a
         loop fails its run. It is slowed down if it also catches `CancelledError`.
         """
         execution, run = self.execution, self.execution.run
@@ -339,8 +339,8 @@ class Branch(Frame):
         try:
             return self._advance(kind, name, digest)
         except (TooLargeError, UsageError, asyncio.CancelledError) as error:
-            self._refusals += 1
-            if self._refusals >= REFUSALS_MAX:
+            self._rejections += 1
+            if self._rejections >= REJECTIONS_MAX:
                 if isinstance(error, Exception):
                     execution.halt(Failure.of(error))
                 await asyncio.sleep(1)
@@ -370,7 +370,7 @@ class Branch(Frame):
         return place, record
 
     def _check_not_interrupted(self, name: str) -> None:
-        """Refuse steps that depend on a timeout, because a replay would not take the same path."""
+        """Reject steps that depend on a timeout, because a replay would not take the same path."""
         self._check_in_time()
         if self._is_interrupted and self.execution.mode is not Mode.CLEANUP:
             assert self._task is not None
@@ -572,7 +572,7 @@ async def attempt_task(
         if spec.timeout is None or not limit.expired():
             raise
         # Before Python 3.13, a failed `TaskGroup` leaves a cancellation counted, which `limit` takes for
-        # a new one. The callers notice their own cancellations, as they do if a body catches one.
+        # a new one. The callers detect their own cancellations, as they do if a body catches one.
         tasks = frame._tasks if isinstance(frame, Branch) else ()
         is_cancelled = isinstance(error, asyncio.CancelledError)
         if is_cancelled and (sys.version_info >= (3, 13) or await is_timing_out(tasks)):

@@ -65,7 +65,7 @@ class Committer:
         self._pending_bytes = 0
         self._wake = asyncio.Event()
         self._linger: asyncio.TimerHandle | None = None
-        """Starts the next write if nobody asks for it."""
+        """Starts the next write if nobody requests it."""
         self._task: asyncio.Task[None] | None = None
         self._problem = ""
         """The error of the store; empty while it works."""
@@ -104,7 +104,7 @@ class Committer:
     def stored(self, ownership: Ownership) -> asyncio.Future[None]:
         """Request the next write, and return its future. It also proves that the token is still the latest.
 
-        It raises `NotOwnerError` if that write was refused, and `IndeterminateError` if that is unknown.
+        It raises `NotOwnerError` if that write was rejected, and `IndeterminateError` if that is unknown.
         """
         waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._batch(ownership).waiters.append(waiter)
@@ -139,7 +139,7 @@ class Committer:
 
     async def _write(self, batches: dict[Ownership, _Batch]) -> None:
         # An attempt that failed may have taken effect.
-        refusal = IndeterminateError if self._problem else NotOwnerError
+        error_type = IndeterminateError if self._problem else NotOwnerError
         while batches:
             try:
                 await self._records.write(
@@ -150,7 +150,7 @@ class Committer:
                 # A shard may be here twice, if it left and came back. The earlier token is the outdated one.
                 for shard in dict.fromkeys(error.shards):
                     batches.pop(min(key for key in batches if key[0] == shard)).finish(
-                        refusal(f"shard {shard} has a new owner")
+                        error_type(f"shard {shard} has a new owner")
                     )
         self._problem = ""
         for batch in batches.values():

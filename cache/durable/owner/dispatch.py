@@ -40,7 +40,7 @@ from cache.errors import CacheError
 from cache.retries import BACKGROUND
 
 REJECTION_INTERVAL: Final = 1.0
-"""Seconds before a worker is asked again after it refused a task, or did not respond."""
+"""Seconds before the next request to a worker that rejected a task, or did not respond."""
 
 CallWorker = Callable[[Address, WorkerRequest, float], Awaitable[Progress]]
 """Sends a request to a worker, which may be this one, with a timeout in seconds."""
@@ -77,7 +77,7 @@ class Lane(Gate):
         super().__init__(0)
         self.template = template
         """The request for a slot, without its id, worker and priority."""
-        self.asked: set[str] = set()
+        self.queued_at: set[str] = set()
         """The workers at which this lane queues."""
         self.requests: dict[asyncio.Timeout, int] = {}
         """The priority of each open request for a slot, by the timeout that interrupts it."""
@@ -136,7 +136,7 @@ class Dispatcher:
         owner, lease = self._workplace.member, self._workplace.config.reservation_lease
         template = Reserve("", owner, "", task, on, 0, is_suspect, lease=lease, version=version)
         if (lane := self._lanes.get(key := repr(template))) is None:
-            lane = self._lanes[key] = Lane(template, self._ask_workers, self._release)
+            lane = self._lanes[key] = Lane(template, self._queue_at_workers, self._release)
         return lane
 
     def follow(self, members: Mapping[str, Offer]) -> Collection[str]:
@@ -147,7 +147,7 @@ class Dispatcher:
             if one.worker in gone and one.timeout is not None and not one.timeout.expired():
                 one.timeout.reschedule(0)
         for lane in list(self._lanes.values()):
-            self._ask_workers(lane)
+            self._queue_at_workers(lane)
         return gone
 
     def is_alive(self, member: str) -> bool:
@@ -161,13 +161,13 @@ class Dispatcher:
         call_id = record.call_id or record.id
         request = Compute(remote.id, call_id, run.shard.token, record.version, run.arguments)
         try:
-            while (progress := await self._ask(remote, request)).stage is Stage.RUNNING:
+            while (progress := await self._call_worker(remote, request)).stage is Stage.RUNNING:
                 request = replace(request, arguments=b"")
         except asyncio.CancelledError:
             # The run keeps its place in its queue while the call cleans up. A halt ends this wait.
             if record.state is RunState.CANCELLED and not run.shard.is_lost:
                 cancel = Release(remote.id, may_wait=True)
-                while (await self._ask(remote, cancel)).stage is Stage.RUNNING:
+                while (await self._call_worker(remote, cancel)).stage is Stage.RUNNING:
                     pass
             raise
         if progress.stage is Stage.ENDED:
@@ -178,11 +178,11 @@ class Dispatcher:
         return Interrupted(is_crash=not is_leaving)
 
     def _release(self, remote: RemoteSlot) -> None:
-        """Ask the worker to cancel the call and to discard it. If that fails, the lease expires."""
+        """Cancel the call at the worker, and discard it there. If that fails, the lease expires."""
         remote.stop_renewal()
         del self._remotes[remote]
         # A worker that counts as gone may still execute the call.
-        send = self._ask if self.is_alive(remote.worker) else self._send_once
+        send = self._call_worker if self.is_alive(remote.worker) else self._send_once
         self._spawn(send(remote, Release(remote.id)), "release")
 
     def _renew_later(self, remote: RemoteSlot, template: Reserve) -> None:
@@ -205,15 +205,15 @@ class Dispatcher:
     def _spawn(self, work: Coroutine[Any, Any, Any], name: str) -> None:
         Context().run(self._workplace.scope.spawn_if_open, work, name=name)
 
-    def _ask_workers(self, lane: Lane) -> None:
+    def _queue_at_workers(self, lane: Lane) -> None:
         """Start `_feed` for each selected worker at which a waiting lane does not queue yet."""
         for worker, offer in self._members.items():
             if (
-                worker not in lane.asked
+                worker not in lane.queued_at
                 and offer.profile.fits(lane.template.on)
                 and self._next(lane, worker)
             ):
-                lane.asked.add(worker)
+                lane.queued_at.add(worker)
                 self._spawn(self._feed(lane, worker), "feed")
 
     def _next(self, lane: Lane, worker: str) -> Slot | None:
@@ -238,7 +238,7 @@ class Dispatcher:
                 self._release(remote)
             if stage is Stage.GONE:
                 await asyncio.sleep(REJECTION_INTERVAL)
-        lane.asked.discard(worker)
+        lane.queued_at.discard(worker)
 
     async def _reserve(self, lane: Lane, remote: RemoteSlot, priority: int) -> Stage:
         """Wait a little for a slot, but only while the lane's first run has this priority."""
@@ -248,13 +248,15 @@ class Dispatcher:
             async with time_limit(None) as timeout:
                 lane.requests[timeout] = priority
                 async with self._holds.enter(remote.offer.address, wait) as may_wait:
-                    return (await self._ask(remote, replace(request, may_wait=may_wait))).stage
+                    return (
+                        await self._call_worker(remote, replace(request, may_wait=may_wait))
+                    ).stage
         except TimeoutError:
             return Stage.QUEUED
         finally:
             del lane.requests[timeout]
 
-    async def _ask(self, remote: RemoteSlot, request: WorkerRequest) -> Progress:
+    async def _call_worker(self, remote: RemoteSlot, request: WorkerRequest) -> Progress:
         """Repeat a request until the worker responds, is gone, or has let the lease expire."""
         lease = self._workplace.config.reservation_lease
 

@@ -73,7 +73,7 @@ class Restarted:
 
 @dataclass(frozen=True, slots=True)
 class Interrupted:
-    """An outcome: the worker of a placed run has died, left or fallen silent."""
+    """An outcome: the worker of a placed run has died, left or stopped responding."""
 
     is_crash: bool
 
@@ -118,7 +118,7 @@ class Seat(Protocol):
         ...
 
     async def resume(self) -> None:
-        """Wait for the run's queue, record that the run executes, and ask for a slot."""
+        """Wait for the run's queue, record that the run executes, and request a slot."""
         ...
 
     async def admit(self, task: str) -> Slot | None:
@@ -198,7 +198,7 @@ class Execution:
         return self._outcome if self._is_halted else outcome
 
     def halt(self, outcome: Outcome = None) -> None:
-        """Stop the body, and refuse its further steps."""
+        """Stop the body, and reject its further steps."""
         if not self._is_halted:
             self._is_halted, self._outcome = True, outcome
             if self._task is not None:

@@ -28,7 +28,7 @@ class Gate:
 
     def enter(self, slot: Slot) -> None:
         """Let `slot` pass, now or later."""
-        if not self._waiting and self._has_room(slot):
+        if not self._waiting and self._has_capacity(slot):
             self._pass(slot)
         else:
             self._add(slot)
@@ -41,7 +41,7 @@ class Gate:
             self._admit()
 
     def reorder(self, slot: Slot, priority: int) -> None:
-        """Give a waiting slot another priority. No lower one passes it meanwhile."""
+        """Give a waiting slot another priority. No lower one passes it during the change."""
         self._remove(slot)
         slot.priority = priority
         self.enter(slot)
@@ -60,7 +60,7 @@ class Gate:
 
     def _admit(self) -> None:
         while (slot := self.first()) is not None:
-            if self._has_room(slot):
+            if self._has_capacity(slot):
                 self.admit(slot)
             elif self._ahead and (lowest := min(self._ahead)) < slot.priority:
                 self._recall(next(reversed(self._ahead[lowest])))
@@ -74,7 +74,7 @@ class Gate:
         self._add(slot)
         self._waiting[slot.priority].move_to_end(slot, last=False)
 
-    def _has_room(self, slot: Slot) -> bool:
+    def _has_capacity(self, slot: Slot) -> bool:
         return self._taken + slot.amount_at(self) <= self.limit
 
     def _pass(self, slot: Slot) -> None:

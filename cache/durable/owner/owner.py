@@ -18,7 +18,7 @@ from cache.durable.messages import (
 )
 from cache.durable.owner.dispatch import Dispatcher
 from cache.durable.owner.replies import Replies
-from cache.durable.owner.runs import Ask, Runs
+from cache.durable.owner.runs import CallOwner, Runs
 from cache.durable.owner.schedules import Schedules
 from cache.durable.owner.shard import Shard, Workplace
 from cache.durable.owner.turns import Turns
@@ -32,10 +32,15 @@ class Owner:
     """Serves a shard with one token, once `restore` has returned."""
 
     def __init__(
-        self, number: int, token: int, workplace: Workplace, dispatcher: Dispatcher, ask: Ask
+        self,
+        number: int,
+        token: int,
+        workplace: Workplace,
+        dispatcher: Dispatcher,
+        call_owner: CallOwner,
     ) -> None:
         self.shard = Shard(number, token, workplace)
-        self.runs = Runs(self.shard, dispatcher, ask)
+        self.runs = Runs(self.shard, dispatcher, call_owner)
         self.schedules = Schedules(self.shard, self.runs)
         self._number = number
         self._is_restored = False
@@ -43,7 +48,7 @@ class Owner:
         self._turns = Turns(self.shard, self.runs, self._replies)
 
     async def restore(self, records: ShardRecords) -> None:
-        """Continue from the records of the shard. Due runs start at once. The shard may be lost meanwhile."""
+        """Continue from the shard's records, and start due runs. The shard may be lost during this call."""
         workplace, number = self.shard.workplace, self._number
         self._turns.restore(records.entities)
         await self._replies.restore(records.replies)
@@ -61,7 +66,7 @@ class Owner:
                 self.schedules.start_singleton(spec)
 
     async def serve(self, request: Request) -> ShardResponse:
-        """Apply a request, and answer when all that the answer reveals is durable.
+        """Apply a request, and respond when all that the response reveals is durable.
 
         Raises:
             RejectedError: the request was not applied.

@@ -84,8 +84,8 @@ class Replies:
 
     def _keep(self, key: bytes, reply: ReplyRecord, until: float) -> None:
         self._replies[key] = reply
-        self._shard.at(key, until, partial(self._forget, key))
+        self._shard.at(key, until, partial(self._discard, key))
 
-    def _forget(self, key: bytes) -> None:
+    def _discard(self, key: bytes) -> None:
         del self._replies[key]
         self._shard.put(key, None)

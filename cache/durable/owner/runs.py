@@ -1,4 +1,4 @@
-"""The runs of one shard, from their submission until they are forgotten.
+"""The runs of one shard, from their submission until they are removed.
 
     from               to                  cause                                    method
     waiting            running             the run gets its slot, or its wait ends  `RunSeat._take`
@@ -12,7 +12,7 @@
 
 A changed run also starts again when its owner or its worker is replaced, because the next one may have other
 code. A cancelled run keeps its state while its body cleans up (`needs_cleanup`). If the owner's code is older
-or does not match, the clean-up waits for the next owner. `_forget` gives older code one last chance.
+or does not match, the clean-up waits for the next owner. `_remove` gives older code one last chance.
 """
 
 from __future__ import annotations
@@ -45,8 +45,8 @@ from cache.retries import BACKGROUND
 
 logger = logging.getLogger(__name__)
 
-Ask = Callable[[Cancel], Awaitable[ShardResponse]]
-"""Sends a request to the owner of its shard, see `Member.ask`."""
+CallOwner = Callable[[Cancel], Awaitable[ShardResponse]]
+"""Sends a request to the owner of its shard, see `Member.call_owner`."""
 
 
 class CrashLoopError(Fatal):
@@ -84,8 +84,8 @@ class _Run(StoredRun):
 class Runs:
     """Schedules and executes the runs of a shard. The caller commits before it shows a result."""
 
-    def __init__(self, shard: Shard, dispatcher: Dispatcher, ask: Ask) -> None:
-        self._ask = ask
+    def __init__(self, shard: Shard, dispatcher: Dispatcher, call_owner: CallOwner) -> None:
+        self._call_owner = call_owner
         self._shard = shard
         self._dispatcher = dispatcher
         self._workplace = shard.workplace
@@ -96,7 +96,7 @@ class Runs:
     async def restore(self, stored: Iterable[RunParts]) -> None:
         """Continue the runs of an earlier owner.
 
-        Only a worker forgets those runs or counts their crashes, because another process, such as
+        Only a worker removes those runs or counts their crashes, because another process, such as
         `cache runs`, may lack the application's `AppConfig`.
         """
         await for_each(self._in_order(stored), self._restore)
@@ -111,7 +111,7 @@ class Runs:
             if not self._workplace.is_worker:
                 return
             grace = self._workplace.config.grace(is_keyed=record.is_keyed or record.needs_cleanup)
-            self._forget_later(run, self._workplace.clock.wall() + grace)
+            self._remove_later(run, self._workplace.clock.wall() + grace)
             if self._may_clean_up(record):
                 record.has_lost_worker = True
                 self._enqueue(run)
@@ -305,7 +305,7 @@ class Runs:
         record = run.record
         spec = self._workplace.catalog.tasks.get(record.task)
         # Older code would pass the steps of a later version, and no code would then match the run.
-        # It attempts a clean-up only as the last chance, before the run is forgotten.
+        # It attempts a clean-up only as the last chance, before the run is removed.
         if spec is None or (spec.version < record.version and not is_last_chance):
             if record.why is not Why.CODE and self._workplace.is_worker:
                 text = "durable.unknown_task run=%s task=%s version=%d"
@@ -369,7 +369,7 @@ class Runs:
         task.add_done_callback(lambda _: seat.close())
 
     async def _execute(self, run: _Run, execution: Execution, remote: RemoteSlot | None) -> None:
-        with suppress(CacheError):  # The shard is lost, which the execution notices.
+        with suppress(CacheError):  # The shard is lost, which the execution detects.
             await self._shard.commit()
         if run.steps:
             await self._pace_replay(run)
@@ -382,7 +382,7 @@ class Runs:
             self._conclude(run, execution, outcome)
 
     async def _pace_replay(self, run: _Run) -> None:
-        """Wait for a turn of the event loop with room for a replay, because a recorded step never yields."""
+        """Wait for a loop iteration with time left for a replay, because a recorded step never yields."""
         gate, granted = self._workplace.replays, asyncio.Event()
 
         def on_granted() -> None:
@@ -491,7 +491,7 @@ class Runs:
         run.save()
         self._uncount(run)
         if self._workplace.is_worker:  # See `restore`.
-            self._forget_later(run, 0.0)
+            self._remove_later(run, 0.0)
         self._cancel_placed(run)
         run.wake_watchers()
 
@@ -505,7 +505,7 @@ class Runs:
     async def _send_cancel(self, request: Cancel) -> None:
         if not self._shard.is_lost:
             await self._shard.commit()  # Until then, a next owner would still need the run.
-            await self._ask(request)
+            await self._call_owner(request)
 
     def _uncount(self, run: _Run) -> None:
         unfinished = self._workplace.unfinished
@@ -513,20 +513,20 @@ class Runs:
         if not unfinished[run.backlog]:
             del unfinished[run.backlog]
 
-    def _forget_later(self, run: _Run, earliest: float) -> None:
+    def _remove_later(self, run: _Run, earliest: float) -> None:
         record, config = run.record, self._workplace.config
         keep = config.keep_keyed if record.is_keyed else config.keep_finished
         if record.state is RunState.FAILED:
             keep = max(keep, config.keep_failed)
         assert record.ended is not None
-        self._shard.at(run, max(record.ended + keep, earliest), partial(self._forget, run))
+        self._shard.at(run, max(record.ended + keep, earliest), partial(self._remove, run))
 
-    def _forget(self, run: _Run) -> None:
+    def _remove(self, run: _Run) -> None:
         """Remove a finished run, but first let its clean-up run, even with older code."""
         if run.seat is None and self._may_clean_up(run.record) and not run.record.difference:
             self._enqueue(run, is_last_chance=True)  # No owner had the run's version.
         if run.seat is not None:  # Its clean-up has not ended.
-            self._forget_later(
+            self._remove_later(
                 run, self._workplace.clock.wall() + self._workplace.config.keep_finished
             )
             return

@@ -55,7 +55,7 @@ class RunSeat:
         self._priority = priority
         self._on_late = on_late
         self._state = _State.FREE
-        self._is_out_of_band = False
+        self._is_detached = False
         self._slot = self._worker_slot = Slot((), bool)
         """A resumed run has a separate slot at the worker's gates, for which it does not wait."""
         self._steps: dict[asyncio.Event, None] = {}
@@ -71,7 +71,7 @@ class RunSeat:
     # -- for `Runs` ------------------------------------------------------------------------------
 
     def request(self, on_granted: Callable[[Slot], None]) -> None:
-        """Ask for a slot. `on_granted` is called when the run has one, possibly during this call."""
+        """Request a slot. `on_granted` is called when the run has one, possibly during this call."""
         queue, worker = self._gates()
         self._enter([*queue, *worker], lambda: on_granted(self._slot))
 
@@ -101,7 +101,7 @@ class RunSeat:
 
     def detach(self) -> None:
         """Halt the execution. A body that ignores that keeps its slot, beside the run's next seat."""
-        self._is_out_of_band = True
+        self._is_detached = True
         self._limit(None)
         if self.execution is None:
             self.close()
@@ -204,7 +204,7 @@ class RunSeat:
         self._run.shard.add_busy(1)
         self._limit(self._on_timeout)
         record = self._run.record
-        if not self._is_out_of_band and record.state is not RunState.CANCELLED:
+        if not self._is_detached and record.state is not RunState.CANCELLED:
             record.state, record.member = RunState.RUNNING, self._run.shard.workplace.member
             record.why, record.due, record.signals = Why.QUEUE, 0.0, ()
             self._run.save()

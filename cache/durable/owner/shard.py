@@ -114,7 +114,7 @@ class Shard:
             raise
 
     def lose(self) -> None:
-        """Refuse further writes, and cancel the timers. Changes that were added before are still written."""
+        """Reject further writes, and cancel the timers. Changes that were added before are still written."""
         self._is_lost = True
         for timer in self._timers.values():
             timer.cancel()

@@ -1,4 +1,4 @@
-"""Gates that notice when the bodies in their slots wait for the application's locks.
+"""Gates that detect when the bodies in their slots wait for the application's locks.
 
 Such bodies can cause a deadlock which the application would not have without the limit:
 

@@ -24,7 +24,7 @@ from cache.durable.records import (
 class StoredRun:
     """Changes the parts of a run, and keeps its steps and its unread signals each within `run_bytes_max`.
 
-    With one limit for both, a backlog of signals would leave no room for the steps that read it.
+    With one limit for both, a backlog of signals would leave no space for the steps that read it.
     """
 
     __slots__ = (

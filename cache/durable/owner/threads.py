@@ -25,18 +25,18 @@ class Threads:
 
     def __init__(self, limit: int) -> None:
         self.gate = Gate(limit)
-        """Admits `limit` runs of blocking tasks. Further ones wait here, and hold no slot meanwhile."""
-        self._room = asyncio.Semaphore(limit)
+        """Admits `limit` runs of blocking tasks. Further ones wait here, without holding a slot."""
+        self._free_threads = asyncio.Semaphore(limit)
         """Counts the threads, including those of steps and those that outlive a cancelled run."""
 
     @property
     def is_full(self) -> bool:
         """Whether `reserve` would wait."""
-        return self._room.locked()
+        return self._free_threads.locked()
 
     async def reserve(self) -> None:
         """Wait until a further thread may start. `call` must follow at once."""
-        await self._room.acquire()
+        await self._free_threads.acquire()
 
     async def call(self, function: Callable[[], R], context: Context) -> R:
         """Return the result of `function`. After a cancellation its thread runs on, and stays reserved."""
@@ -54,12 +54,12 @@ class Threads:
             finally:
                 _close_connections()
                 with suppress(RuntimeError):  # The loop is closed.
-                    loop.call_soon_threadsafe(self._room.release)
+                    loop.call_soon_threadsafe(self._free_threads.release)
 
         try:
             result = loop.run_in_executor(_OwnThread(), run)
         except RuntimeError:
-            self._room.release()
+            self._free_threads.release()
             raise
         try:  # From Python 3.12, `suppress` would also strip an `ExceptionGroup`.
             return await result

@@ -46,7 +46,7 @@ KEEPALIVES: Final = (
     "SET tcp_keepalives_idle = 30; SET tcp_keepalives_interval = 10; SET tcp_keepalives_count = 3"
 )
 """Makes the server close a connection whose client has been unreachable for a minute. By default that takes
-two hours, and the connections that were given up in an outage leave no room for their replacements.
+two hours, and the connections that were abandoned in an outage leave no slots for their replacements.
 """
 
 

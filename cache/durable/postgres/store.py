@@ -42,7 +42,7 @@ class _Heartbeat(msgspec.Struct, frozen=True, array_like=True):
     server_started: float
     """Distinguishes the loss of one connection from a restart of the server, which all members survive."""
     writing_backend: int = 0
-    """The server process of the writing connection. It shows that a member lives while `backend` changes."""
+    """The server process of the writing connection. It keeps a member alive while `backend` changes."""
 
 
 _HEARTBEATS: Final = msgspec.msgpack.Decoder(_Heartbeat)

@@ -37,7 +37,7 @@ class Api:
 
     def application(self) -> web.Application:
         """Return the aiohttp application."""
-        application = web.Application(middlewares=[_answer_errors], client_max_size=BODY_BYTES_MAX)
+        application = web.Application(middlewares=[_report_errors], client_max_size=BODY_BYTES_MAX)
         application.add_routes(
             [
                 web.get("/version", self._version),
@@ -128,7 +128,7 @@ class Api:
 
 
 @web.middleware
-async def _answer_errors(request: web.Request, handler: Handler) -> web.StreamResponse:
+async def _report_errors(request: web.Request, handler: Handler) -> web.StreamResponse:
     if request.headers.get("User-Agent", "").startswith("Mozilla/"):
         return web.Response(status=403, text="User agent not allowed\n")
     try:

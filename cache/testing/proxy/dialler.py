@@ -111,13 +111,13 @@ class RemoteGuide:
 
     async def listening(self, address: Address) -> Address:
         """Register this member's address, and return the address of the packet switch."""
-        return Address((await self._ask(listening=address))["switch"])
+        return Address((await self._request(listening=address))["switch"])
 
     async def route(self, to: Address, *, is_first: bool) -> Route:
         """Return how to dial a member."""
-        return Route(**await self._ask(to=to, is_first=is_first))
+        return Route(**await self._request(to=to, is_first=is_first))
 
-    async def _ask(self, **request: object) -> dict[str, Any]:  # Any: JSON
+    async def _request(self, **request: object) -> dict[str, Any]:  # Any: JSON
         line = json.dumps({"index": self._index, **request}).encode() + b"\n"
         async with time_limit(RESPONSE_TIMEOUT):
             reader, writer = await asyncio.open_connection(*parse_address(self._server))
@@ -156,11 +156,11 @@ class RouteServer:
         """Stop tracking a connection."""
         self._open.pop(transport, None)
 
-    def asked(self, line: bytes, transport: asyncio.Transport) -> None:
+    def received(self, line: bytes, transport: asyncio.Transport) -> None:
         """Serve a request in a task."""
-        self._scope.spawn(self._answer(json.loads(line), transport), name="answer")
+        self._scope.spawn(self._serve(json.loads(line), transport), name="serve")
 
-    async def _answer(self, request: dict[str, Any], transport: asyncio.Transport) -> None:
+    async def _serve(self, request: dict[str, Any], transport: asyncio.Transport) -> None:
         # Any: JSON
         guide = LocalGuide(self._links, self._switch, request["index"])
         response: dict[str, Any]  # Any: JSON
@@ -200,7 +200,7 @@ class _RouteRequest(asyncio.Protocol):
         if len(self._line) > LINE_BYTES_MAX:
             self._transport.abort()
         elif self._line.endswith(b"\n"):
-            self._server.asked(self._line, self._transport)
+            self._server.received(self._line, self._transport)
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._server.closed(self._transport)

@@ -84,7 +84,7 @@ class SimDisk:
 
     # -- operations of a process -----------------------------------------------------------------
 
-    def has_room(self, size_bytes: int) -> bool:
+    def has_space(self, size_bytes: int) -> bool:
         """Return whether `size_bytes` more fit on the disk. If not, count a "full" fault."""
         is_full = self.capacity_bytes is not None and (
             len(self._journal) + size_bytes > self.capacity_bytes
@@ -265,7 +265,7 @@ class SimStorage(RecordedStorage):
     def _write(self) -> None:
         """Write all queued commits and start a sync."""
         works = list(self._waiting)
-        if not self.disk.has_room(sum(len(frame) for frame, _ in works)):
+        if not self.disk.has_space(sum(len(frame) for frame, _ in works)):
             self._fail(StorageFullError(f"disk {self.disk.name} is full"))
             return
         self._waiting.clear()

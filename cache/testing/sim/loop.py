@@ -158,10 +158,10 @@ class SimLoop(asyncio.AbstractEventLoop):
     # -- other methods that asyncio calls ----------------------------------------------------
 
     def get_task_factory(self) -> None:
-        """Return None, because this loop has no factory. The task groups of anyio ask for it."""
+        """Return None, because this loop has no factory. The task groups of anyio request it."""
 
     def is_running(self) -> bool:
-        """Return whether the process lives."""
+        """Return whether the process is alive."""
         return not self.lane.dead
 
     def is_closed(self) -> bool:

@@ -1,6 +1,6 @@
 """The simulated network: hosts, directed links with faults, packets and streams.
 
-Streams are ordered and reliable like TCP, and as slow to notice that the other end is gone. A segment that
+Streams are ordered and reliable like TCP, and as slow to detect that the other end is gone. A segment that
 meets a cut is retransmitted after 0.2 s, then 0.4 s, 0.8 s and so on, so after a heal data flows only from
 the next retransmission. A connection to a paused process succeeds. A killed process resets its connections.
 A host that is cut off sends nothing.

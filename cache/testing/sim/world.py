@@ -116,32 +116,32 @@ class SimProcess:
             ProcessKilledError: the process was killed first.
         """
         caller = asyncio.get_running_loop()
-        response: asyncio.Future[T] = caller.create_future()
+        outcome: asyncio.Future[T] = caller.create_future()
         if self.loop.lane.dead:
             coroutine.close()
             raise ProcessKilledError(f"{self.name} is dead")
-        self._waiting[response] = None
+        self._waiting[outcome] = None
         task: list[asyncio.Task[T]] = []
 
         def begin() -> None:
-            if response.done():  # The caller stopped waiting before the coroutine started.
+            if outcome.done():  # The caller stopped waiting before the coroutine started.
                 coroutine.close()
                 return
             task.append(self.loop.create_task(coroutine))
             task[0].add_done_callback(finish)
 
         def finish(done: asyncio.Task[T]) -> None:
-            caller.call_soon(_copy, done, response)
+            caller.call_soon(_copy, done, outcome)
 
         self.loop.call_soon(begin)
         try:
-            return await response
+            return await outcome
         except asyncio.CancelledError:
             if task:
                 self.loop.call_soon(task[0].cancel)
             raise
         finally:
-            self._waiting.pop(response, None)
+            self._waiting.pop(outcome, None)
             if not task:  # The process was killed before it began.
                 coroutine.close()
 
@@ -166,21 +166,21 @@ class SimProcess:
             streams.pop(stream)
             stream.die()
         self.loop.bury()
-        for response in list(self._waiting):
-            if not response.done():
-                response.set_exception(ProcessKilledError(f"{self.name} was killed"))
+        for outcome in list(self._waiting):
+            if not outcome.done():
+                outcome.set_exception(ProcessKilledError(f"{self.name} was killed"))
 
 
-def _copy(done: asyncio.Task[T], response: asyncio.Future[T]) -> None:
-    if response.done():
+def _copy(done: asyncio.Task[T], outcome: asyncio.Future[T]) -> None:
+    if outcome.done():
         if not done.cancelled():
             done.exception()  # Mark it as retrieved: the caller has stopped waiting.
     elif done.cancelled():
-        response.cancel()
+        outcome.cancel()
     elif (error := done.exception()) is not None:
-        response.set_exception(error)
+        outcome.set_exception(error)
     else:
-        response.set_result(done.result())
+        outcome.set_result(done.result())
 
 
 class World:

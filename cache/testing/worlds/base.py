@@ -41,7 +41,7 @@ class ClusterWorld(Protocol):
         """Stop a member at once, as SIGKILL does; with `power_loss`, as when its host loses power."""
         ...
 
-    async def forget(self, index: int) -> None:
+    async def clean_up(self, index: int) -> None:
         """Clean up after a member that ended by itself."""
         ...
 

@@ -150,7 +150,7 @@ class ProcessesWorld(RealMachine):
         await self._members.pop(index).close()
         self._left(index)
 
-    async def forget(self, index: int) -> None:
+    async def clean_up(self, index: int) -> None:
         """Wait for a member that left; it ends by itself."""
         backend = self._members.pop(index)
         await backend.wait()

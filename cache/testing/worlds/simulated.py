@@ -64,13 +64,15 @@ class SimulatedWorld:
         """By member: the faults that were set, and how often each had happened before."""
         self._originals: dict[int, SimDisk] = {}
         """The disk to copy for each member that is about to start."""
-        self._lives = 0
+        self._instance_count = 0
         self._affected_before = 0
 
     async def start(self, index: int, config: ClusterConfig) -> SimulatedBackend:
         """Start a process with a node; a restarted member keeps its host."""
-        self._lives += 1
-        process = self.world.process(f"{config.name}.{self._lives}", self._hosts.get(index))
+        self._instance_count += 1
+        process = self.world.process(
+            f"{config.name}.{self._instance_count}", self._hosts.get(index)
+        )
         self._hosts[index] = process.host
         if config.data_dir is not None:
             self._disks[index] = self.world.disk(process.host, config.data_dir)
@@ -107,7 +109,7 @@ class SimulatedWorld:
         self._members.pop(index).process.kill()
         self._release(index, power_loss=power_loss)
 
-    async def forget(self, index: int) -> None:
+    async def clean_up(self, index: int) -> None:
         """End the process of a member that left."""
         self._members.pop(index).process.kill()
         self._release(index)

@@ -1,4 +1,4 @@
-"""Several nodes in this process, on real loopback sockets; network faults by the proxy, if asked for."""
+"""Several nodes in this process, on real loopback sockets. An optional proxy injects network faults."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ class SocketsWorld(RealMachine):
             raise UnsupportedFaultError("power_loss: nodes in one process")
         await self._ended(index)
 
-    async def forget(self, index: int) -> None:
+    async def clean_up(self, index: int) -> None:
         """Drop a node that closed by itself."""
         await self._ended(index)
 

@@ -637,7 +637,7 @@ async def test_a_cache_that_closes_during_a_load_releases_the_lease(
     await slow.started.wait()
     assert one._state is not None
     for server in await one._state.router.primaries():  # The release now needs two round trips.
-        await one._state.router.ask(server, [("SCRIPT", "FLUSH")])
+        await one._state.router.query(server, [("SCRIPT", "FLUSH")])
 
     await one.close()
 

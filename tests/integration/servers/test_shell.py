@@ -108,7 +108,7 @@ async def test_figures_that_lack_a_silent_member_say_so(
 
     result = await cache(*app, command, "--json")
 
-    assert f"{other.name} at {other.address} does not answer" in result.stderr
+    assert f"{other.name} at {other.address} does not respond" in result.stderr
     assert json.loads(result.stdout)
 
 

@@ -307,7 +307,7 @@ def test_the_wait_for_a_thread_does_not_count_toward_the_time_of_a_clean_up(
         run = await flow.submit()
         await wait(1)
         # A simulated thread takes no time, so this stands in for a busy one.
-        async with app._caller.running()._workplace.threads._room:
+        async with app._caller.running()._workplace.threads._free_threads:
             await run.cancel()
             await wait(100)
         await wait(60)

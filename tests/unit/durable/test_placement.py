@@ -291,7 +291,7 @@ async def test_a_worker_cancels_a_call_for_which_its_living_owner_no_longer_asks
     async def hang(*_: object) -> None:
         await wait(100)
 
-    with mock.patch.object(Dispatcher, "_ask", hang):
+    with mock.patch.object(Dispatcher, "_call_worker", hang):
         await wait(2 * site.config.session_ttl)
 
     assert ["b starts", "b is cancelled"] == site.events
@@ -1193,7 +1193,7 @@ def test_a_placed_step_that_a_timeout_has_cancelled_begins_again_in_a_replay() -
 
 def test_a_timeout_cancels_a_placed_step_after_an_outage(monkeypatch: pytest.MonkeyPatch) -> None:
     """The retry discards the step's record, so nobody could cancel its run later."""
-    (app, flow), ask = timed_render(retries=1), Member.ask
+    (app, flow), ask = timed_render(retries=1), Member.call_owner
 
     async def ask_with_outage(member: Member, request: Request) -> ShardResponse:
         if isinstance(request, Cancel) and elapsed() < 30:
@@ -1206,7 +1206,7 @@ def test_a_timeout_cancels_a_placed_step_after_an_outage(monkeypatch: pytest.Mon
         await wait(60)
         return [one.state for one in (await app.report()).runs(task="render")]
 
-    monkeypatch.setattr(Member, "ask", ask_with_outage)
+    monkeypatch.setattr(Member, "call_owner", ask_with_outage)
 
     assert [RunState.CANCELLED] * 2 == simulate(app, scenario)
 

@@ -160,7 +160,7 @@ def test_steps_that_wait_for_a_thread_do_not_start_the_backlog() -> None:
 
     async def scenario() -> None:
         # A simulated thread takes no time, so this stands in for a busy one.
-        async with app._caller.running()._workplace.threads._room:
+        async with app._caller.running()._workplace.threads._free_threads:
             runs = [await flow.submit() for _ in range(2)]
             await wait(100)
         for run in runs:

@@ -201,18 +201,18 @@ def test_a_retry_takes_effect_once_although_the_next_owners_clock_is_ahead(is_en
 
     async def scenario() -> int:
         member: Any = app._caller.running()  # Any: its clock and its store are simulated.
-        ask_once = member._ask_once
+        call_once = member._call_owner_once
 
         async def lose_answer(*arguments: object) -> None:
-            await ask_once(*arguments)
+            await call_once(*arguments)
             await wait(1)
-            member._ask_once = ask_once
+            member._call_owner_once = call_once
             member.clock.skew = 3600
             await crash(app)
             await wait(1)
             raise IndeterminateError("the owner died")
 
-        member._ask_once = lose_answer
+        member._call_owner_once = lose_answer
         await (tally.add() if is_entity else note.submit())
         await wait(1)
         assert 3600 == member.clock.skew

@@ -786,7 +786,7 @@ def test_the_wait_for_a_thread_does_not_count_toward_the_timeout() -> None:
         return elapsed()
 
     async def scenario() -> float:
-        room = app._caller.running()._workplace.threads._room
+        room = app._caller.running()._workplace.threads._free_threads
         async with room:  # Simulated threads take no time.
             run = await job.submit()
             await wait(5)
@@ -803,7 +803,7 @@ def test_blocking_runs_that_wait_for_a_thread_hold_no_slot() -> None:
     async def quick() -> None: ...
 
     async def scenario() -> object:
-        async with app._caller.running()._workplace.threads._room:
+        async with app._caller.running()._workplace.threads._free_threads:
             runs: list[Any] = [await one.submit() for one in (blocking, blocking, quick)]
             await wait(1)
             states = [(await run.status()).state for run in runs]

@@ -8,7 +8,7 @@ from random import Random
 from typing import Any
 
 from cache.testing.history import Operation, Outcome
-from cache.testing.models import ANY, REFUSED, FencedLock, Model
+from cache.testing.models import ANY, IMPOSSIBLE, FencedLock, Model
 
 OK, FAIL, UNKNOWN = Outcome.OK, Outcome.FAIL, Outcome.UNKNOWN
 
@@ -39,7 +39,7 @@ def is_linearizable(operations: Iterable[Operation], model: Model) -> bool:
             if any(o.ended_at < operation.started_at for o in others if o.outcome is OK):
                 continue
             after = model.step(state, operation)
-            if after is not REFUSED and works(after, others):
+            if after is not IMPOSSIBLE and works(after, others):
                 return True
         return False
 

@@ -116,7 +116,7 @@ async def test_members_without_a_replica_have_no_say(fourth: GroupInfo) -> None:
 @pytest.mark.parametrize(
     ("odd", "line"),
     [
-        (None, "member 2 does not answer"),
+        (None, "member 2 does not respond"),
         (replace(THIRD, leader=""), "member 2: follower in term 2, leader nobody"),
         (replace(THIRD, leader="m1/b"), "member 2: follower in term 2, leader m1/b"),
         (replace(THIRD, term=3), "member 2: follower in term 3, leader m0/a"),

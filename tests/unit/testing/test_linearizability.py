@@ -18,8 +18,8 @@ from cache.testing.history import Operation, Outcome, read_history, write_histor
 from cache.testing.linearizability import KeyReport, Verdict, check, main
 from cache.testing.models import (
     ANY,
+    IMPOSSIBLE,
     MODELS,
-    REFUSED,
     CasMap,
     Counter,
     FencedLock,
@@ -57,7 +57,7 @@ def assert_explains(report: KeyReport, operations: list[Operation], model: Model
         assert operation.ended_at >= begun, "it ended before one that stands before it began"
         begun = max(begun, operation.started_at)
         state = model.step(state, operation)
-        assert state is not REFUSED
+        assert state is not IMPOSSIBLE
     ended = [id(o) for o in operations if o.outcome is OK]
     assert sorted(ended) == sorted(id(o) for o in report.order if o.outcome is OK)
 
