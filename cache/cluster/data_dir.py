@@ -37,7 +37,7 @@ def kept_name(data_dir: str, proposed: str) -> str:
     path = folder / NAME
     try:
         if not path.exists():
-            _refuse_named(folder)
+            _reject_named(folder)
             _write_once(path, proposed)
         text = path.read_bytes()[: NAME_BYTES_MAX + 1].decode("utf-8", "replace")
     except OSError as error:
@@ -52,7 +52,7 @@ def kept_name(data_dir: str, proposed: str) -> str:
     return name
 
 
-def _refuse_named(folder: Path) -> None:
+def _reject_named(folder: Path) -> None:
     if (folder / DATABASE).exists():
         raise StorageMismatchError(
             f"{folder} has the data of a member whose `name` was configured; set `name` to it again, "

@@ -13,7 +13,7 @@ from typing import Final, Generic, Protocol, TypeVar
 
 from cache.clock import Clock
 
-CATCH_UP_TURNS_MAX: Final = 256
+CATCH_UP_ITERATIONS_MAX: Final = 256
 """Maximum rounds after a stall in which timers wait while the inbox keeps filling."""
 
 EventT = TypeVar("EventT")
@@ -146,7 +146,7 @@ class Driver(Generic[EventT, OutputT]):
         if late > self._stall_threshold:
             if self._stalled is not None:
                 self._stalled(late)
-            self._catching_up = CATCH_UP_TURNS_MAX
+            self._catching_up = CATCH_UP_ITERATIONS_MAX
             self._received = True
             self._catch_up()
         else:

@@ -24,7 +24,7 @@ PROCESS_TAG: Final = "process"
 """Member tag that names the process. A process that opens several caches runs several members."""
 
 PROCESS_TAG_BYTES: Final = 32
-"""Room for that tag, in addition to the room for the application's tags."""
+"""Bytes reserved for that tag, in addition to the limit for the application's tags."""
 
 VISITOR_TAG: Final = "cache.visitor"
 """Member tag of a script or a command that only calls durable work. It never counts towards the quorum."""

@@ -162,7 +162,7 @@ class Inspection:
                 return self._groups(rest)
             case "copies":
                 map_name, _, key = rest.rpartition(":")
-                return self._copy(map_name, _key(key))
+                return self._local_entry(map_name, _key(key))
             case "keys":
                 return self._keys(rest)
             case _:
@@ -227,7 +227,7 @@ class Inspection:
             return self._consensus.members()
         return {name: asdict(group) for name, group in self._consensus.info().items()}
 
-    def _copy(self, map_name: str, key: bytes) -> dict[str, Any]:  # Any: MessagePack values
+    def _local_entry(self, map_name: str, key: bytes) -> dict[str, Any]:  # Any: MessagePack values
         count = self._config.partition_count
         partition = partition_of(key, map_seed(map_name), count, key_hasher(map_name))
         replica = self._replication.replicas.get(partition)

@@ -84,7 +84,7 @@ class Leaving:
         self._through = map_owner.through
         self._consensus = consensus
         self._dumps = dumps
-        self._has_silent_successors = False
+        self._has_unresponsive_successors = False
         """Whether the leave timed out while it waited for a response, so that no other replica counts."""
 
     async def hand_over(self) -> DrainReceipt:
@@ -97,7 +97,7 @@ class Leaving:
         self._dumps.is_closing = True
         # Flush the write-behind queues for up to half of the time. The rest moves with its partition.
         await self._behind.flush((started_at + deadline) / 2, is_last_chance=False)
-        await self._until_room((clock.monotonic() + deadline) / 2)
+        await self._until_capacity((clock.monotonic() + deadline) / 2)
         self._dumps.begin_leave()
         self._membership.announce_leaving()
         relied_on = await self._until_taken(deadline)
@@ -114,7 +114,7 @@ class Leaving:
         remaining = 0 if is_safe else self._remaining_with_data()
         queued = 0 if is_safe else self._behind.waiting()
         voting = len(self._consensus.voting(with_state=True))
-        # Stop serving: no dump would keep a later write, and successors write without telling this member.
+        # Stop serving: no dump would keep a later write, and successors write without notifying this member.
         self._replication.retire()
         await self._consensus.close_sessions(SESSIONS_TIMEOUT)
         remaining = max(remaining, relied_on, await self._until_replicated(deadline))
@@ -136,7 +136,7 @@ class Leaving:
             dumped=dumped or 0,
         )
 
-    async def _until_room(self, deadline: float) -> None:
+    async def _until_capacity(self, deadline: float) -> None:
         """Keep serving until enough members stay to take the entries, or none stays; see `dumps.footprint`.
 
         This precedes the announcement, because the coordinator then moves the entries to any member.
@@ -174,12 +174,12 @@ class Leaving:
         """
         clock = self._replication.clock
         starter_deadline = min(deadline, clock.monotonic() + STARTER_TIMEOUT)
-        is_answered = True
+        may_leave = True
         # Poll, because several unrelated events can end the wait.
         while clock.monotonic() < deadline:
             if not self._is_needed():
-                is_answered = await self._is_answered()
-                if is_answered and await self._retire_backups(deadline):
+                may_leave = await self._may_leave()
+                if may_leave and await self._retire_backups(deadline):
                     return 0
             elif not self._has_successor():
                 # A process that is starting may take the data. Once starts are held, no other can appear.
@@ -187,7 +187,7 @@ class Leaving:
                 if is_held or clock.monotonic() >= starter_deadline:
                     return 0
             await asyncio.sleep(DRAIN_POLL_INTERVAL)
-        self._has_silent_successors = not is_answered
+        self._has_unresponsive_successors = not may_leave
         return sum(map(len, self._backups().values()))
 
     async def _until_replicated(self, deadline: float) -> int:
@@ -219,7 +219,7 @@ class Leaving:
         return any(one is None or one.state is not MemberState.LEFT for one in holders)
 
     async def _retire_backups(self, deadline: float) -> bool:
-        """Ask the owners to stop relying on this member's backups; return whether all have agreed.
+        """Request that the owners stop relying on this member's backups; return whether all have agreed.
 
         The owners' new writes then wait for all holders. Without the agreement, a single crash after the
         leave could lose an acknowledged write that slower backups still lack.
@@ -260,7 +260,7 @@ class Leaving:
         await self._dumps.write_after_migration()
         return 0
 
-    async def _is_answered(self) -> bool:
+    async def _may_leave(self) -> bool:
         """Return whether this member may leave: the table no longer lists it, or a successor responds.
 
         The table lists it to the end only if fewer than `replica_count` members stay. The member that took
@@ -290,7 +290,7 @@ class Leaving:
     def _listed(self) -> list[int]:
         """Return the partitions held here that lack an owner or replicas among the staying members."""
         table = self._replication.partitions.table
-        staying = {} if self._has_silent_successors else self._staying()
+        staying = {} if self._has_unresponsive_successors else self._staying()
         wanted = min(self._replication.config.replica_count, len(staying))
         return [
             partition

@@ -151,7 +151,7 @@ class Node:
         self._scope = Scope(self._name)
         self._metrics.gauge("node.accelerated", lambda: int(accelerated))
         self._metrics.gauge("node.tasks", lambda: self._scope.task_count)
-        self._farewell = Scope(f"{self._name}.farewell")
+        self._shutdown = Scope(f"{self._name}.shutdown")
         self._state = _State.NEW
         self._starting: dict[asyncio.Task[None], None] = {}
         """The task that starts the services, while it runs. It outlives a cancelled `start`."""
@@ -160,8 +160,8 @@ class Node:
         """The services. They are built during `start`, once the address is known."""
         self._closed = asyncio.Event()
         self._draining = asyncio.Lock()
-        """Guards the hand-over, so that concurrent drains share one receipt."""
-        self._receipt: DrainReceipt | None = None
+        """Guards the hand-over, so that concurrent drains share one drain result."""
+        self._drain_result: DrainReceipt | None = None
         self._storage = store_of(own, environment, self._name)
         self._address: Address = self.config.bind
         self._resp_port: Takeover[Address] | None = None
@@ -308,8 +308,9 @@ class Node:
     async def _stand_by(self) -> None:
         """List this worker as a successor at the configured port, and meet the others that have joined.
 
-        The port's holder may leave before it has told the joining workers of each other, and a new holder
-        may miss this one. Each would then form a cluster. Listing precedes looking, so one finds the other.
+        The port's holder may leave before it has introduced the joining workers to each other, and a new
+        holder may miss this one. Each would then form a cluster.
+        Listing precedes looking, so one finds the other.
         """
         if self._is_beside_port and self._standbys is not None and (port := self._host_settings):
             self._standbys.add(self._address)
@@ -363,7 +364,7 @@ class Node:
         peers = (self._address,) if joined else await self._finder.find()
         node = Node(config.with_changes(peers=peers), environment=self._given_environment)
         await node.start()
-        if self._is_beside_port and (self._draining.locked() or self._receipt):
+        if self._is_beside_port and (self._draining.locked() or self._drain_result):
             node._services.membership.announce_leaving()
         return node
 
@@ -450,7 +451,7 @@ class Node:
         )
 
     async def _open_http_port(self) -> None:
-        """Serve HTTP if `http_bind` is configured. The probes answer while the node still joins."""
+        """Serve HTTP if `http_bind` is configured. The probes respond while the node still joins."""
         if self._http is None or (bind := self.config.http_bind) is None:
             return
         self._services.monitoring.meter.start(math.inf)
@@ -475,9 +476,9 @@ class Node:
         if not inspection.has_met_others and (missing := inspection.missing_members()):
             wanted = self.config.min_members
             return f"not ready: {wanted - missing} of {wanted} members have joined (min_members)"
-        # The workers of a host share the port, so one that leaves answers for those that stay.
+        # The workers of a host share the port, so one that leaves responds for those that stay.
         siblings = self._members_of_host() if self._has_siblings else []
-        is_leaving = self._draining.locked() or self._receipt is not None
+        is_leaving = self._draining.locked() or self._drain_result is not None
         if is_leaving and not any(one.holds_data and not one.leaving for one in siblings):
             return "not ready: the member is leaving"
         return None
@@ -511,7 +512,7 @@ class Node:
         Raises:
             ClosedError: the node is not running.
         """
-        if self._receipt is None:
+        if self._drain_result is None:
             self._require_serving()
             self._guard.check()
         try:
@@ -563,7 +564,7 @@ class Node:
         # The steps run from the last to the first. Each runs even if another fails or is cancelled.
         async with AsyncExitStack() as steps:
             steps.callback(logger.info, "node.closed name=%s", self._name)
-            steps.push_async_callback(self._farewell.close)
+            steps.push_async_callback(self._shutdown.close)
             steps.callback(self._closed.set)
             if self._storage is not None:
                 steps.push_async_callback(self._storage.close)
@@ -609,7 +610,7 @@ class Node:
         self._state = _State.FORKED
         self._guard.forked()
         if self._built is not None:
-            self._services.map_owner.shared.forget()  # First, because the rest would withdraw entries.
+            self._services.map_owner.shared.detach()  # First, because the rest would withdraw entries.
             self._services.shared_reader.close()
             self._services.membership.close()
             self._services.maps.near.close()
@@ -623,23 +624,23 @@ class Node:
 
     async def _hand_over(self) -> DrainReceipt:
         async with self._draining:
-            if self._receipt is None:
+            if self._drain_result is None:
                 self._require_serving()
                 if self._is_beside_port and self._host_member and self._host_member.held:
                     # The host's member ends with this node.
                     self._host_member.held._services.membership.announce_leaving()
-                self._receipt = await self._services.leaving.hand_over()
-                logger.info("node.drained name=%s receipt=%s", self._name, self._receipt)
-            return self._receipt
+                self._drain_result = await self._services.leaving.hand_over()
+                logger.info("node.drained name=%s receipt=%s", self._name, self._drain_result)
+            return self._drain_result
 
     async def _drain_remotely(self) -> dict[str, Any]:  # Any: MessagePack values
-        receipt = await self._hand_over()
+        result = await self._hand_over()
         asyncio.get_running_loop().call_later(DRAIN_REPLY_DELAY, self._close_soon)
-        return asdict(receipt)
+        return asdict(result)
 
     def _close_soon(self) -> None:
         if self._state is _State.SERVING:
-            self._farewell.spawn(self.abort(), name="abort")
+            self._shutdown.spawn(self.abort(), name="abort")
 
     # -- use ---------------------------------------------------------------------------------
 
@@ -789,7 +790,7 @@ class Node:
         return await self._approvals().decide(name, "approved")
 
     async def reject(self, name: str) -> bool:
-        """Reject the waiting node `name`, which may ask again after a minute. Otherwise like `approve`."""
+        """Reject the waiting node `name`, which may try again after a minute. Otherwise like `approve`."""
         return await self._approvals().decide(name, "rejected")
 
     def _approvals(self) -> Approvals:

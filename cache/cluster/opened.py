@@ -253,7 +253,7 @@ class OpenedCache(ConnectedCache[V], Generic[V, L]):
             instance = None
         if instance is None:
             instance = self._instance = _Instance(self.name)
-            instance.scope.spawn(self._run_instance(instance), name="life")
+            instance.scope.spawn(self._run_instance(instance), name="instance")
         else:
             instance.guard.check()
         return instance

@@ -170,12 +170,12 @@ def build_observer(
     """Construct an observer of the cluster. It needs the node's address and endpoint only when it is used."""
     from cache.cluster.monitoring.observer import REQUEST_TIMEOUT, Observer  # noqa: PLC0415  rarely used
 
-    async def ask(member: Address, what: str) -> Any:  # Any: MessagePack values
+    async def query(member: Address, what: str) -> Any:  # Any: MessagePack values
         if member == address():
             return inspect(what)
         return await RemoteMember(rpc(), member, REQUEST_TIMEOUT).inspect(what)
 
-    return Observer(ask, lambda: [address()])
+    return Observer(query, lambda: [address()])
 
 
 def build_http_port(
@@ -525,5 +525,4 @@ def _consensus(
 
 
 def _consistent(consensus: ConsensusService, clock: Clock, scope: Scope) -> Consistent:
-    ask, give_up = consensus.info, consensus.give_up
-    return Consistent(consensus.group, clock, scope, info=ask, give_up=give_up)
+    return Consistent(consensus.group, clock, scope, info=consensus.info, give_up=consensus.give_up)

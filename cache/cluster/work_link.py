@@ -20,7 +20,7 @@ from cache.cluster.wire.messages import Done
 from cache.errors import ConfigError, NotOwnerError
 
 PING_TIMEOUT: Final = 1.0
-"""Seconds in which a member that is not in the list can show that it lives."""
+"""Seconds in which a member that is not in the list can show that it is alive."""
 
 ShardHandler = Callable[[bytes], Awaitable[Called]]
 
@@ -62,7 +62,7 @@ class WorkSource(Protocol):
     # Any: JSON values.
 
     async def read(self, name: str, query: Mapping[str, Any]) -> Any:
-        """Return the answer of the endpoint `name`."""
+        """Return the response of the endpoint `name`."""
 
     async def change(self, action: str, body: Mapping[str, Any]) -> str:
         """Retry, cancel or signal runs; return a sentence on the result, or raise `ConfigError`."""

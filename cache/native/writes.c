@@ -7,11 +7,11 @@
 
 /* The attributes in CoreState.write_names, in order. The first FIELD_COUNT are a replica's. */
 enum { READABLE, BOOKKEEPING, VIEWS, LISTENER, RECENT, USAGE, DIGEST, FIELD_COUNT };
-enum { LIMIT = FIELD_COUNT, BYTES, SUM, ENTRY_COUNT, SIZE_BYTES, FORGET, REMEMBER_EXPIRY };
+enum { LIMIT = FIELD_COUNT, BYTES, SUM, ENTRY_COUNT, SIZE_BYTES, DISCARD, REMEMBER_EXPIRY };
 
 static const char *const NAMES[] = {
     "readable", "bookkeeping", "_views", "listener", "recent", "_usage", "_digest",
-    "limit", "bytes", "_sum", "entry_count", "size_bytes", "forget", "_remember_expiry",
+    "limit", "bytes", "_sum", "entry_count", "size_bytes", "discard", "_remember_expiry",
 };
 
 #define NAME(index) PyTuple_GET_ITEM(state->write_names, index)
@@ -74,7 +74,7 @@ replace(CoreState *state, PyObject *const *args, PyObject *const *fields, PyObje
         ok = ok && add_to(replica, NAME(ENTRY_COUNT), PyLong_FromLong(1));
     }
     else if (fields[RECENT] != Py_None) {
-        ok = ok && call(fields[RECENT], NAME(FORGET), map_name, key, (PyObject *)held);
+        ok = ok && call(fields[RECENT], NAME(DISCARD), map_name, key, (PyObject *)held);
     }
     if (growth != 0 || overhead != 0) {
         ok = ok && add_to(replica, NAME(SIZE_BYTES), PyLong_FromSsize_t(growth))

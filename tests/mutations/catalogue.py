@@ -95,7 +95,7 @@ MUTATIONS: Final = (
     Mutation(
         "remember an operation that was undone",
         "Ownership._undo",
-        skip("forget"),
+        skip("discard"),
         f"{SAFEGUARDS}::test_an_operation_that_was_taken_back_is_not_remembered_as_done[simulated]",
     ),
     Mutation(
@@ -170,7 +170,7 @@ MUTATIONS: Final = (
     ),
     Mutation(
         "say rejected although an attempt was sent",
-        "Router._until_answered",
+        "Router._retry_until",
         always("unknown"),
         "tests/unit/cluster/routing/test_router.py::test_a_refusal_after_an_attempt_that_was_sent_is_no_refusal",
     ),
@@ -219,7 +219,7 @@ MUTATIONS: Final = (
     Mutation(
         "leave without asking whether the heir lives",
         "Leaving._until_taken",
-        always("is_answered"),
+        always("may_leave"),
         "tests/integration/cluster/test_leave.py::test_copies_outlive_a_member_that_takes_everything_and_hangs",
     ),
     Mutation(
@@ -475,7 +475,7 @@ MUTATIONS: Final = (
     Mutation(
         "recent reads: remember a value that was overwritten",
         "PartitionReplica.apply",
-        skip("forget"),
+        skip("discard"),
         f"{RECENT_TESTS}::test_what_is_remembered_is_what_the_copy_holds",
     ),
     Mutation(

@@ -40,14 +40,14 @@ FEATURE_MUTATIONS: Final = (
     ),
     Mutation(
         "keep a log of events that lacks a rollback",
-        "EventOwner._forget_if_failed",
+        "EventOwner._discard_if_failed",
         never("exception"),
         "tests/integration/faults/test_campaign.py::test_a_schedule_that_once_failed_holds[events-of-a-write-that-is-rolled-back]",
     ),
     Mutation(
         "give the events of a new owner before the gap of the former",
         "EntryEvents._end_round",
-        assign("heard", "self._former | {m: one.has_served for m, one in self._sources.items()}"),
+        assign("gapless", "self._former | {m: one.has_served for m, one in self._sources.items()}"),
         f"{ENTRY_EVENTS}::test_a_gap_in_the_log_of_a_former_owner_precedes_the_events_of_the_next",
     ),
     Mutation(

@@ -54,7 +54,7 @@ RESILIENCE_MUTATIONS: Final = (
     ),
     Mutation(
         "resilience: copying ignores the bandwidth of its link",
-        "Window._has_room",
+        "Window._has_capacity",
         drop("in_flight_max"),
         f"{CLUSTER}/test_ttl_in_transit.py::test_large_entries_that_expire_are_copied_over_a_narrow_link",
     ),

@@ -12,7 +12,7 @@ SHARED: Final = "tests/integration/cluster/test_shared_reads.py"
 SHARED_READ_MUTATIONS: Final[tuple[Mutation, ...]] = (
     Mutation(
         "shared reads: keep the cell of a changed entry",
-        "RecentReads.forget",
+        "RecentReads.discard",
         skip("withdraw"),
         "siblings campaign",
     ),
@@ -43,7 +43,7 @@ SHARED_READ_MUTATIONS: Final[tuple[Mutation, ...]] = (
     Mutation(
         "shared reads: let a forked child write to its parent's memory",
         "Node._forked",
-        instead("forget", "self._services.map_owner.shared.extend(0.0)"),
+        instead("detach", "self._services.map_owner.shared.extend(0.0)"),
         "tests/integration/cluster/test_shared_processes.py",
     ),
 )

@@ -81,12 +81,12 @@ WRITE_MUTATIONS: Final[tuple[Mutation, ...]] = (
     Mutation(
         "batches of writes: an overwritten value stays among the recent reads",
         "apply_plain",
-        skip("forget"),
+        skip("discard"),
         "tests/unit/native/test_writes.py::test_only_a_replica_that_nothing_observes_takes_plain_writes",
     ),
     Mutation(
         "retry a write after its deadline",
-        "Router._until_answered",
+        "Router._retry_until",
         never("remaining deadline"),
         "tests/integration/cluster/test_late_retries.py::test_a_caller_that_is_paused_at_any_step_spares_later_writes",
     ),

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from cache.cluster.loads.caller import SILENT_OWNER_TIMEOUT
+from cache.cluster.loads.caller import UNRESPONSIVE_OWNER_TIMEOUT
 from cache.testing.history import Operation, Outcome
 from tests.simulations.small_worlds.operations import is_explained, shape_of
 from tests.simulations.small_worlds.schedules import SETTINGS, every, parse, spread
@@ -59,12 +59,12 @@ def test_a_shape_ignores_the_instants_and_keeps_their_order() -> None:
         {"argument": 6},
         {"result": 6},
         {"outcome": Outcome.UNKNOWN},
-        {"ended_at": SILENT_OWNER_TIMEOUT},
+        {"ended_at": UNRESPONSIVE_OWNER_TIMEOUT},
     ],
 )
 def test_a_shape_has_all_that_decides_a_verdict(change: dict[str, Any]) -> None:
     """Histories of one shape share one search."""
-    load = Operation("load", "", 5, 0.0, SILENT_OWNER_TIMEOUT / 2, Outcome.OK, 5)
+    load = Operation("load", "", 5, 0.0, UNRESPONSIVE_OWNER_TIMEOUT / 2, Outcome.OK, 5)
 
     assert shape_of([load]) != shape_of([replace(load, **change)])
 

@@ -100,7 +100,7 @@ class ClusterClient:
     def __repr__(self) -> str:
         return f"<ClusterClient {self._name} {self._state}>"
 
-    # -- life ------------------------------------------------------------------------------------
+    # -- lifecycle -------------------------------------------------------------------------------
 
     async def __aenter__(self) -> Self:
         await self.start()
@@ -116,7 +116,7 @@ class ClusterClient:
             UnavailableError: no member responded within `join_timeout`.
             JoinRefusedError: the cluster name, secret or protocol version differs. Both sides log the reason.
             ConfigError: `discovery` cannot be used.
-            ClosedError: the client was started before, or closed meanwhile.
+            ClosedError: the client was started before, or closed during the start.
         """
         if self._state != "new":
             raise ClosedError(f"{self!r} was started before; create a new one")

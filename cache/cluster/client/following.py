@@ -1,6 +1,6 @@
 """Chooses a client's partition table from its own and those that members send. Pure.
 
-Tables form a tree (`partitions/table.py`). A client may ask a member that lags behind, or is on the other
+Tables form a tree (`partitions/table.py`). A client may query a member that lags behind, or is on the other
 side of a split. The client stays on its own branch of the tree as long as any member does.
 """
 

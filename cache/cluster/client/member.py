@@ -45,12 +45,12 @@ class RemoteMember:
     async def call(self, map_name: str, method: str, **arguments: object) -> Any:
         """Run a method of `DistributedMap` on the member. Omitted arguments take the member's defaults."""
         # Any: what the map's method returns.
-        return await self._ask(Call(map_name, method, pack(arguments)), Called, self._timeout)
+        return await self._request(Call(map_name, method, pack(arguments)), Called, self._timeout)
 
     async def inspect(self, what: str) -> Any:
         """Return a report of the member about itself. `Node.inspect` lists the values of `what`."""
         # Any: MessagePack values.
-        return await self._ask(Inspect(what), Inspected, self._timeout)
+        return await self._request(Inspect(what), Inspected, self._timeout)
 
     async def review_joins(
         self, action: Literal["pending", "approve", "reject"], name: str = ""
@@ -61,7 +61,7 @@ class RemoteMember:
             ConfigError: the member does not have `admit="ask"`.
         """
         try:
-            return await self._ask(ReviewJoins(action, name), Inspected, self._timeout)
+            return await self._request(ReviewJoins(action, name), Inspected, self._timeout)
         except RemoteProtocolError as error:
             raise ConfigError(f'{self.address} has no requests: it needs admit="ask"') from error
 
@@ -72,10 +72,10 @@ class RemoteMember:
             UnavailableError: the member that responds advertises another address, or rejects this client.
         """
         # Any: the fields of `DrainReceipt`.
-        receipt: dict[str, Any] = await self._ask(Drain(), Inspected, timeout)
-        return receipt
+        result: dict[str, Any] = await self._request(Drain(), Inspected, timeout)
+        return result
 
-    async def _ask(
+    async def _request(
         self, request: Request, expected: type[Called | Inspected], timeout: float
     ) -> Any:
         # An operator may use a host name or a forwarded port, but must not drain the wrong member.
@@ -83,7 +83,7 @@ class RemoteMember:
         reply = await self._rpc.call(self.address, request, timeout=timeout, anybody=anybody)
         if not isinstance(reply, expected):
             raise RemoteProtocolError(
-                f"{self.address} answered {type(request).__name__} with {type(reply).__name__}"
+                f"{self.address} responded to {type(request).__name__} with {type(reply).__name__}"
             )
         return unpack(reply.result)
 

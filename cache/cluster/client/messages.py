@@ -9,7 +9,7 @@ from cache.cluster.wire.messages import Seconds, WireMessage
 
 
 class FetchView(WireMessage, frozen=True, tag=121):
-    """A client requests a member's partition table. Answered by `ClusterView`."""
+    """A client requests a member's partition table. The response is `ClusterView`."""
 
     id: TableId
     """Id of the client's table, with version 0 if it has none."""
@@ -33,7 +33,7 @@ class ClusterView(WireMessage, frozen=True, tag=122):
 
 
 class Call(WireMessage, frozen=True, tag=80):
-    """Any connection to any member: run a map operation as if called there. Answered by `Called`."""
+    """Any connection to any member: run a map operation as if called there. The response is `Called`."""
 
     map: str
     method: str
@@ -48,7 +48,7 @@ class Called(WireMessage, frozen=True, tag=81):
 
 
 class CallShard(WireMessage, frozen=True, tag=220):
-    """A request of `cache.durable` to the owner of a shard. Answered by `Called`."""
+    """A request of `cache.durable` to the owner of a shard. The response is `Called`."""
 
     application: str
     request: bytes
@@ -67,4 +67,4 @@ class Inspected(WireMessage, frozen=True, tag=83):
 
 
 class Drain(WireMessage, frozen=True, tag=84):
-    """Make a member leave gracefully. Answered by `Inspected` with the drain result."""
+    """Make a member leave gracefully. The response is `Inspected` with the drain result."""

@@ -1,7 +1,7 @@
 """A client's view of the cluster: the partition table, and the connections to members.
 
 Members do not track clients, so a client long-polls for the next table, and also requests one when a call
-fails. It asks members from its last table, its settings or its discovery. A client therefore survives the
+fails. It queries members from its last table, its settings or its discovery. A client therefore survives the
 replacement of all members that it started with.
 """
 
@@ -57,7 +57,7 @@ REQUEST_TIMEOUT: Final = 1.0
 """Seconds a member has to send its table."""
 
 HEDGE_DELAY: Final = 0.25
-"""Seconds a member has to send its table before the client asks the others, too."""
+"""Seconds a member has to send its table before the client queries the others, too."""
 
 CONFIRM_TIMEOUT: Final = 0.5
 """Seconds a member has to confirm that its table is current, before the client tries another."""
@@ -66,7 +66,7 @@ CONFIRMERS_MAX: Final = 3
 QUERIED_MAX: Final = 16
 """Maximum number of members, and of seeds, to query concurrently."""
 
-SILENCE: Final = 5.0
+UNRESPONSIVE_SECONDS: Final = 5.0
 """Seconds for which an unresponsive member is tried last."""
 
 RETRY_INTERVAL: Final = 0.2
@@ -90,7 +90,7 @@ class ClientSite:
         self.member = MemberId("")
         self.rpc = rpc
         rpc.detours.members = lambda: list(self.table.addresses.values())
-        rpc.on_silent = self._on_silent
+        rpc.on_silent = self._on_unresponsive
         self.scope = scope
         self.table = empty_table(0)
         self.serving: list[PartitionReplica | None] = []
@@ -105,12 +105,12 @@ class ClientSite:
         self._rng = rng
         self._guard = guard
         self._hooks: list[Callable[[Table, Table], None]] = []
-        self._silent_until: dict[Address, float] = {}
+        self._unresponsive_until: dict[Address, float] = {}
         self._followed: dict[Address, asyncio.Task[None]] = {}
         """The long poll of each followed member."""
         self._refreshing: asyncio.Task[None] | None = None
         self._adopted = metrics.counter("client.tables_adopted")
-        self._asked = metrics.counter("client.tables_asked")
+        self._queried = metrics.counter("client.tables_asked")
 
     # -- the site --------------------------------------------------------------------------------
 
@@ -141,9 +141,9 @@ class ClientSite:
         """
         deadline = self._clock.monotonic() + timeout
         while True:
-            seeds = self._next_to_ask(await self._finder.find())
+            seeds = self._next_to_query(await self._finder.find())
             views = await asyncio.gather(
-                *(self._ask(seed, timeout=REQUEST_TIMEOUT) for seed in seeds)
+                *(self._query(seed, timeout=REQUEST_TIMEOUT) for seed in seeds)
             )
             for view in views:
                 if isinstance(view, ClusterView) and view.table is not None:
@@ -155,12 +155,12 @@ class ClientSite:
                         if self._table_in(self.table, other) is None:
                             self.rpc.disconnect(seed)  # Its handshake compared no counts.
                     return view
-            refusals = [view for view in views if isinstance(view, JoinRefusedError)]
-            if refusals:
-                raise refusals[0]
+            rejections = [view for view in views if isinstance(view, JoinRefusedError)]
+            if rejections:
+                raise rejections[0]
             if self._clock.monotonic() >= deadline:
                 reasons = "; ".join(str(view) for view in views) or "no address is known"
-                raise UnavailableError(f"no member answered within {timeout} s: {reasons}")
+                raise UnavailableError(f"no member responded within {timeout} s: {reasons}")
             await asyncio.sleep(RETRY_INTERVAL)
 
     def start(self) -> None:
@@ -183,7 +183,7 @@ class ClientSite:
 
     async def _poll(self, address: Address) -> None:
         mine = self.table
-        view = await self._ask(address, timeout=HOLD + REQUEST_TIMEOUT, hold=HOLD)
+        view = await self._query(address, timeout=HOLD + REQUEST_TIMEOUT, hold=HOLD)
         table = self._table_in(mine, view)
         if table is None or not table.descends_from(mine.id):
             await self.refresh()
@@ -195,9 +195,9 @@ class ClientSite:
     async def _pause(self) -> None:
         await asyncio.sleep(FOLLOW_INTERVAL * self._rng.uniform(0.75, 1.25))
 
-    def _on_silent(self, address: Address) -> None:
+    def _on_unresponsive(self, address: Address) -> None:
         """Move a long poll away from an unresponsive member, because all followed ones may hang at once."""
-        self._silent_until[address] = self._clock.monotonic() + SILENCE
+        self._unresponsive_until[address] = self._clock.monotonic() + UNRESPONSIVE_SECONDS
         if address in self._followed and len(self.table.addresses) > FOLLOWED:
             self._followed[address].cancel()
 
@@ -217,28 +217,30 @@ class ClientSite:
         mine = self.table
         known = self._known()
         tables: list[Table] = []
-        asking: list[asyncio.Task[None]] = []
+        queries: list[asyncio.Task[None]] = []
 
-        async def ask(address: Address) -> None:
-            table = self._table_in(mine, await self._ask(address, timeout=REQUEST_TIMEOUT))
+        async def query(address: Address) -> None:
+            table = self._table_in(mine, await self._query(address, timeout=REQUEST_TIMEOUT))
             if table is not None:
                 tables.append(table)
                 if table.descends_from(mine.id):  # The other responses are not needed.
-                    for task in asking:
+                    for task in queries:
                         task.cancel()
 
-        async def ask_others(first: list[asyncio.Task[None]]) -> None:
+        async def query_others(first: list[asyncio.Task[None]]) -> None:
             if first:
                 await asyncio.wait(first, timeout=HEDGE_DELAY)
-            members = self._next_to_ask(known[1:])
-            asking.extend(group.create_task(ask(address), name="ask") for address in members)
+            members = self._next_to_query(known[1:])
+            queries.extend(group.create_task(query(address), name="query") for address in members)
             # Seeds have their own limit, because every address in a large table may be dead.
             seeds = [a for a in await self._finder.find() if a not in (*known[:1], *members)]
-            asking.extend(group.create_task(ask(a), name="ask") for a in self._next_to_ask(seeds))
+            queries.extend(
+                group.create_task(query(a), name="query") for a in self._next_to_query(seeds)
+            )
 
         async with asyncio.TaskGroup() as group:
-            asking.extend(group.create_task(ask(address), name="ask") for address in known[:1])
-            asking.append(group.create_task(ask_others(asking.copy()), name="ask_others"))
+            queries.extend(group.create_task(query(address), name="query") for address in known[:1])
+            queries.append(group.create_task(query_others(queries.copy()), name="query_others"))
         self._adopt(follow(mine, tables), may_switch=self.table is mine)
 
     async def confirm(self, timeout: float) -> bool:
@@ -249,7 +251,7 @@ class ClientSite:
             if left <= 0:
                 break
             mine = self.table
-            view = await self._ask(address, confirm=True, timeout=min(left, CONFIRM_TIMEOUT))
+            view = await self._query(address, confirm=True, timeout=min(left, CONFIRM_TIMEOUT))
             table = self._table_in(mine, view)
             if isinstance(view, ClusterView) and view.is_current and table is not None:
                 self._adopt(table)
@@ -261,16 +263,18 @@ class ClientSite:
         now = self._clock.monotonic()
         addresses = sorted(dict.fromkeys(self.table.addresses.values()))
         self._rng.shuffle(addresses)
-        return sorted(addresses, key=lambda address: self._silent_until.get(address, 0.0) > now)
+        return sorted(
+            addresses, key=lambda address: self._unresponsive_until.get(address, 0.0) > now
+        )
 
-    def _next_to_ask(self, addresses: list[Address]) -> list[Address]:
+    def _next_to_query(self, addresses: list[Address]) -> list[Address]:
         """Return up to `QUERIED_MAX` addresses. The latest to fail come last, so that each gets its turn."""
-        return sorted(addresses, key=lambda a: self._silent_until.get(a, 0.0))[:QUERIED_MAX]
+        return sorted(addresses, key=lambda a: self._unresponsive_until.get(a, 0.0))[:QUERIED_MAX]
 
-    async def _ask(
+    async def _query(
         self, address: Address, *, timeout: float, confirm: bool = False, hold: float = 0.0
     ) -> ClusterView | CacheError:
-        self._asked.add()
+        self._queried.add()
         mine = self.table.id
         request = FetchView(TableId(mine.version, mine.coordinator), confirm, hold)
         try:
@@ -279,9 +283,9 @@ class ClientSite:
             self.on_view(view)
         except CacheError as error:
             logger.debug("client.not_answered member=%s error=%s", address, error)
-            self._silent_until[address] = self._clock.monotonic() + SILENCE
+            self._unresponsive_until[address] = self._clock.monotonic() + UNRESPONSIVE_SECONDS
             return error
-        self._silent_until.pop(address, None)
+        self._unresponsive_until.pop(address, None)
         return view
 
     def _table_in(self, mine: Table, view: ClusterView | CacheError) -> Table | None:
@@ -310,6 +314,6 @@ class ClientSite:
         for address in old.addresses.values():
             if address not in kept:
                 self.rpc.disconnect(address)
-                self._silent_until.pop(address, None)
+                self._unresponsive_until.pop(address, None)
         for hook in self._hooks:
             hook(old, table)

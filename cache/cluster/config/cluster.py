@@ -123,7 +123,7 @@ class ClusterConfig:
     """
 
     read_quorum: int = 1
-    """Replicas that `get` and `get_many` query for each key; the newest version wins. 1, the owner alone,
+    """Replicas that `get` and `get_many` query for each key; the newest version wins. 1, only the owner,
     already returns every acknowledged write. Other reads, such as `ttl` and `scan`, always use the owner.
     """
 
@@ -143,7 +143,7 @@ class ClusterConfig:
 
     join_timeout: float = 10.0
     """Seconds for which `start` tries to reach peers. If none responds, the node serves alone and keeps
-    trying. A peer that refuses the connection counts as absent at once. If one accepts it and stays silent,
+    trying. A peer that refuses the connection counts as absent at once. If one accepts it but never responds,
     `start` raises `UnavailableError`.
     """
 

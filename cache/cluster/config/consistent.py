@@ -50,7 +50,7 @@ class ConsistentConfig:
 
     replace_after: float = 30.0
     """Seconds for which a voter's member must be dead before the voter is replaced. The default allows for a
-    restart, because a replica that returns needs no copy of the state.
+    restart, because a replica that returns needs no snapshot.
     """
 
     session_ttl: float = 15.0

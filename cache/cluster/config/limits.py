@@ -100,7 +100,7 @@ class LimitsConfig:
 
     def __post_init__(self) -> None:
         require_numbers(self)
-        room = self.value_bytes_max + self.key_bytes_max + 64 * KIB
-        rule = f"must be at least value_bytes_max + key_bytes_max + 64 KiB ({room})"
+        needed = self.value_bytes_max + self.key_bytes_max + 64 * KIB
+        rule = f"must be at least value_bytes_max + key_bytes_max + 64 KiB ({needed})"
         for name in ("frame_bytes_max", "resp_query_bytes_max"):
-            require(getattr(self, name) >= room, name, getattr(self, name), rule)
+            require(getattr(self, name) >= needed, name, getattr(self, name), rule)

@@ -25,7 +25,7 @@ from cache.cluster.discovery.base import Discovery, Presence
 from cache.cluster.discovery.hosts import place_of, settings_of_host, settings_of_process
 from cache.cluster.discovery.private import network_namespace, runtime_folder
 from cache.cluster.discovery.register import Register, Registration, is_socket
-from cache.cluster.dumps.file import TOO_OLD, age_of, claim, dumps_in, is_dump, records
+from cache.cluster.dumps.file import TOO_OLD, age_of, dumps_in, is_dump, open_locked, records
 from cache.cluster.ids import Address
 from cache.cluster.transport.base import StreamPaths
 from cache.cluster.wire.messages import PROTOCOL_VERSION
@@ -120,7 +120,7 @@ class Siblings(Discovery):
                 continue
             with suppress(OSError), path.open("rb") as file:
                 age = age_of(file, next(records(file), None), clock_origin(), SystemClock())
-                if age > lifetime and (claimed := claim(path)) is not None:
+                if age > lifetime and (claimed := open_locked(path)) is not None:
                     with claimed:
                         path.unlink()
                     logger.warning(TOO_OLD, path, age, lifetime)

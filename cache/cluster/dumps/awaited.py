@@ -1,6 +1,6 @@
 """Tracks the dumps that a cluster has started without. Pure.
 
-A short run, such as a script on one host, replaces the dumps that told this host to wait for others. Its own
+A short run, such as a script on one host, replaces the dumps that made this host wait for others. Its own
 dumps therefore name the missing ones, and the next start waits for them again. The wait expires when the
 missing dumps can no longer be loaded, so a host that never returns delays only some starts.
 """

@@ -179,7 +179,7 @@ def append(file: BinaryIO, record: Record) -> None:
     file.flush()
 
 
-def claim(path: Path) -> BinaryIO | None:
+def open_locked(path: Path) -> BinaryIO | None:
     """Open and lock a file. Return None if another process has locked it, or if it is gone.
 
     Raises:

@@ -35,7 +35,7 @@ class Share(msgspec.Struct, frozen=True, array_like=True):
 
 
 class FetchProgress(WireMessage, frozen=True, tag=55):
-    """A starting or closing member requests another member's progress. Answered by `StartProgress`."""
+    """A starting or closing member requests another member's progress. The response is `StartProgress`."""
 
 
 class StartProgress(WireMessage, frozen=True, tag=56):

@@ -49,10 +49,10 @@ from cache.cluster.dumps.file import (
     Record,
     age_of,
     append,
-    claim,
     create,
     dumps_in,
     is_dump,
+    open_locked,
     records,
 )
 from cache.cluster.dumps.footprint import Footprint, footprint_of
@@ -321,7 +321,7 @@ class Dumps:
             if path.suffix not in (WAITING, READ) or path in self._ignored:
                 continue
             try:
-                file = claim(path)
+                file = open_locked(path)
             except OSError as error:
                 self._ignore(path, error)
             else:
@@ -402,7 +402,7 @@ class Dumps:
         needs = [one.members_needed(self._config, replaced=one.member_count) for one in sizes]
         return max(needs, default=1)
 
-    def _has_room(self) -> bool:
+    def _has_capacity(self) -> bool:
         """Return whether the partitions are spread over enough members to take the found dumps."""
         needed, table = self._members_needed(), self._replication.partitions.table
         return needed == 1 or (
@@ -607,9 +607,9 @@ class Dumps:
     async def _run_round(self, start: Start) -> None:
         """Request the others' progress, send the found dumps, and advance the start."""
         is_late = self._clock.monotonic() >= start.absent_deadline
-        await self._ask_others(is_late=is_late)
+        await self._query_others(is_late=is_late)
         self.find()  # After the requests, because members that are gone by now have dumped.
-        if start.is_ordinary_join or self._has_room():
+        if start.is_ordinary_join or self._has_capacity():
             await self._bring()
         elif is_late and not self._is_stuck(start):
             self._warn_of_few_members()
@@ -723,11 +723,11 @@ class Dumps:
 
     # -- progress of the start ---------------------------------------------------------------
 
-    def _progress(self, *, knows_asker: bool = True) -> StartProgress:
+    def _progress(self, *, knows_requester: bool = True) -> StartProgress:
         history = self._history if self._history.is_known else self._history_of_dumps()
         stage, is_leaving = self._stage, self._stage is Stage.MIGRATING
         # A leaving member migrates its entries to a joining member that it knows. Otherwise it may dump.
-        may_dump = stage is Stage.DUMPING or (is_leaving and not knows_asker)
+        may_dump = stage is Stage.DUMPING or (is_leaving and not knows_requester)
         saw_dumping = self._start is not None and self._start.saw_dumping
         return StartProgress(
             stage=Stage.DUMPING if is_leaving and self._lost_since_leaving() else stage,
@@ -747,7 +747,7 @@ class Dumps:
 
     def _on_fetch_progress(self, message: FetchProgress, peer: Peer) -> Reply:
         is_known = peer.member is not None and self._membership.member(peer.member) is not None
-        return self._progress(knows_asker=is_known)
+        return self._progress(knows_requester=is_known)
 
     def _lost_since_leaving(self) -> bool:
         """Return whether members that left together with this one had all replicas of a partition."""
@@ -763,14 +763,14 @@ class Dumps:
         is_behind = is_behind or any(live.isdisjoint(row.replicas) for row in table.rows)
         return UNSETTLED if is_moving or is_behind else epoch_of(table.id)
 
-    async def _ask_others(self, *, is_late: bool) -> None:
+    async def _query_others(self, *, is_late: bool) -> None:
         """Request the progress of all other data members, and learn the cluster's delete history.
 
         `is_late` means that absent hosts are no longer awaited.
         """
         others = self._others()
         responses = [
-            one for one in await asyncio.gather(*map(self._ask, others)) if one is not None
+            one for one in await asyncio.gather(*map(self._query, others)) if one is not None
         ]
         if not self._history.is_known:
             now = self._clock.monotonic()
@@ -782,7 +782,7 @@ class Dumps:
             ):
                 self._history = self._history_of_dumps([one for one in responses if one.is_loading])
 
-    async def _ask(self, member: Member) -> StartProgress | None:
+    async def _query(self, member: Member) -> StartProgress | None:
         try:
             response = await self._replication.rpc.call(
                 member.address, FetchProgress(), timeout=PROGRESS_TIMEOUT
@@ -810,7 +810,7 @@ class Dumps:
             if self._stage is Stage.SERVING:
                 self.find()
                 if self._found or self._awaited.is_waiting(self._clock.monotonic()):
-                    await self._ask_others(is_late=True)
+                    await self._query_others(is_late=True)
                     await self._bring()
 
     def discard_copied(self) -> None:
@@ -856,9 +856,9 @@ class Dumps:
         return self._footprint
 
     async def closing_members(self) -> set[MemberId]:
-        """Ask the other data members, and return those that are about to leave."""
+        """Query the other data members, and return those that are about to leave."""
         others = self._others()
-        responses = zip(others, await asyncio.gather(*map(self._ask, others)), strict=True)
+        responses = zip(others, await asyncio.gather(*map(self._query, others)), strict=True)
         return {
             one.id for one, response in responses if response is not None and response.is_closing
         }

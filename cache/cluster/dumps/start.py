@@ -73,7 +73,7 @@ class Start:
             Phase.AWAITING_HOST: absent_deadline,
             Phase.MERGING: busy_deadline,
         }
-        self._answers: dict[MemberId, StartProgress] = {}
+        self._responses: dict[MemberId, StartProgress] = {}
 
     @property
     def is_over(self) -> bool:
@@ -94,7 +94,7 @@ class Start:
             self.is_ordinary_join = True
         elif not is_unrelated and not response.is_loading:
             self._saw_migrating = True
-        self._answers[member] = response
+        self._responses[member] = response
 
     def advance(
         self, mine: StartProgress, now: float, *, others: Iterable[MemberId], is_folder_busy: bool
@@ -108,15 +108,21 @@ class Start:
             is_folder_busy: whether another process has locked a dump in this member's folder.
         """
         assert not self.is_over, "a member that serves does not start again"
-        members, self._answers = {**self._answers, self._me: mine}, {}
-        is_silent = any(other not in members for other in others)
-        self.phase = self._next(members, is_silent=is_silent, is_folder_busy=is_folder_busy)
+        members, self._responses = {**self._responses, self._me: mine}, {}
+        lacks_response = any(other not in members for other in others)
+        self.phase = self._next(
+            members, lacks_response=lacks_response, is_folder_busy=is_folder_busy
+        )
         if not self.is_over and now >= self._deadlines[self.phase]:
             self.phase = Phase.INCOMPLETE
         return self.phase
 
     def _next(
-        self, members: Mapping[MemberId, StartProgress], *, is_silent: bool, is_folder_busy: bool
+        self,
+        members: Mapping[MemberId, StartProgress],
+        *,
+        lacks_response: bool,
+        is_folder_busy: bool,
     ) -> Phase:
         stages = {one.stage for one in members.values()}
         versions = {one.settled_version for one in members.values()}
@@ -125,7 +131,7 @@ class Start:
         rules = (
             (any(one.is_loading for one in members.values()), Phase.LOADING),
             (Stage.SERVING in stages, Phase.COMPLETE),
-            (is_silent, Phase.LOADING),
+            (lacks_response, Phase.LOADING),
             (Stage.MIGRATING in stages and not self.saw_dumping, Phase.COMPLETE),
             (not is_restart, Phase.AWAITING_MEMBER if is_folder_busy else Phase.COMPLETE),
             (len(recovered(members)) < self._partition_count, Phase.AWAITING_HOST),

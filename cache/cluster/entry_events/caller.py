@@ -82,7 +82,7 @@ class _Source:
         """Whether the running series of rounds has skipped a part of this member's log."""
 
     @property
-    def is_heard(self) -> bool:
+    def is_gapless(self) -> bool:
         """Whether the reader has seen this member serve, and has skipped none of its log in these rounds."""
         return self.has_served and not self.has_gap
 
@@ -217,7 +217,7 @@ class EntryEvents:
                     # The gap follows this member's events, which may still be held back.
                     orders = [held.order for held in self._held_back if held.source is source]
                     self._missed(source, UNKNOWN_GAP, order=max(orders, default=0))
-                self._former[member] = source.is_heard and not source.owned
+                self._former[member] = source.is_gapless and not source.owned
                 if len(self._former) > FORMER_MAX:
                     del self._former[next(iter(self._former))]
         for member in addresses:
@@ -244,7 +244,7 @@ class EntryEvents:
                     include_value=self._include_value,
                     wait=wait,
                 )
-                source.poll = self._router.ask(member, request, wait + RESPONSE_TIMEOUT)
+                source.poll = self._router.send_once(member, request, wait + RESPONSE_TIMEOUT)
 
     def _cancel_poll(self, source: _Source) -> None:
         if source.poll is not None:
@@ -325,9 +325,9 @@ class EntryEvents:
     def _end_round(self) -> None:
         new = {start: n for start, n in self._beginnings.items() if n == self._round}
         # The old owners of the earlier starts have been polled since, if they are still members.
-        heard = self._former | {member: one.is_heard for member, one in self._sources.items()}
+        gapless = self._former | {member: one.is_gapless for member, one in self._sources.items()}
         for timestamp, owner in self._beginnings:
-            if (timestamp, owner) not in new and owner and not heard.get(owner):
+            if (timestamp, owner) not in new and owner and not gapless.get(owner):
                 self._missed(None, UNKNOWN_GAP, order=timestamp)
         self._beginnings = new
         until = min((timestamp for timestamp, _ in new), default=math.inf)

@@ -85,8 +85,8 @@ def changes_of(
     if held and before is not None and (cause == EXPIRED or now >= before.expires_at):
         changes.append(LoggedChange(EVENT_EXPIRED, key, before.value, before.hlc))
         held = False
-    lives = after is not None and after.value is not None and now < after.expires_at
-    if lives and after is not None:
+    is_live = after is not None and after.value is not None and now < after.expires_at
+    if is_live and after is not None:
         if not held:
             changes.append(LoggedChange(EVENT_CREATED, key, after.value, after.hlc))
         elif before is None or before.version != after.version:

@@ -6,7 +6,7 @@ from cache.cluster.wire.messages import SecondsRemaining, WireMessage, require_e
 
 
 class WatchEntries(WireMessage, frozen=True, tag=107):
-    """Long-polls for a map's changes after `sequence`. Answered by `EntryChanges` within `wait` seconds."""
+    """Long-polls for a map's changes after `sequence`. The response is `EntryChanges` within `wait` s."""
 
     map: str
     journal: int

@@ -1,4 +1,4 @@
-"""The owner's side of entry events: logs the changes of maps that have listeners, and answers their polls."""
+"""The owner's side of entry events: logs the changes of maps that have listeners, and serves their polls."""
 
 from __future__ import annotations
 
@@ -94,12 +94,12 @@ class EventOwner:
         elif (ownership := self._replication.owned.get(partition)) is not None:
             for name in self._maps:
                 for write in ownership.unconfirmed(name).values():
-                    write.add_done_callback(partial(self._forget_if_failed, name))
+                    write.add_done_callback(partial(self._discard_if_failed, name))
 
-    def _forget_if_failed(self, map_name: str, write: asyncio.Future[None]) -> None:
+    def _discard_if_failed(self, map_name: str, write: asyncio.Future[None]) -> None:
         """Discard a log that may lack the rollback of `write`, so that readers see a gap."""
         if (write.cancelled() or write.exception()) and map_name in self._maps:
-            self._forget(map_name)
+            self._discard(map_name)
 
     def on_change(
         self,
@@ -113,7 +113,7 @@ class EventOwner:
         """Log the change if the map has listeners."""
         if map_name in self._maps and self._replication.stalled:
             # A new owner may have logged this change already. Without the log, readers see a gap.
-            self._forget(map_name)
+            self._discard(map_name)
         elif map_name in self._maps:
             now, invalidating = self._clock.monotonic(), self._invalidating
             for change in changes_of(key, before, after, cause, now=now, invalidating=invalidating):
@@ -137,11 +137,11 @@ class EventOwner:
     def _sweep(self) -> None:
         """Discard idle logs with their values, and repeat that while there are logs."""
         for name in self._idle(IDLE_SECONDS):
-            self._forget(name)
+            self._discard(name)
         loop = asyncio.get_running_loop()
         self._sweep_timer = loop.call_later(SWEEP_INTERVAL, self._sweep) if self._maps else None
 
-    def _forget(self, map_name: str) -> None:
+    def _discard(self, map_name: str) -> None:
         watched = self._maps.pop(map_name)
         for poll in list(watched.waiting):
             poll.respond()
@@ -152,7 +152,7 @@ class EventOwner:
         watched = self._maps.get(map_name)
         if watched is None:
             if len(self._maps) >= MAPS_MAX and (idle := self._idle(BETWEEN_POLLS)):
-                self._forget(min(idle, key=lambda name: self._maps[name].used_at))
+                self._discard(min(idle, key=lambda name: self._maps[name].used_at))
             if len(self._maps) >= MAPS_MAX:
                 raise OverloadedError(
                     f"{MAPS_MAX} maps have listeners on this member, which is the limit"

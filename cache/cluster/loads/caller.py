@@ -36,7 +36,7 @@ from cache.remote_errors import unpack_error
 from cache.unusable_values import LoadResult
 from cache.waits import current_waits
 
-SILENT_OWNER_TIMEOUT: Final = WAIT_SECONDS + READ_TIMEOUT
+UNRESPONSIVE_OWNER_TIMEOUT: Final = WAIT_SECONDS + READ_TIMEOUT
 """Seconds that an owner has to respond, including its long poll while another caller loads."""
 
 LOADS_MAX: Final = 5
@@ -173,8 +173,8 @@ class OwnerAttempt(Attempt):
         until = max(self._until, self._router.clock.monotonic() + ATTEMPT_MIN)
         while True:
             request = BeginLoad(*self._lease, min_ttl, list(self._tags), self._ttl, polls)
-            asking = self._router.call_owner(self._partition, request, until)
-            reply = await limit(asking, WAIT_SECONDS if polls else 0.0)
+            call = self._router.call_owner(self._partition, request, until)
+            reply = await limit(call, WAIT_SECONDS if polls else 0.0)
             assert isinstance(reply, LoadTurn)
             if reply.turn == LOAD_FAILED:
                 raise unpack_error(reply.value, LoaderError, "the loader on another member")
@@ -184,7 +184,7 @@ class OwnerAttempt(Attempt):
                 self._epoch, self._replaces = reply.epoch, reply.replaces
                 return None
             current_waits().wait_for_lease(self._token, reply.value)
-            until, polls = self._router.clock.monotonic() + SILENT_OWNER_TIMEOUT, True
+            until, polls = self._router.clock.monotonic() + UNRESPONSIVE_OWNER_TIMEOUT, True
 
     async def _renew(self, marks: bytes) -> bool:
         reply = await self._router.call_owner(self._partition, RenewLoad(*self._lease, marks))
@@ -213,4 +213,4 @@ def _limit_before_lease(access: MapAccess, factory: Factory[Any]) -> RequestLimi
 
 def _wait_deadline(access: MapAccess) -> float:
     """Return the deadline for the owner's response. After it, the caller goes on without the owner."""
-    return min(access.router.deadline(), access.now() + SILENT_OWNER_TIMEOUT)
+    return min(access.router.deadline(), access.now() + UNRESPONSIVE_OWNER_TIMEOUT)

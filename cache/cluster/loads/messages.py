@@ -9,7 +9,7 @@ from cache.cluster.wire.messages import NEVER, SecondsRemaining, WireMessage
 
 
 class BeginLoad(WireMessage, frozen=True, tag=85):
-    """Read a key that, if absent, only one caller in the cluster may load. Answered by `LoadTurn`.
+    """Read a key that, if absent, only one caller in the cluster may load. The response is `LoadTurn`.
 
     `token` identifies the attempt. A retry with the same token continues that attempt.
     """
@@ -51,7 +51,7 @@ LOAD_FAILED: Final = 3
 
 
 class RenewLoad(WireMessage, frozen=True, tag=87):
-    """Renew a load's lease. Answered by `LoadTurn`: `LOAD_YOURS`, or `LOAD_BUSY` if the lease is lost."""
+    """Renew a load's lease. The response is `LoadTurn`: `LOAD_YOURS`, or `LOAD_BUSY` if the lease is lost."""
 
     map: str
     partition: int
@@ -62,9 +62,9 @@ class RenewLoad(WireMessage, frozen=True, tag=87):
 
 
 class EndLoad(WireMessage, frozen=True, tag=88):
-    """Finish a load. Answered by `Done`, even if a write during the load kept the value from being stored.
+    """Finish a load. The response is `Done`, even if a concurrent write kept the value from being stored.
 
-    Answered by `LOAD_BUSY` if the caller must reload: the lease was granted in another epoch, or it ended
+    The response is `LOAD_BUSY` if the caller must reload: the lease was granted in another epoch, or it ended
     although the old value is still there.
     """
 

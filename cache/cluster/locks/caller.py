@@ -182,7 +182,7 @@ class DistributedLock:
     async def _wait_for(self, attempt: bytes, wait: float) -> _Hold:
         began_at = self._clock.monotonic()
         while True:
-            reply, sent_at = await self._ask(attempt, began_at, wait)
+            reply, sent_at = await self._request(attempt, began_at, wait)
             now = self._clock.monotonic()
             if reply.turn == LOCK_HELD:
                 ends_at = sent_at + reply.kept + self._lease
@@ -197,7 +197,9 @@ class DistributedLock:
             if now >= began_at + wait:
                 raise LockTimeoutError(f"{self._name}: held by another caller for wait={wait} s")
 
-    async def _ask(self, attempt: bytes, began_at: float, wait: float) -> tuple[LockTurn, float]:
+    async def _request(
+        self, attempt: bytes, began_at: float, wait: float
+    ) -> tuple[LockTurn, float]:
         """Request the lock, retrying if the owner dies; return the response and the time of sending."""
         timeout = self._router.config.operation_timeout
 

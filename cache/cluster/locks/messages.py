@@ -11,7 +11,7 @@ POLL_SECONDS: Final = 2.0
 
 
 class AcquireLock(WireMessage, frozen=True, tag=130):
-    """Acquire the lock of a key, or queue for it. Answered by `LockTurn`.
+    """Acquire the lock of a key, or queue for it. The response is `LockTurn`.
 
     `attempt` identifies the acquisition. A retry with the same value continues that attempt.
     """
@@ -50,7 +50,7 @@ LOCK_LOST: Final = 4
 
 
 class RenewLock(WireMessage, frozen=True, tag=132):
-    """Renew the lease of a lock. Answered by `LockTurn`: `LOCK_HELD` or `LOCK_LOST`."""
+    """Renew the lease of a lock. The response is `LockTurn`: `LOCK_HELD` or `LOCK_LOST`."""
 
     map: str
     partition: int
@@ -60,7 +60,7 @@ class RenewLock(WireMessage, frozen=True, tag=132):
 
 
 class ReleaseLock(WireMessage, frozen=True, tag=133):
-    """Release a lock or leave its queue. Answered by `LockTurn`: `LOCK_FREE` or `LOCK_LOST`."""
+    """Release a lock or leave its queue. The response is `LockTurn`: `LOCK_FREE` or `LOCK_LOST`."""
 
     map: str
     partition: int
@@ -69,7 +69,7 @@ class ReleaseLock(WireMessage, frozen=True, tag=133):
 
 
 class CheckLock(WireMessage, frozen=True, tag=134):
-    """Check whether the lock of a key is held. Answered by `LockTurn`: `LOCK_HELD` or `LOCK_FREE`."""
+    """Check whether the lock of a key is held. The response is `LockTurn`: `LOCK_HELD` or `LOCK_FREE`."""
 
     map: str
     partition: int

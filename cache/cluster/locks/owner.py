@@ -76,7 +76,7 @@ class LockService:
         """The waiting request of each attempt, and the instant of its arrival."""
         self._timers: dict[LockKey, asyncio.TimerHandle] = {}
         self._given = metrics.counter("locks.given")
-        self._refused = metrics.counter("locks.refused")
+        self._rejected = metrics.counter("locks.refused")
         metrics.gauge("locks.waiting", lambda: len(self._queues))
         replication.on_table(self._on_table)
         self.handlers: dict[type, Handler] = {
@@ -120,7 +120,7 @@ class LockService:
             kept_until=now + keep + PLACE_SECONDS,
         )
         if not self._queues.join(lock, waiter):
-            self._refused.add()
+            self._rejected.add()
             return LockTurn(LOCK_FULL, 0, 0.0)
         poll = self._hold(message.attempt, now, keep)
         self._advance(lock)
@@ -259,27 +259,27 @@ def _decided(
     confirmed: asyncio.Future[None], verdict: Callable[[], ReplyOrFuture]
 ) -> asyncio.Future[Reply]:
     """Return a future of the result of `verdict`, which runs once `confirmed` has resolved."""
-    response: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
+    decided: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
 
     def finish(done: asyncio.Future[Any]) -> None:  # Any: None, or the reply of another verdict
-        if response.done():
+        if decided.done():
             return
         error = done.exception()
         if error is not None:
-            response.set_exception(error)
+            decided.set_exception(error)
             return
         try:
             reply: Any = verdict() if done is confirmed else done.result()
-        except CacheError as refused:
-            response.set_exception(refused)
+        except CacheError as rejection:
+            decided.set_exception(rejection)
             return
         if isinstance(reply, asyncio.Future):
             reply.add_done_callback(finish)
         else:
-            response.set_result(reply)
+            decided.set_result(reply)
 
     confirmed.add_done_callback(finish)
-    return response
+    return decided
 
 
 def _kept(lease: float) -> float:

@@ -21,7 +21,7 @@ from cache.cluster.routing.access import MapAccess
 from cache.cluster.routing.batches import Batches
 from cache.cluster.routing.columns import Columns, Fetched
 from cache.cluster.routing.fan_out import FanOut
-from cache.cluster.routing.outcomes import ALONE_MAX, BATCH_SHARE
+from cache.cluster.routing.outcomes import BATCH_SHARE, UNBATCHED_MAX
 from cache.cluster.routing.router import READ_TIMEOUT
 from cache.cluster.routing.state import CLOSED, MapState
 from cache.cluster.routing.updates import Updates
@@ -140,13 +140,13 @@ class DistributedMap(KeyOperations[V], AllKeysOperations[V], Cache[V]):
         found, left = dict(zip(keys, values, strict=True)), columns
         while len(found) < len(columns.keys):
             left = left.at([place for place, key in enumerate(left.keys) if key not in found])
-            count = max(ALONE_MAX, len(left.keys) // ALONE_MAX)
+            count = max(UNBATCHED_MAX, len(left.keys) // UNBATCHED_MAX)
             owners, began_at = router.owners, now()
             found |= await self._access.read_each(left.keys[:count], deadline)
             left = left.between(count, len(left.keys))
-            is_owner_silent = now() - began_at >= READ_TIMEOUT and owners == router.owners
+            is_owner_unresponsive = now() - began_at >= READ_TIMEOUT and owners == router.owners
             share = BATCH_SHARE * (deadline - now()) / router.config.operation_timeout
-            if share > 0 and not is_owner_silent:
+            if share > 0 and not is_owner_unresponsive:
                 found.update(zip(*await read(left, share), strict=True))
         return list(found), list(found.values())
 

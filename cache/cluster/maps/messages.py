@@ -37,7 +37,7 @@ class Value(WireMessage, frozen=True, tag=61):
 
 
 class GetMany(WireMessage, frozen=True, tag=62):
-    """Read keys, given as parallel columns. Answered by `Many`."""
+    """Read keys, given as parallel columns. The response is `Many`."""
 
     map: str
     partitions: list[int]
@@ -63,7 +63,7 @@ class Many(WireMessage, frozen=True, tag=63):
 
 
 class Set(WireMessage, frozen=True, tag=64):
-    """Write one key. Answered by `Done`."""
+    """Write one key. The response is `Done`."""
 
     map: str
     partition: int
@@ -75,7 +75,7 @@ class Set(WireMessage, frozen=True, tag=64):
 
 
 class Modify(WireMessage, frozen=True, tag=65):
-    """Read-modify-write of one key on its owner; see owner/operations.py. Answered by `Value`."""
+    """Read-modify-write of one key on its owner; see owner/operations.py. The response is `Value`."""
 
     map: str
     partition: int
@@ -104,7 +104,7 @@ class Modification(IntEnum):
 
 
 class SetMany(WireMessage, frozen=True, tag=66):
-    """Write keys, as parallel columns. Answered by `Outcomes`."""
+    """Write keys, as parallel columns. The response is `Outcomes`."""
 
     map: str
     partitions: list[int]
@@ -120,7 +120,7 @@ class SetMany(WireMessage, frozen=True, tag=66):
 
 
 class DeleteMany(WireMessage, frozen=True, tag=67):
-    """Delete keys, as parallel columns. Answered by `Outcomes`."""
+    """Delete keys, as parallel columns. The response is `Outcomes`."""
 
     map: str
     partitions: list[int]
@@ -140,7 +140,7 @@ class Outcomes(WireMessage, frozen=True, tag=68):
 
 
 class TimeToLive(WireMessage, frozen=True, tag=69):
-    """Requests a key's remaining time to live. Answered by `Remaining`."""
+    """Requests a key's remaining time to live. The response is `Remaining`."""
 
     map: str
     partition: int
@@ -157,14 +157,14 @@ class Remaining(WireMessage, frozen=True, tag=70):
 
 
 class CountEntries(WireMessage, frozen=True, tag=71):
-    """Count live entries of a map in these partitions. Answered by `Counted`."""
+    """Count live entries of a map in these partitions. The response is `Counted`."""
 
     map: str
     partitions: list[int]
 
 
 class ClearEntries(WireMessage, frozen=True, tag=72):
-    """Delete every entry of a map in these partitions. Answered by `Counted`."""
+    """Delete every entry of a map in these partitions. The response is `Counted`."""
 
     map: str
     partitions: list[int]
@@ -179,11 +179,11 @@ class Counted(WireMessage, frozen=True, tag=73):
     """A number of entries, and the partitions that this member did not serve."""
 
     count: int
-    refused: list[int]
+    rejected: list[int]
 
 
 class GetEntry(WireMessage, frozen=True, tag=74):
-    """Read one key with its time to live. Answered by `Found`."""
+    """Read one key with its time to live. The response is `Found`."""
 
     map: str
     partition: int
@@ -202,7 +202,7 @@ class Found(WireMessage, frozen=True, tag=75):
 
 
 class InvalidateTags(WireMessage, frozen=True, tag=78):
-    """Delete every entry with one of these tags in these partitions. Answered by `Counted`."""
+    """Delete every entry with one of these tags in these partitions. The response is `Counted`."""
 
     map: str
     partitions: list[int]
@@ -213,7 +213,7 @@ class InvalidateTags(WireMessage, frozen=True, tag=78):
 
 
 class Execute(WireMessage, frozen=True, tag=94):
-    """Run a function on a key on its owner (owner/processors.py). Answered by `Value` or `Raised`."""
+    """Run a function on a key on its owner (owner/processors.py). The response is `Value` or `Raised`."""
 
     map: str
     partition: int
@@ -238,7 +238,7 @@ class Raised(WireMessage, frozen=True, tag=95):
 
 
 class Pipelined(WireMessage, frozen=True, tag=96):
-    """Requests about single keys, encoded, to be done in this order. Answered by `PipelineReplies`."""
+    """Requests about single keys, encoded, to be done in this order. The response is `PipelineReplies`."""
 
     requests: list[bytes]
 

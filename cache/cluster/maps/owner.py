@@ -247,15 +247,15 @@ class MapOwner:
         return Found(value, NEVER if remaining is None else remaining, hlc, origin)
 
     def _on_count(self, message: CountEntries, peer: Peer | None) -> ReplyOrAwaitable:
-        count, refused, now = 0, [], self._clock.monotonic()
+        count, rejected, now = 0, [], self._clock.monotonic()
         for partition in message.partitions:
             try:
                 replica = self._replication.serve(partition).replica
             except NotOwnerError:
-                refused.append(partition)
+                rejected.append(partition)
             else:
                 count += replica.live_count(message.map, now)
-        return Counted(count=count, refused=refused)
+        return Counted(count=count, rejected=rejected)
 
     # -- writes ------------------------------------------------------------------------------
 

@@ -130,7 +130,7 @@ class _Operation(KeyCall):
         except Exception as error:  # noqa: BLE001  It is this operation's outcome.
             self._settle(error)
         else:
-            raise AssertionError("an operation on one key asks once")
+            raise AssertionError("an operation on one key sends one request")
 
     def _settle(self, error: Exception) -> None:
         self.error = error

@@ -52,7 +52,7 @@ class _Removal(NamedTuple):
 
 
 class Removals:
-    """Answers `ClearEntries` and `InvalidateTags`."""
+    """Handles `ClearEntries` and `InvalidateTags`."""
 
     def __init__(
         self,
@@ -77,10 +77,10 @@ class Removals:
 
     async def clear(self, message: ClearEntries, peer: Peer | None) -> Reply:
         """Delete the entries of a map, or of one of its namespaces."""
-        count, looked, refused, deadline = 0, 0, list[int](), self._stores.deadline()
+        count, looked, rejected, deadline = 0, 0, list[int](), self._stores.deadline()
         starts = key_starts(message.prefix)
         confirmations: Confirmations = []
-        for ownership in self._admitted(message.partitions, refused):
+        for ownership in self._admitted(message.partitions, rejected):
             self._stores.queue_intents(message.map, ownership)
             self._leases.outdate_map(ownership.partition, message.map, starts)
             if message.map in self._stores.through:
@@ -90,7 +90,7 @@ class Removals:
                     if not count:
                         raise
                     # The caller must still receive the count of the earlier partitions.
-                    refused.append(ownership.partition)
+                    rejected.append(ownership.partition)
             else:
                 keys = ownership.replica.keys(message.map, self._clock.monotonic())
                 keys = [key for key in keys if key.startswith(starts)]
@@ -100,14 +100,14 @@ class Removals:
                 looked = 0
                 await asyncio.sleep(0)
         await asyncio.gather(*confirmations)
-        return Counted(count=count, refused=refused)
+        return Counted(count=count, rejected=rejected)
 
     async def invalidate(self, message: InvalidateTags, peer: Peer | None) -> Reply:
         """Delete the entries of a map that have one of the tags."""
-        count, looked, refused = 0, 0, list[int]()
+        count, looked, rejected = 0, 0, list[int]()
         tags = frozenset(message.tags)
         confirmations: Confirmations = []
-        for ownership in self._admitted(message.partitions, refused):
+        for ownership in self._admitted(message.partitions, rejected):
             self._stores.queue_intents(message.map, ownership)
             self._leases.invalidate(ownership.partition, message.map, message.tags)
             keys = ownership.replica.tagged(message.map, tags, self._clock.monotonic())
@@ -118,10 +118,10 @@ class Removals:
                 looked = 0
                 await asyncio.sleep(0)
         await asyncio.gather(*confirmations)
-        return Counted(count=count, refused=refused)
+        return Counted(count=count, rejected=rejected)
 
-    def _admitted(self, partitions: Sequence[int], refused: list[int]) -> Iterator[Ownership]:
-        """Yield the `partitions` that accept writes here, and add the others to `refused`.
+    def _admitted(self, partitions: Sequence[int], rejected: list[int]) -> Iterator[Ownership]:
+        """Yield the `partitions` that accept writes here, and add the others to `rejected`.
 
         Raises:
             RejectedError: this member rejects writes; no key was removed.
@@ -133,7 +133,7 @@ class Removals:
             except RejectedError as error:
                 if not is_any and not isinstance(error, NotOwnerError):
                     raise
-                refused.append(partition)
+                rejected.append(partition)
             else:
                 is_any = True
                 yield ownership
@@ -224,7 +224,7 @@ class Removals:
         )
         starts = key_starts(message.prefix)
         keys = [key for key in self._through.keys(ownership, name) if key.startswith(starts)]
-        async with self._through.turn(name, [(partition, key) for key in keys], deadline):
+        async with self._through.locked(name, [(partition, key) for key in keys], deadline):
             if self._replication.admit(partition, frees=True) is not ownership:
                 raise NotOwnerError(f"partition {partition} moved away and back during the clear")
             replica, now = ownership.replica, self._clock.monotonic()

@@ -41,7 +41,7 @@ class Dashboard:
     """Provides `reads` and `changes` for `HttpPort`.
 
     Args:
-        name: the title while no member of a cluster answers.
+        name: the title while no member of a cluster responds.
         observer: describes the cluster.
         review: reaches the requests to join.
         work: returns the source of durable work, if this process has one.
@@ -105,7 +105,7 @@ class Dashboard:
             async with time_limit(JOINS_TIMEOUT):
                 joins = validated(await self._review("pending", ""), list[JoinRequest])
         except (CacheError, TimeoutError) as error:
-            return {"joins_error": str(error) or "no answer in time"}
+            return {"joins_error": str(error) or "no response in time"}
         return {"joins": list(map(asdict, joins))}
 
     async def _read_work(self, name: str, query: Mapping[str, Any]) -> object:

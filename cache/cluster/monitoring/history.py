@@ -75,7 +75,7 @@ class History:
         self._suspected_at: dict[MemberId, float] = {}
         self._refused: MemberId | None = None
         self._absent_since: dict[MemberId, float] = {}
-        """Members that were declared dead, even if they are back, and when they fell silent."""
+        """Members that were declared dead, even if they are back, and when they stopped responding."""
         self._back_at: dict[MemberId, float] = {}
         """When the latest absence of a member ended, if it has."""
         self._last_listed: dict[MemberId, tuple[int, int]] = {}
@@ -177,8 +177,8 @@ class History:
         _remember(self._back_at, member.id, self._wall(), MEMBERS_MAX)
         event = next((e for e in self._events if e.kind == "healed" and not e.ended_at), None)
         if event is None:
-            silence = span(self._wall() - self._absent_since[member.id])
-            because = f"The network was split, or a process stalled, for {silence}."
+            absence = span(self._wall() - self._absent_since[member.id])
+            because = f"The network was split, or a process stalled, for {absence}."
             event = self._add("healed", "look", "", because)
         event.members.append(member)
         names = list(dict.fromkeys(one.name for one in event.members))

@@ -1,6 +1,6 @@
 """Describes a whole cluster by questioning its members, from inside a member or from a client.
 
-It asks only when somebody reads, and all readers share the answers of one second. Each report is
+It queries only when somebody reads, and all readers share the reports of one second. Each report is
 validated as it arrives, so the views can trust its type.
 """
 
@@ -46,36 +46,36 @@ from cache.errors import CacheError, ConfigError, RemoteProtocolError, Unavailab
 
 R = TypeVar("R")
 
-Ask = Callable[[Address, str], Awaitable[object]]
+Query = Callable[[Address, str], Awaitable[object]]
 """Returns a report of the member at an address, as `Node.inspect` does, or raises `CacheError`."""
 
 REQUEST_TIMEOUT: Final = 0.7
-"""Seconds to wait for a member. The page waits three seconds, so four questions in a row may time out."""
+"""Seconds to wait for a member. The page waits three seconds, so four requests in a row may time out."""
 
 FRESH: Final = 0.9
-"""Seconds for which answers are reused."""
+"""Seconds for which reports are reused."""
 
 
 class Observer:
-    """Answers an operator's questions with JSON values. docs/dashboard.md lists the fields.
+    """Describes a cluster to an operator, in JSON values. docs/dashboard.md lists the fields.
 
-    A member begins to measure at the first question, unless it has an HTTP port. Rates are None until then.
-    Every method raises `UnavailableError` if no member answers.
+    A member begins to measure at the first query, unless it has an HTTP port. Rates are None until then.
+    Every method raises `UnavailableError` if no member responds.
 
     Args:
-        ask: questions one member.
-        seeds: returns the addresses of some members. The first one that answers lists the others.
+        query: requests a report from one member.
+        seeds: returns the addresses of some members. The first one that responds lists the others.
     """
 
-    def __init__(self, ask: Ask, seeds: Callable[[], Sequence[Address]]) -> None:
-        self._ask = ask
+    def __init__(self, query: Query, seeds: Callable[[], Sequence[Address]]) -> None:
+        self._query = query
         self._seeds = seeds
         self.seed = Address("")
         """The member that described the cluster last."""
         self._known: list[Address] = []
         """The members of the latest picture."""
-        self._picture = SharedRead(self._ask_picture, lambda _: FRESH)
-        self._trends = SharedRead(self._ask_trends, lambda _: STEP - 1)
+        self._picture = SharedRead(self._query_picture, lambda _: FRESH)
+        self._trends = SharedRead(self._query_trends, lambda _: STEP - 1)
 
     def endpoints(self) -> dict[str, Callable[[Mapping[str, str]], Awaitable[object]]]:
         """Return the methods by name, each as a function of an HTTP query."""
@@ -86,7 +86,7 @@ class Observer:
         }
 
     async def overview(self) -> Overview:
-        """Return the problems, the members, the state of the copies, and whether a member may restart."""
+        """Return the problems, the members, the state of the replicas, and whether a member may restart."""
         return views.overview(await self.picture())
 
     async def partitions(self) -> PartitionHolders:
@@ -115,14 +115,14 @@ class Observer:
         return views.traffic(await self._trends.get(), STEP)
 
     async def explain(self, map_name: str, key: str | bytes | int) -> ExplainedKey:
-        """Return the owner, copies, version and expiry of a key, never its value.
+        """Return the owner, backups, version and expiry of a key, never its value.
 
         Text also finds other keys that are written that way: "42" an integer, "ada" and "b'ada'" bytes.
-        If the owner is silent, a backup answers. `seen_by` names the member that answered.
+        If the owner does not respond, a backup is queried. `seen_by` names the member that responded.
 
         Raises:
             ConfigError: the map's name is empty.
-            UnavailableError: no holder of the key answers.
+            UnavailableError: no holder of the key responds.
         """
         if not map_name:
             raise ConfigError("explain needs a map and a key: explain?map=users&key=ada")
@@ -139,18 +139,18 @@ class Observer:
         if owner is None or found["address"] is None or owner == seed_name:
             return {"map": map_name, "key": str(key), "seen_by": seed_name, **found}
         members = picture.view["members"]
-        silent = {one["address"] for one in members if one["id"] not in picture.samples}
+        unresponsive = {one["address"] for one in members if one["id"] not in picture.samples}
         by_id = _addresses(members, picture.seed)
         addresses = {one["name"]: by_id[one["id"]] for one in members}
         addresses[owner] = found["address"]  # It may have joined after the picture.
         for name in (owner, *found["copies"]):
-            if name in addresses and addresses[name] not in silent:
+            if name in addresses and addresses[name] not in unresponsive:
                 with suppress(CacheError):
                     report = await self._report(addresses[name], what, KeyReport)
                     return {"map": map_name, "key": str(key), "seen_by": name, **report}
         raise UnavailableError(
             f"{owner} at {found['address']} owns the key {key!r} of map {map_name!r} (partition"
-            f" {found['partition']}), but neither it nor a backup answers"
+            f" {found['partition']}), but neither it nor a backup responds"
         )
 
     async def metrics(self, http_bind: str = "") -> str:
@@ -163,9 +163,9 @@ class Observer:
             members = own
         elif http_bind:
             members = [one for one in members if _place(one) in map(_place, own)]
-        # A member with another `http_bind` answers None, and is omitted like any invalid report.
+        # A member with another `http_bind` returns None, and is omitted like any invalid report.
         what = f"metrics:{http_bind}"
-        reports, _ = await self._ask_all(_addresses(members, self.seed), what, MetricsReport)
+        reports, _ = await self._query_all(_addresses(members, self.seed), what, MetricsReport)
         return exposition(reports.values())
 
     async def picture(self) -> Picture:
@@ -173,7 +173,7 @@ class Observer:
         return await self._picture.get()
 
     async def view(self) -> ViewReport:
-        """Return the members and the counts of copies, as the first member that answers sees them."""
+        """Return the members and the counts of replicas, as the first member that responds sees them."""
         problem = "none is running"
         seeds, known = list(self._seeds()), self._known
         if self.seed in seeds or self.seed in known:
@@ -182,69 +182,72 @@ class Observer:
             try:
                 view = await self._report(seed, "view", ViewReport)
             except ConfigError:
-                raise  # The caller's own address or secret is invalid, so nobody was asked.
+                raise  # The caller's own address or secret is invalid, so no request was sent.
             except CacheError as error:
                 problem = str(error)
             else:
                 self.seed = seed
                 return view
-        raise UnavailableError(f"no member answers: {problem}")
+        raise UnavailableError(f"no member responds: {problem}")
 
-    async def _ask_picture(self) -> Picture:
+    async def _query_picture(self) -> Picture:
         view = await self.view()
-        seed = self.seed  # Another reader may change it during the questions below.
+        seed = self.seed  # Another reader may change it during the requests below.
         addresses = _addresses(view["members"], seed)
-        samples, unreadable = await self._ask_all(addresses, "sample", SampleReport)
+        samples, unreadable = await self._query_all(addresses, "sample", SampleReport)
         holders = [one["id"] for one in view["members"] if one["holds_data"]]
         witness = [one for one in (*holders, *samples) if one in samples][:1]
-        histories, bad_history = await self._ask_all(
+        histories, bad_history = await self._query_all(
             {one: addresses[one] for one in witness}, "history", list[EventReport]
         )
         if witness and not histories and not bad_history:
-            del samples[witness[0]]  # It counts as silent, because its history may show a loss.
-        answering = {member: addresses[member] for member in samples}
+            # It counts as unresponsive, because its history may show a loss.
+            del samples[witness[0]]
+        responding = {member: addresses[member] for member in samples}
         history = list(chain(*histories.values()))
         has_healed = any(event["kind"] == "healed" for event in history)
-        dropped, bad_dropped = await self._ask_all(
-            answering if has_healed else {}, "dropped", list[DroppedReport]
+        dropped, bad_dropped = await self._query_all(
+            responding if has_healed else {}, "dropped", list[DroppedReport]
         )
         self._known = [one["address"] for one in view["members"]]
         return Picture(
             view=view,
             seed=seed,
-            addresses=answering,
+            addresses=responding,
             samples=samples,
             unreadable=unreadable | bad_history | bad_dropped,
             events=views.events(history, chain(*dropped.values())),
         )
 
-    async def _ask_trends(self) -> list[TrendStep]:
-        steps, _ = await self._ask_all((await self.picture()).addresses, "trends", list[TrendStep])
+    async def _query_trends(self) -> list[TrendStep]:
+        steps, _ = await self._query_all(
+            (await self.picture()).addresses, "trends", list[TrendStep]
+        )
         return list(chain(*steps.values()))
 
-    async def _ask_all(
+    async def _query_all(
         self, addresses: Mapping[str, Address], what: str, kind: type[R]
     ) -> tuple[dict[str, R], dict[str, str]]:
-        """Return the valid reports, and the errors of the invalid ones, by id. Omit silent members."""
+        """Return the valid reports, and the errors of the invalid ones, by id. Omit unresponsive members."""
         reports: dict[str, R] = {}
         errors: dict[str, str] = {}
 
-        async def ask(member: str) -> None:
+        async def query(member: str) -> None:
             with suppress(CacheError):
                 try:
                     reports[member] = await self._report(addresses[member], what, kind)
                 except RemoteProtocolError as error:
                     errors[member] = str(error)
 
-        await asyncio.gather(*map(ask, addresses))
+        await asyncio.gather(*map(query, addresses))
         return {member: reports[member] for member in addresses if member in reports}, errors
 
     async def _report(self, address: Address, what: str, kind: type[R]) -> R:
-        return validated(await self._ask(address, what), kind)
+        return validated(await self._query(address, what), kind)
 
 
 def _addresses(members: list[ViewedMember], seed: Address) -> dict[str, Address]:
-    """Return where to ask each member, by id. The member that listed them was reached at `seed`."""
+    """Return where to query each member, by id. The member that listed them was reached at `seed`."""
     return {one["id"]: seed if one["is_self"] else one["address"] for one in members}
 
 

@@ -33,7 +33,7 @@ logger = logging.getLogger(__name__)
 Endpoint = Callable[[Mapping[str, Any]], Awaitable[object]]  # Any: JSON values
 """Takes the query of a GET, or the body of a POST with its sender in `by`, and returns JSON values.
 
-It raises `ConfigError` or `CodecError` for bad input, and another `CacheError` if the cluster cannot answer.
+It raises `ConfigError` or `CodecError` for bad input, and another `CacheError` if the cluster cannot respond.
 """
 
 PAGES: Final = {"/": "index.html", "/index.html": "index.html", "/runs.html": "runs.html"}
@@ -127,8 +127,8 @@ class HttpPort:
     async def _handle(self, request: web.BaseRequest) -> web.Response:
         try:
             response = await self._respond(request)
-        except web.HTTPException as refusal:
-            response = web.Response(status=refusal.status, text=f"{refusal.text}\n")
+        except web.HTTPException as rejection:
+            response = web.Response(status=rejection.status, text=f"{rejection.text}\n")
         except (ConfigError, CodecError) as error:
             response = web.Response(status=400, text=f"{error}\n")
         except CacheError as error:
@@ -146,7 +146,7 @@ class HttpPort:
             reason = self._why_unready() if path == "/readyz" else None
             return web.Response(status=503 if reason else 200, text=f"{reason or 'ok'}\n")
         if self._token is None and not is_loopback(_host_name(request)):
-            # A web page could point its own host name at this machine, and then read the answers.
+            # A web page could point its own host name at this machine, and then read the responses.
             raise web.HTTPForbidden(text="foreign Host header: use localhost, or set http_token")
         if is_read and path in PAGES:
             return _page(PAGES[path])
@@ -196,7 +196,7 @@ class HttpPort:
 
 
 class _Connection(web.RequestHandler):
-    """Limits the memory and the time that a stranger costs before the token is checked."""
+    """Limits the memory and the time that an unauthenticated peer costs before the token is checked."""
 
     def __init__(self, server: web.Server) -> None:
         super().__init__(
@@ -234,7 +234,7 @@ def _page(name: str) -> web.Response:
 
 
 def _quiet_logger() -> logging.Logger:
-    """Return aiohttp's logger, without the tracebacks by which a stranger could flood the log."""
+    """Return aiohttp's logger, without the tracebacks by which any peer could flood the log."""
     quiet = logger.getChild("requests")
     quiet.addFilter(_is_our_fault)
     return quiet

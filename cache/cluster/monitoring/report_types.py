@@ -97,10 +97,10 @@ class ViewReport(TypedDict):
     partitions: Count
     wanted: Count
     possible: Count
-    """The copies of each partition that the members can hold, up to `wanted`."""
+    """The replicas of each partition that the members can hold, up to `wanted`."""
     missing: Count
     unheld: Count
-    """Partitions without a live copy."""
+    """Partitions without a live replica."""
 
 
 class TableReport(TypedDict):

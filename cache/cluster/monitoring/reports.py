@@ -140,30 +140,30 @@ class Monitoring:
 
     def _explain(self, place: str) -> KeyReport:
         """Describe the key in "<map>:<hex key>" by this member's table and replica, without its value."""
-        copy, table = self._inspect(f"copies:{place}"), self._replication.partitions.table
+        local, table = self._inspect(f"copies:{place}"), self._replication.partitions.table
         map_name, _, key = place.rpartition(":")
-        row, clock = table.rows[copy["partition"]], self._replication.clock
+        row, clock = table.rows[local["partition"]], self._replication.clock
         found: KeyReport = {
-            "partition": copy["partition"],
+            "partition": local["partition"],
             "epoch": row.epoch,
             "owner": member_name(row.owner) if row.owner else None,
             "address": table.addresses[row.owner] if row.owner else None,
             "copies": [member_name(one) for one in row.replicas[1:]],
-            "present": copy["held"],
+            "present": local["held"],
             "bytes": None,
             "version": None,
             "age": None,
             "ttl": None,
             "written_by": None,
         }
-        if not copy["held"]:
+        if not local["held"]:
             return found
-        (hlc, origin), replica = copy["version"], self._replication.replicas[copy["partition"]]
+        (hlc, origin), replica = local["version"], self._replication.replicas[local["partition"]]
         writers = (member_name(one) for one in table.addresses if origin_hash(one) == origin)
         ttl = replica.remaining(map_name, bytes.fromhex(key), clock.monotonic())
         return {
             **found,
-            "bytes": len(copy["value_bytes"]),
+            "bytes": len(local["value_bytes"]),
             "version": format_version(hlc, origin),
             "age": max(0.0, clock.wall() - made_at(hlc, origin)),
             "ttl": None if ttl is None or ttl > NUMBER_MAX else ttl,

@@ -1,4 +1,4 @@
-"""The answers of an `Observer`, which are also the JSON of the dashboard. Pure.
+"""The results of an `Observer`, which are also the JSON of the dashboard. Pure.
 
 Times are Unix seconds, durations seconds, sizes bytes, rates per second, and shares 0 to 1. None means
 unknown. docs/dashboard.md describes the fields.
@@ -35,7 +35,7 @@ class MemberRow(MemberIdentity, Percentiles):
     """A live member, or one that died recently. The figures of a dead one are None."""
 
     pid: int | None
-    """The id of its process on its host. A silent or dead member has one only if `cache.open` started it."""
+    """The process id on its host. An unresponsive or dead member has one only if `cache.open` started it."""
     state: str
     """One of alive, suspect, joining, leaving and dead."""
     why: str | None
@@ -52,7 +52,7 @@ class MemberRow(MemberIdentity, Percentiles):
 
 
 class CopyCounts(TypedDict):
-    """The state of the copies, and the progress of a repair."""
+    """The state of the replicas, and the progress of a repair."""
 
     partitions: int
     wanted: int
@@ -60,9 +60,9 @@ class CopyCounts(TypedDict):
     missing: int
     table: str
     missing_at_first: int
-    """The copies that were missing when the repair began. It is never below `missing`."""
+    """The replicas that were missing when the repair began. It is never below `missing`."""
     can_repair: bool
-    """Whether missing copies are replaced without an operator."""
+    """Whether missing replicas are replaced without an operator."""
     seconds_left: float | None
     lost: int
 
@@ -188,4 +188,4 @@ class ExplainedKey(KeyReport):
     map: str
     key: str
     seen_by: str
-    """The name of the member that answered: the owner, or a backup if the owner is silent."""
+    """The name of the member that responded: the owner, or a backup if the owner did not."""

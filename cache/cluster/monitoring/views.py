@@ -1,4 +1,4 @@
-"""Turns the validated reports of members into the answers of the dashboard. Pure."""
+"""Turns the validated reports of members into the views of the dashboard. Pure."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ KEYS_SHOWN: Final = 5
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Picture:
-    """The reports that one round of questions has collected."""
+    """The reports that one round of requests has collected."""
 
     view: ViewReport
     seed: Address
@@ -81,12 +81,12 @@ class Picture:
     samples: Mapping[str, SampleReport]
     """The valid samples, by id."""
     unreadable: Mapping[str, str]
-    """The error of each member that answered, but not with a valid report, by id."""
+    """The error of each member that responded, but not with a valid report, by id."""
     events: list[EventRow]
 
 
 def overview(picture: Picture) -> Overview:
-    """Return the problems, the members, the state of the copies, and whether a member may restart."""
+    """Return the problems, the members, the state of the replicas, and whether a member may restart."""
     view, rows, missing = picture.view, members(picture), picture.view["missing"]
     repairs = [one for one in picture.events if one["kind"] == "died" and not one["ended_at"]]
     at_first = max(missing, sum(one["copies"] for one in repairs))
@@ -255,7 +255,7 @@ def _holder_count(view: ViewReport) -> int:
 
 
 def _can_repair(view: ViewReport) -> bool:
-    """Return whether missing copies are replaced without an operator."""
+    """Return whether missing replicas are replaced without an operator."""
     return _standing(view).has_quorum and _holder_count(view) > 0
 
 

@@ -59,7 +59,7 @@ class NearReader:
         if entries.settings != settings:
             raise ConfigError(
                 f"near_cache={settings}: map {map_name!r} has {entries.settings} on this node; "
-                "handles of one map share their copies and need equal settings"
+                "handles of one map share their near cache and need equal settings"
             )
         self._router.on_write = self.entries.outdate
         return NearMap(map_name, self._router, self.entries, partial(self.fetch, map_name, entries))
@@ -121,7 +121,7 @@ class NearReader:
             assert isinstance(news, NearChanges)
             self.entries.follow(source, news, sent_at=sent_at, now=self._clock.monotonic())
         if self.entries.sources.get(source.owner) is source:
-            self.entries.forget(source.owner)
+            self.entries.remove_source(source.owner)
 
     def _on_table(self, old: Table, new: Table) -> None:
         pairs = enumerate(zip(old.owners, new.owners, strict=False))
@@ -159,9 +159,9 @@ class NearMap(NearReads):
                 and (entry := self._entries.get(encoded, now)) is not None
             ):
                 found[key] = entry
-        asked = columns.at([place for place, key in enumerate(columns.keys) if key not in found])
-        keys, values = await self._batches.get(asked, share)
-        for encoded in asked.encoded:
+        missing = columns.at([place for place, key in enumerate(columns.keys) if key not in found])
+        keys, values = await self._batches.get(missing, share)
+        for encoded in missing.encoded:
             self._entries.drop(encoded)
         return [*found, *keys], [*found.values(), *values]
 

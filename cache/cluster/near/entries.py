@@ -6,7 +6,7 @@ was last verified. All times are on this member's clock:
     an entry was current at some instant not before  max(entry.sent_at, source.verified_at)
 
 * `sent_at`: the request that fetched the entry was sent then, so the owner read the value later.
-* `verified_at`: a poll sent at t and held by the owner for d seconds was answered at t + d or later. The
+* `verified_at`: a poll sent at t and held by the owner for d seconds was completed at t + d or later. The
   response lists every change until then, so all other entries were still current.
 
 A change invalidates an entry if it has a higher sequence number. Invariants:
@@ -16,7 +16,7 @@ A change invalidates an entry if it has a higher sequence number. Invariants:
 * A fill is discarded if its source has advanced beyond the fill's sequence number, because a change in
   between may concern its key.
 * A fill is discarded if this member wrote the key during the read. Otherwise:
-    1. The owner answers a read with the old value.
+    1. The owner responds to a read with the old value.
     2. This member writes the key and receives the confirmation.
     3. The old value arrives, and later reads return it.
 """
@@ -327,7 +327,7 @@ class NearEntries:
         self.maps: dict[str, MapEntries] = {}
         self.sources: dict[MemberId, Source] = {}
         self.gaps = 0
-        self._forgotten = dict.fromkeys(
+        self._discarded = dict.fromkeys(
             ("hits", "misses", "unverified", "invalidations", "overtaken"), 0
         )
         """The statistics of discarded maps."""
@@ -344,8 +344,8 @@ class NearEntries:
         """Discard the maps that are not in `map_names`, when they outnumber the rest."""
         if len(self.maps) > 2 * len(map_names):
             for entries in [self.maps.pop(one) for one in list(self.maps) if one not in map_names]:
-                for name in self._forgotten:
-                    self._forgotten[name] += getattr(entries, name)
+                for name in self._discarded:
+                    self._discarded[name] += getattr(entries, name)
                 entries.outdate_all()
 
     def outdate(self, request: object) -> None:
@@ -404,7 +404,7 @@ class NearEntries:
         source = self.sources.get(owner)
         is_new = source is None or source.journal != found.journal
         if source is None or is_new:
-            self.forget(owner)
+            self.remove_source(owner)
             source = self.sources[owner] = Source(owner, found.journal, found.sequence)
         held = entries.entry_of(key)
         is_older = held is not None and held.source is source and held.sequence > found.sequence
@@ -430,7 +430,7 @@ class NearEntries:
         is_sound = news.sequence - source.sequence == len(news.digests)
         if news.journal != source.journal or (news.is_complete and not is_sound):
             self.gaps += 1
-            self.forget(source.owner)
+            self.remove_source(source.owner)
             return
         if news.is_complete:
             self._apply(source, news)
@@ -462,7 +462,7 @@ class NearEntries:
             for entries, key in self._places.named(partition, NEAR_ALL):
                 entries.drop(key)
 
-    def forget(self, owner: MemberId) -> None:
+    def remove_source(self, owner: MemberId) -> None:
         """Remove an owner's source and all its entries."""
         source = self.sources.pop(owner, None)
         if source is not None and source.entry_count:
@@ -480,7 +480,7 @@ class NearEntries:
         return {
             **{
                 name: count + sum(getattr(entries, name) for entries in maps)
-                for name, count in self._forgotten.items()
+                for name, count in self._discarded.items()
             },
             "gaps": self.gaps,
             "entries": sum(entries.count for entries in maps),

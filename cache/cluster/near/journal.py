@@ -46,7 +46,7 @@ class Journal:
     """
 
     def __init__(self, number: int, length: int = LENGTH) -> None:
-        assert 0 < length <= NEAR_CHANGES_MAX, "one reply has room for all of it"
+        assert 0 < length <= NEAR_CHANGES_MAX, "all of it fits into one reply"
         self.number = number
         self.sequence = 0
         """Number of the latest change."""

@@ -16,7 +16,7 @@ NEAR_ALL: Final = -1
 
 
 class GetNear(WireMessage, frozen=True, tag=90):
-    """Read one key on its owner, for a near cache. Answered by `NearValue`."""
+    """Read one key on its owner, for a near cache. The response is `NearValue`."""
 
     map: str
     partition: int
@@ -34,7 +34,7 @@ class NearValue(WireMessage, frozen=True, tag=91):
 
 
 class NearPoll(WireMessage, frozen=True, tag=92):
-    """Long-polls for changes after `sequence`. Answered by `NearChanges` within `wait` seconds."""
+    """Long-polls for changes after `sequence`. The response is `NearChanges` within `wait` seconds."""
 
     journal: int
     sequence: int

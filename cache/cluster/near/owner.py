@@ -101,7 +101,7 @@ class NearOwner:
             self._wake_soon()
         return poll.future
 
-    # -- answers -----------------------------------------------------------------------------
+    # -- responses ---------------------------------------------------------------------------
 
     def _wake_soon(self) -> None:
         if self._waiting and not self._waking:

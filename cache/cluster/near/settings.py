@@ -54,7 +54,7 @@ class MapStats(CacheStats):
     """`CacheStats` of a map, plus this member's near cache statistics, which are 0 without a near cache."""
 
     near_hits: int = 0
-    """Reads that the near cache answered; included in `hits`."""
+    """Reads that the near cache served; included in `hits`."""
     near_misses: int = 0
     """Reads of remote keys that were not in the near cache."""
     near_unverified: int = 0

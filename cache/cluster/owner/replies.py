@@ -32,10 +32,12 @@ Handler = Callable[
 
 def after_each(written: Written) -> ReplyOrFuture:
     """Return the `Outcomes` of many writes, or a future that gives them once all have ended."""
-    alone = [
-        one for one in written.alone.values() if isinstance(one, PendingWrite) and not one.is_over
+    unbatched = [
+        one
+        for one in written.unbatched.values()
+        if isinstance(one, PendingWrite) and not one.is_over
     ]
-    left = len(alone) + len(written.batches)
+    left = len(unbatched) + len(written.batches)
     if not left:
         return Outcomes(_codes(written))
     response: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
@@ -46,7 +48,7 @@ def after_each(written: Written) -> ReplyOrFuture:
         if not left and not response.done():
             response.set_result(Outcomes(_codes(written)))
 
-    for pending in alone:
+    for pending in unbatched:
         pending.watch(finish)
     for batch in written.batches:
         batch.watch(finish)
@@ -55,7 +57,7 @@ def after_each(written: Written) -> ReplyOrFuture:
 
 def _codes(written: Written) -> list[int]:
     codes = [1] * written.count
-    for place, one in written.alone.items():
+    for place, one in written.unbatched.items():
         error = one.error if isinstance(one, PendingWrite) else one
         if error is not None:
             codes[place] = -exception_to_failure(error).code
@@ -67,7 +69,7 @@ def _codes(written: Written) -> list[int]:
 
 
 async def outcomes(responses: Sequence[ReplyOrAwaitable | CacheError]) -> list[Reply]:
-    """Wait for each answer; return the replies, with a `Failure` in place of each error."""
+    """Wait for each response; return the replies, with a `Failure` in place of each error."""
     replies: list[Reply] = []
     for response in responses:
         try:
@@ -80,7 +82,7 @@ async def outcomes(responses: Sequence[ReplyOrAwaitable | CacheError]) -> list[R
 
 
 async def settle_each(responses: Sequence[ReplyOrAwaitable | CacheError]) -> Reply:
-    """Wait for each answer; return their `Outcomes`."""
+    """Wait for each response; return their `Outcomes`."""
     return Outcomes([_code(reply) for reply in await outcomes(responses)])
 
 
@@ -125,7 +127,7 @@ def watch_reply(
     on_end: Callable[[BaseException | None], None],
     context: Callable[[], AbstractContextManager[object]] = nullcontext,
 ) -> ReplyOrAwaitable:
-    """Call `on_end` with the error or None when `response` ends; return an answer of the same kind.
+    """Call `on_end` with the error or None when `response` ends; return a response of the same kind.
 
     A coroutine runs inside `context()`. If it is closed before it starts, `on_end` is not called.
     """

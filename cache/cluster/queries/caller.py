@@ -160,11 +160,13 @@ class AllKeysOperations(Generic[V]):
         if limit is not None and limit < 0:
             raise ConfigError(f"limit={limit}: must be 0 or more")
         records = conditions_of(conditions, await self.indexes(), self._name)
-        asked = _check_batch(batch) if limit is None else min(_check_batch(batch), max(1, limit))
+        page_size = (
+            _check_batch(batch) if limit is None else min(_check_batch(batch), max(1, limit))
+        )
         left = limit
 
         def request(partitions: list[int], after: bytes) -> FindEntries:
-            return FindEntries(self._name, partitions, after, records, asked)
+            return FindEntries(self._name, partitions, after, records, page_size)
 
         async for page in self._fan_out.pages(request, "find"):
             for key, value in zip(page.keys, page.values, strict=True):

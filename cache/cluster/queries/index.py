@@ -204,7 +204,7 @@ class MapIndex:
                 field.add((*come, key))
                 self._count += 1
 
-    # -- asking ------------------------------------------------------------------------------
+    # -- queries ------------------------------------------------------------------------------
 
     def find(self, conditions: Sequence[Condition], after: bytes) -> Iterator[bytes]:
         """Return the sorted keys after `after` that meet the most selective condition.

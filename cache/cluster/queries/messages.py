@@ -6,7 +6,7 @@ from cache.cluster.wire.messages import WireMessage
 
 
 class ScanEntries(WireMessage, frozen=True, tag=135):
-    """List entries in the order of `partitions`, sorted by key within each. Answered by `EntriesPage`."""
+    """List entries in the order of `partitions`, sorted by key within each. The response is `EntriesPage`."""
 
     map: str
     partitions: list[int]
@@ -31,7 +31,7 @@ class EntriesPage(WireMessage, frozen=True, tag=136):
     halfway: int
     """Partition to continue after the key `after`, or -1."""
     after: bytes
-    refused: list[int]
+    rejected: list[int]
     """Partitions that this member does not serve."""
 
 
@@ -48,7 +48,7 @@ class ConditionRecord(WireMessage, frozen=True):
 
 
 class FindEntries(WireMessage, frozen=True, tag=137):
-    """List the entries that meet all conditions, as `ScanEntries` does. Answered by `EntriesPage`."""
+    """List the entries that meet all conditions, as `ScanEntries` does. The response is `EntriesPage`."""
 
     map: str
     partitions: list[int]

@@ -55,7 +55,7 @@ class _Page:
         self.keys: list[bytes] = []
         self.values: list[bytes] = []
         self.finished: list[int] = []
-        self.refused: list[int] = []
+        self.rejected: list[int] = []
         self.halfway = -1
         self.after = b""
         """The last examined key."""
@@ -100,7 +100,7 @@ class _Page:
             finished=self.finished,
             halfway=self.halfway,
             after=self.after if self.halfway >= 0 else b"",
-            refused=self.refused,
+            rejected=self.rejected,
         )
 
 
@@ -113,7 +113,7 @@ class QueryService:
         limits = replication.config.limits
         spare = limits.frame_bytes_max - limits.value_bytes_max - limits.key_bytes_max
         self._page_bytes = min(PAGE_BYTES, spare // 4)
-        """Leaves room in the frame for a last entry of the largest size, and for the encoding."""
+        """Reserves part of the frame for a last entry of the largest size, and for the encoding."""
         self._looked = metrics.counter("queries.looked")
         self._sorted = metrics.counter("queries.sorted")
         self._indexed = metrics.counter("queries.indexed")
@@ -142,12 +142,12 @@ class QueryService:
     async def _list(
         self, partitions: Iterable[int], after: bytes, page: _Page, lister: Lister
     ) -> None:
-        turn_at, work = 0, 0
+        yielded_at, work = 0, 0
         for partition in partitions:
             try:
                 is_finished = await lister(partition, after)
             except NotOwnerError:
-                page.refused.append(partition)
+                page.rejected.append(partition)
             else:
                 if is_finished:
                     page.finished.append(partition)
@@ -155,8 +155,8 @@ class QueryService:
                     break
             after = b""
             work += PARTITION_WORK
-            if work + page.looked - turn_at >= SLICE:
-                turn_at, work = page.looked, 0
+            if work + page.looked - yielded_at >= SLICE:
+                yielded_at, work = page.looked, 0
                 await asyncio.sleep(0)
         self._looked.add(page.looked)
 

@@ -192,11 +192,11 @@ class _Account:
         growth = self.count(partition)
         replica, pools = self._places[partition]
         for pool in pools:
-            room = pool.partition_count * self._share
-            if pool.load <= room:
+            allowed = pool.partition_count * self._share
+            if pool.load <= allowed:
                 continue
             most = 2 * max(growth, 0) + TURN_SHARE * self._share
-            goal = max(room, pool.load - most)
+            goal = max(allowed, pool.load - most)
             # A well-filled partition has old entries of its own, and their eviction needs no message.
             is_filled = self._loads[partition] > self._share / 2
             if written and is_filled and growth < self._loads[partition] * 2 * TURN_SHARE:

@@ -51,10 +51,13 @@ def chunks(
 def in_frames(offer: Offer, bytes_max: int) -> Iterator[Offer]:
     """Yield an offer in parts of at most `bytes_max`. An operation stays with the entry of its key."""
     partition, entries, operations = offer.partition, offer.entries, offer.operations
-    room = bytes_max - sum(
+    free_bytes = bytes_max - sum(
         OVERHEAD_BYTES + len(one.map) + len(one.key) + len(one.value or b"") for one in entries
     )
-    if sum(RECORD_BYTES + len(one.key) + len(one.result or b"") for one in operations) <= room:
+    if (
+        sum(RECORD_BYTES + len(one.key) + len(one.result or b"") for one in operations)
+        <= free_bytes
+    ):
         yield offer
     elif len(entries) > 1:
         first, second = entries[: len(entries) // 2], entries[len(entries) // 2 :]
@@ -64,7 +67,7 @@ def in_frames(offer: Offer, bytes_max: int) -> Iterator[Offer]:
         yield from in_frames(Offer(partition, first, of_first), bytes_max)
         yield from in_frames(Offer(partition, second, of_second), bytes_max)
     else:
-        for some in [some for some, _ in in_chunks(operations, room // 2)] or [[]]:
+        for some in [some for some, _ in in_chunks(operations, free_bytes // 2)] or [[]]:
             yield Offer(partition, entries, fitted(some, entries, bytes_max))
 
 

@@ -42,15 +42,15 @@ OVERDUE_SECONDS: Final = 0.5
 class Written:
     """The outcomes of the writes of one `Commits.put_each` call.
 
-    `alone` has the writes that were committed or rejected individually, by index: the result of `commit`, or
-    the error. Every other write is in one of the `batches`, or needs no confirmation.
+    `unbatched` has the writes that were committed or rejected individually, by index: the result of `commit`,
+    or the error. Every other write is in one of the `batches`, or needs no confirmation.
     """
 
-    __slots__ = ("alone", "batches", "count")
+    __slots__ = ("batches", "count", "unbatched")
 
     def __init__(self, count: int) -> None:
         self.count = count
-        self.alone: dict[int, PendingWrite | CacheError | None] = {}
+        self.unbatched: dict[int, PendingWrite | CacheError | None] = {}
         self.batches: list[PendingBatch] = []
 
 
@@ -210,13 +210,13 @@ class Commits:
         replication.callers.advance(finished_below)
         common = (expires_at, deadline, self._confirmed, self._split, first)
         replication.unsorted.sort_from(first, len(keys))
-        each_alone = not self._may_batch or first < replication.callers.lowest(first)
+        is_unbatched = not self._may_batch or first < replication.callers.lowest(first)
         columns = enumerate(zip(partitions, keys, values, timestamps, strict=True))
         try:
             for place, (partition, key, value, timestamp) in columns:
                 if not 0 <= partition < count or (replica := serving[partition]) is None:
                     text = f"partition {partition} is not served by {replication.member}"
-                    written.alone[place] = NotOwnerError(text)
+                    written.unbatched[place] = NotOwnerError(text)
                     continue
                 ownership, entry = owned[partition], Entry(value, timestamp, origin, expires_at)
                 done = replica.operations
@@ -224,13 +224,13 @@ class Commits:
                     (done.recent and first + place in done.recent)
                     or (done.before and first + place in done.before)
                     or done.unsent
-                    or each_alone
+                    or is_unbatched
                     or replica.bookkeeping
                     or len(value) >= BATCH_BYTES_MAX
                 ):
                     self._send_batches(batches)
                     write = (ownership, map_name, key, entry, first + place)
-                    written.alone[place] = self._try_put(*write)
+                    written.unbatched[place] = self._try_put(*write)
                     continue
                 before = apply_plain(replica, map_name, key, entry, seed, xxh3_64_intdigest)
                 if before is False:
@@ -247,7 +247,7 @@ class Commits:
                 batch.add(place, ownership, key, entry, before)
         finally:  # Applied writes must be sent even if a later one raises.
             self._send_batches(batches)
-        self._writes.value += len(keys) - len(written.alone)
+        self._writes.value += len(keys) - len(written.unbatched)
         return written
 
     def _try_put(

@@ -85,7 +85,7 @@ class Window:
     def add(self, size: int, response: asyncio.Future[Reply]) -> None:
         """Count a message of `size` bytes as in flight until `response` is done."""
         self._count(size, 1)
-        self._is_full = not self._has_room()
+        self._is_full = not self._has_capacity()
         if not self._is_full:
             self._gate.release()
         now = response.get_loop().time
@@ -102,13 +102,13 @@ class Window:
         self._bytes += sign * min(size, self._chunk_bytes)
         self._in_flight += sign * size
 
-    def _has_room(self) -> bool:
+    def _has_capacity(self) -> bool:
         return self._bytes < self._full_bytes and self._in_flight < self._in_flight_max
 
     def _remove(self, size: int, bandwidth: float) -> None:
         self._count(size, -1)
         self._in_flight_max = max(self._chunk_bytes, bandwidth * QUEUE_SECONDS)
-        if self._is_full and self._has_room():
+        if self._is_full and self._has_capacity():
             self._is_full = False
             self._gate.release()
 

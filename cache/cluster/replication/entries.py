@@ -76,12 +76,19 @@ shared_origin: Final[Callable[[int], int]] = lru_cache(maxsize=1024)(int)
 class Stamper:
     """Creates the entries and tombstones of one operation, with their versions and expiry times."""
 
-    __slots__ = ("_origin", "_timestamp", "_tombstone_lifetime", "default_ttl", "has_store", "now")
+    __slots__ = (
+        "_next_timestamp",
+        "_origin",
+        "_tombstone_lifetime",
+        "default_ttl",
+        "has_store",
+        "now",
+    )
 
     def __init__(
         self,
         now: float,
-        timestamp: Callable[[], int],
+        next_timestamp: Callable[[], int],
         origin: int,
         tombstone_lifetime: float,
         default_ttl: float = math.inf,
@@ -91,30 +98,32 @@ class Stamper:
         """Time to live, in seconds, of a write that specifies none."""
         self.has_store = False
         """Whether the map writes to a store."""
-        self._timestamp = timestamp
+        self._next_timestamp = next_timestamp
         self._origin = origin
         self._tombstone_lifetime = tombstone_lifetime
 
     def live(self, value: bytes, expires_at: float) -> Entry:
         """Return a new version of a key with this value."""
-        return Entry(value, self._timestamp(), self._origin, expires_at)
+        return Entry(value, self._next_timestamp(), self._origin, expires_at)
 
     def loaded(self, value: bytes, ttl: float, held: Entry | None) -> Entry:
         """Return an entry for a value from the map's store. It replaces `held` but loses to other writes."""
         version = None if held is None else held.version
-        hlc, origin = loaded_above(version, self._timestamp(), self._origin)
+        hlc, origin = loaded_above(version, self._next_timestamp(), self._origin)
         return Entry(value, hlc, origin, self.expires_at(ttl))
 
     def touched(self, held: Entry, expires_at: float) -> Entry:
         """Return `held` with a new expiry. With a store, it counts as a load: the row may be newer."""
-        version = self._timestamp(), self._origin
+        version = self._next_timestamp(), self._origin
         if self.has_store:
             version = loaded_above(held.version, *version)
         return Entry(held.value, *version, expires_at)
 
     def tombstone(self) -> Entry:
         """Return a new version that marks a key as deleted."""
-        return Entry(None, self._timestamp(), self._origin, self.now + self._tombstone_lifetime)
+        return Entry(
+            None, self._next_timestamp(), self._origin, self.now + self._tombstone_lifetime
+        )
 
     def expires_at(self, ttl: float) -> float:
         """Return the instant at which an entry with `ttl` expires; `ttl` is in wire form."""

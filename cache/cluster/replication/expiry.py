@@ -55,7 +55,7 @@ class ExpiryWheel:
         bucket[key] = None
         self.count += len(bucket)
 
-    def forget(self, map_name: str) -> None:
+    def discard(self, map_name: str) -> None:
         """Discard the keys of a map that has become empty."""
         self.count -= sum(map(len, self._buckets.pop(map_name, {}).values()))
 

@@ -91,7 +91,7 @@ class Holder:
         if self._awaited or replication.stalled:
             expires = any(is_expiring(record.value, record.ttl) for record in entries)
             first = entries[0].hlc if entries else -1
-            self._check_turn(partition, message.epoch, first, expires=expires)
+            self._check_order(partition, message.epoch, first, expires=expires)
         self._check_epoch(partition, message.epoch, peer)
         self._raise_fence(partition, message.epoch)
         latest = 0
@@ -114,12 +114,12 @@ class Holder:
     def _on_replicate_each(self, message: ReplicateEach, peer: Peer) -> Reply:
         replication, name, seed = self._replication, message.map, seed_of(message.map)
         now, wall = replication.clock.monotonic(), replication.clock.wall()
-        refused: dict[int, Failure] = {}
+        rejected: dict[int, Failure] = {}
         newer: list[tuple[int, Replicated]] = []
         # A timestamp too far ahead, or an outdated time to live, rejects a write and not its message.
         is_behind = self._awaited or now > replication.validity.until
         if is_behind or not replication.hlc.observe(max(message.hlcs or (0,)), wall):
-            refused = self._unfit(message, wall)
+            rejected = self._unfit(message, wall)
         entries = entries_of(
             message.values,
             message.hlcs,
@@ -137,7 +137,7 @@ class Holder:
         replication.callers.advance(message.finished_below)
         places = zip(message.partitions, message.epochs, message.keys, entries, strict=True)
         for place, (partition, epoch, key, entry) in enumerate(places):
-            if refused and place in refused:
+            if rejected and place in rejected:
                 continue
             if (
                 fences.get(partition) != epoch
@@ -150,7 +150,7 @@ class Holder:
                     self._check_epoch(partition, epoch, peer)
                     self._raise_fence(partition, epoch)
                 except CacheError as error:
-                    refused[place] = exception_to_failure(error)
+                    rejected[place] = exception_to_failure(error)
                     continue
             replica = replicas.get(partition)
             if replica is None:
@@ -160,25 +160,25 @@ class Holder:
             if not replica.apply(name, key, entry) and replica.is_later(name, key, entry):
                 held = replica.records_for([(name, key)], now)
                 newer.append((place, Replicated(held, self._operations(replica, held))))
-        numbers = _without(message, refused) if refused else message.operations
+        numbers = _without(message, rejected) if rejected else message.operations
         replication.unsorted.add(numbers, message.partitions, message.keys)
-        return ReplicatedEach(sorted(refused.items()) if refused else [], newer)
+        return ReplicatedEach(sorted(rejected.items()) if rejected else [], newer)
 
     def _unfit(self, message: ReplicateEach, wall: float) -> dict[int, Failure]:
-        """Return failures by index, for writes that are out of turn or have a timestamp too far ahead."""
-        refused: dict[int, Failure] = {}
+        """Return failures by index, for writes that are out of order or have a timestamp too far ahead."""
+        rejected: dict[int, Failure] = {}
         ttls = for_each(message.ttls, len(message.keys))
         columns = (message.partitions, message.epochs, message.hlcs, message.values, ttls)
         for place, (partition, epoch, hlc, value, ttl) in enumerate(zip(*columns, strict=True)):
             try:
-                self._check_turn(partition, epoch, hlc, expires=is_expiring(value, ttl))
+                self._check_order(partition, epoch, hlc, expires=is_expiring(value, ttl))
                 if not self._replication.hlc.observe(hlc, wall):
                     raise RemoteProtocolError(DAMAGED)
             except CacheError as error:
-                refused[place] = exception_to_failure(error)
-        return refused
+                rejected[place] = exception_to_failure(error)
+        return rejected
 
-    def _check_turn(self, partition: int, epoch: int, hlc: int, *, expires: bool) -> None:
+    def _check_order(self, partition: int, epoch: int, hlc: int, *, expires: bool) -> None:
         """Reject a write whose time to live may be outdated, or that would overtake such a write."""
         replication, now = self._replication, self._replication.clock.monotonic()
         if now > self._awaits_until:
@@ -239,7 +239,7 @@ class Holder:
         """Reject requests with an epoch older than `epoch` from now on.
 
         If this member itself owns the partition in an older epoch, it stops serving it, fails the writes that
-        are waiting for replicas, and asks the coordinator who the owner is.
+        are waiting for replicas, and requests the current table from the coordinator.
         """
         self._fences[partition] = epoch
         ownership = self._replication.owned.get(partition)
@@ -304,12 +304,12 @@ class Holder:
     def _operations(
         self, replica: PartitionReplica, entries: list[EntryRecord]
     ) -> list[OperationRecord]:
-        """Return the operations on these entries, with their large results if a reply has room for them."""
+        """Return the operations on these entries, with their large results if they fit into a reply."""
         bytes_max = self._replication.config.limits.frame_bytes_max - FRAME_RESERVE_BYTES
         return fitted(replica.operations.about(entries), entries, bytes_max)
 
 
-def _without(message: ReplicateEach, refused: Mapping[int, Failure]) -> Numbers:
+def _without(message: ReplicateEach, rejected: Mapping[int, Failure]) -> Numbers:
     """Return the operation numbers of the writes, with 0 for each rejected one."""
     numbers = [first + place for first, places in message.operations for place in places]
-    return [(0 if at in refused else number, (0,)) for at, number in enumerate(numbers)]
+    return [(0 if at in rejected else number, (0,)) for at, number in enumerate(numbers)]

@@ -46,7 +46,7 @@ class OperationRecord(WireMessage, frozen=True):
 
 
 class Replicate(WireMessage, frozen=True, tag=40):
-    """Owner to holder: apply these entries by version. Answered by `Replicated`."""
+    """Owner to holder: apply these entries by version. The response is `Replicated`."""
 
     partition: int
     epoch: int
@@ -68,7 +68,7 @@ class Replicated(WireMessage, frozen=True, tag=41):
 
 
 class ReplicateEach(WireMessage, frozen=True, tag=192):
-    """Owner to holder: plain writes to one map, as parallel columns. Answered by `ReplicatedEach`.
+    """Owner to holder: plain writes to one map, as parallel columns. The response is `ReplicatedEach`.
 
     Each write is independent, as if it came in a separate `Replicate`.
     """
@@ -102,7 +102,7 @@ class ReplicateEach(WireMessage, frozen=True, tag=192):
 class ReplicatedEach(WireMessage, frozen=True, tag=193):
     """Holder to owner: all writes were applied, except those listed by their index in the columns."""
 
-    refused: list[tuple[int, Failure]]
+    rejected: list[tuple[int, Failure]]
     newer: list[tuple[int, Replicated]]
     """Writes of keys of which a later version is held here."""
 
@@ -113,7 +113,7 @@ ALL_STORED: Final = ReplicatedEach([], [])
 
 
 class CopyEntries(WireMessage, frozen=True, tag=194):
-    """Owner to holder: apply these entries, given as columns, by version. Answered by `Replicated`."""
+    """Owner to holder: apply these entries, given as columns, by version. The response is `Replicated`."""
 
     partition: int
     epoch: int
@@ -139,7 +139,7 @@ class CopyEntries(WireMessage, frozen=True, tag=194):
 
 
 class FetchDigests(WireMessage, frozen=True, tag=42):
-    """Owner to holder: requests the digests of these partitions. Answered by `Digests`.
+    """Owner to holder: requests the digests of these partitions. The response is `Digests`.
 
     `epochs` are the owner's. The holder rejects writes of earlier owners from then on.
     """
@@ -158,7 +158,7 @@ class Digests(WireMessage, frozen=True, tag=43):
 
 
 class FetchBuckets(WireMessage, frozen=True, tag=44):
-    """Requests the bucket digests of one partition. Answered by `Buckets`."""
+    """Requests the bucket digests of one partition. The response is `Buckets`."""
 
     partition: int
     equal_to: tuple[int, int] | None = None
@@ -184,7 +184,7 @@ class KeyVersion(WireMessage, frozen=True):
 
 
 class FetchVersions(WireMessage, frozen=True, tag=46):
-    """Requests the versions in these buckets. Answered by `Versions`."""
+    """Requests the versions in these buckets. The response is `Versions`."""
 
     partition: int
     buckets: list[int]
@@ -197,7 +197,7 @@ class Versions(WireMessage, frozen=True, tag=47):
 
 
 class FetchEntries(WireMessage, frozen=True, tag=48):
-    """Requests the entries of these (map, key) pairs. Answered by `Entries`."""
+    """Requests the entries of these (map, key) pairs. The response is `Entries`."""
 
     partition: int
     keys: list[tuple[str, bytes]]
@@ -226,7 +226,7 @@ class Evictions(WireMessage, frozen=True):
 class Offer(WireMessage, frozen=True, tag=50):
     """Member to owner: merge these entries by version. The table does not list the sender as a replica.
 
-    Answered by `Offered` once every replica has them.
+    The response is `Offered` once every replica has them.
     """
 
     partition: int
@@ -247,7 +247,7 @@ class Offered(WireMessage, frozen=True, tag=51):
 class RetireBackup(WireMessage, frozen=True, tag=52):
     """Leaving backup to owner: stop relying on the sender's replicas of these partitions.
 
-    Answered by `Done` if the other replicas have every acknowledged write, otherwise by `UnavailableError`.
+    The response is `Done` if the other replicas have every acknowledged write, otherwise `UnavailableError`.
     """
 
     partitions: list[int]

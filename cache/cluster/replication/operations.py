@@ -121,7 +121,7 @@ class Callers:
         """Return the number below which the operations of the same caller are over, 0 if it is not known."""
         return self.finished_below.get(operation >> SPAN_BITS, 0)
 
-    def turn(self) -> None:
+    def rotate(self) -> None:
         """Start a generation, and discard the callers that were inactive during the last one."""
         self.finished_below = {
             span: finished_below
@@ -262,7 +262,7 @@ class Operations:
         unsent, self.unsent = self.unsent, {}
         return [operation for number in unsent if (operation := self.get(number)) is not None]
 
-    def forget(self, operation: int) -> None:
+    def discard(self, operation: int) -> None:
         """Discard the record of an operation that was rolled back, so that a retry runs it again."""
         self._unsorted.sort_from(operation)
         for generation in (self.recent, self.before):
@@ -318,7 +318,7 @@ class Operations:
                     generation[number] = _without_large_result(kept)
         self._measure()
 
-    def turn(self) -> None:
+    def rotate(self) -> None:
         """Start a generation and discard the oldest one. Call `Unsorted.sort` first."""
         self.before, self.recent = self.recent, {}
         self._measure()

@@ -155,7 +155,7 @@ class OwnedReads(Generic[V]):
     def _value_of(self, key: object, found: Hit) -> object:
         """Decode an owned entry and cache its value, or decode the bytes of a near cache entry."""
         raw = found.value if isinstance(found, Entry) else found
-        assert raw is not None, "an entry that was found lives"
+        assert raw is not None, "an entry that was found is live"
         value: object = self._reads_from.decode(raw)
         if len(raw) <= self._recent_bytes_max and type(value) in SHARED:
             if type(key) is str and isinstance(found, Entry):

@@ -553,7 +553,7 @@ class Ownership:
         if all(entry is before for (_, _, entry), before in pairs):
             return  # The write only resent the changes of an earlier one.
         for number in (pending.operation, *(operation.id for operation in pending.operations)):
-            self.replica.operations.forget(number)
+            self.replica.operations.discard(number)
         for (map_name, key, entry), before in pairs:
             held = self.replica.entry(map_name, key)
             if held is not None and held.version == entry.version:  # Even if it has expired.

@@ -41,7 +41,7 @@ class RecentReads:
     """Caches decoded values of the keys that one member owns, and withdraws their cells from shared memory.
 
     Args:
-        limit: approximate bytes. Reaching the limit clears the cache, which `forgotten` counts.
+        limit: approximate bytes. Reaching the limit clears the cache, which `clear_count` counts.
         is_node_thread: returns whether the caller runs in the node's thread.
     """
 
@@ -52,7 +52,7 @@ class RecentReads:
         "_passed",
         "_turns",
         "cells",
-        "forgotten",
+        "clear_count",
         "size_bytes",
     )
 
@@ -64,7 +64,7 @@ class RecentReads:
         self._turns = 1
         self.size_bytes = 0
         """Approximate memory in use."""
-        self.forgotten = 0
+        self.clear_count = 0
         """How often the limit was reached."""
         self.cells: CellWriter | None = None
         """The entries in shared memory, once a sibling reads them."""
@@ -82,7 +82,7 @@ class RecentReads:
             self.clear()
             self._maps = {name: kept for name, kept in self._maps.items() if name in map_names}
 
-    def has_turn(self) -> bool:
+    def sample_read(self) -> bool:
         """Count a read, and return whether its value should be cached."""
         self._passed += 1
         if self._passed < self._turns:
@@ -104,13 +104,13 @@ class RecentReads:
             return False
         if self.size_bytes + size > self._limit:
             self.clear()
-            self.forgotten += 1
+            self.clear_count += 1
             self._turns = TURNS
         self.size_bytes += size
         values[text] = value if entry.expires_at == math.inf else (value, entry.expires_at)
         return True
 
-    def forget(self, map_name: str, key: bytes, entry: Entry) -> None:
+    def discard(self, map_name: str, key: bytes, entry: Entry) -> None:
         """Remove the value and the cell of a key whose entry is about to be replaced or removed."""
         if self.cells is not None:
             self.cells.withdraw(map_name, key)

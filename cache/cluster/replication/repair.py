@@ -88,7 +88,7 @@ FETCH_KEYS_FIRST: Final = 256
 """Keys in the first request of a fetch. Each later one has twice as many as the last reply covered."""
 
 STARTS_AT_ONCE: Final = 8
-"""Partitions whose bring-up starts in one turn of the event loop."""
+"""Partitions whose bring-up starts in one iteration of the event loop."""
 
 DIGEST_BATCH: Final = 128
 """Partitions compared by one message."""
@@ -109,7 +109,7 @@ class Repair:
         self._scope = replication.scope
         self._slots = asyncio.Semaphore(self._config.migration_parallelism)
         self._summing = asyncio.Lock()
-        """Lets each turn of the event loop sum the buckets of one replica, because that reads every entry."""
+        """Allows one sum of buckets per iteration of the event loop, because a sum reads every entry."""
         self._copier = Copier(replication, metrics, self._merge)
         self._bringing_up: dict[MemberId, float] = {}
         """For each joining member that this one fills: when complete replicas were last reported."""
@@ -294,9 +294,9 @@ class Repair:
                 for holder in self._unasked[ownership]:
                     fresh.setdefault(holder, []).append(ownership)
         for holder, batch in fresh.items():
-            self._scope.spawn_if_open(self._ask(holder, batch), name=f"settle.{holder}")
+            self._scope.spawn_if_open(self._compare_digests(holder, batch), name=f"settle.{holder}")
 
-    async def _ask(self, holder: MemberId, taken: Sequence[Ownership]) -> None:
+    async def _compare_digests(self, holder: MemberId, taken: Sequence[Ownership]) -> None:
         """Fetch later versions from `holder`, retrying for up to `SETTLE_TIMEOUT` seconds."""
         timeout = SETTLE_TIMEOUT if self._replication.has_lower_quorum else CONFIRM_TIMEOUT
         give_up_at = self._clock.monotonic() + timeout
@@ -387,7 +387,7 @@ class Repair:
         if not response.digests:
             if message.equal_to == (replica.entry_count, replica.digest()):
                 return []
-            # A write has arrived here meanwhile, and the other replica may lack it.
+            # A write has arrived here during the comparison, and the other replica may lack it.
             response = await self._measure(address, FetchBuckets(partition), CALL_TIMEOUT)
             assert isinstance(response, Buckets)
         async with self._summing:
@@ -407,8 +407,8 @@ class Repair:
     async def _fetch(self, ownership: Ownership, keys: Sequence[Key], address: Address) -> None:
         """Merge the entries of `keys` from the replica at `address`, one chunk for each request."""
         start, count, was_late = 0, FETCH_KEYS_FIRST, False
-        while asked := list(keys[start : start + count]):
-            message = FetchEntries(partition=ownership.partition, keys=asked)
+        while requested := list(keys[start : start + count]):
+            message = FetchEntries(partition=ownership.partition, keys=requested)
             sent_at = self._clock.monotonic()
             response = await self._rpc.call(address, message, timeout=CALL_TIMEOUT)
             assert isinstance(response, Entries)
@@ -419,9 +419,9 @@ class Repair:
             self._keys_fetched.add(len(response.entries))
             self._merge(ownership, response.entries, response.operations, sent_at)
             last = response.entries[-1] if response.entries else None
-            answered = len(asked) if last is None else asked.index((last.map, last.key)) + 1
-            start += answered
-            count = min(2 * answered, self._config.limits.batch_keys_max)
+            received = len(requested) if last is None else requested.index((last.map, last.key)) + 1
+            start += received
+            count = min(2 * received, self._config.limits.batch_keys_max)
 
     def _merge(
         self,

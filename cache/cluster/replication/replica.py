@@ -123,7 +123,7 @@ class PartitionReplica:
         self.size_bytes = 0
         """Bytes of keys and values."""
         self.recent: RecentReads | None = None
-        """Set while an entry may be cached or in shared memory. Call its `forget` before an entry changes."""
+        """Set while an entry may be cached or in shared memory. Call its `discard` before a change."""
         self.pending: Sized = ()
         """The owner's unconfirmed writes. While there are any, reads take the path that can wait."""
         self.listener: Listener | None = None
@@ -174,7 +174,7 @@ class PartitionReplica:
     def version(self, map_name: str, key: bytes) -> tuple[int, int]:
         """Return the version of a key that is stored here."""
         entry = self.entry(map_name, key)
-        assert entry is not None, "only asked about what is stored"
+        assert entry is not None, "the caller names a stored entry"
         return entry.version
 
     def remaining(self, map_name: str, key: bytes, now: float) -> float | None:
@@ -202,7 +202,7 @@ class PartitionReplica:
             self._sign(map_name, key, entry, 1)
         elif held.hlc < hlc or (held.hlc == hlc and held.origin < entry.origin):
             if self.recent is not None:
-                self.recent.forget(map_name, key, held)
+                self.recent.discard(map_name, key, held)
             if self.bookkeeping:
                 self._sign(map_name, key, held, -1)
                 self._sign(map_name, key, entry, 1)
@@ -314,7 +314,7 @@ class PartitionReplica:
         """Roll a key back to `entry`, regardless of versions. None removes the key."""
         held = self.entry(map_name, key)
         if held is not None:
-            self._forget(map_name, key, held)
+            self._discard(map_name, key, held)
             if self.listener is not None:
                 self.listener(map_name, key, held, None, CHANGED)
         if entry is not None:
@@ -324,7 +324,7 @@ class PartitionReplica:
         """Replace an entry with one of the same version."""
         entries, held = self._maps[map_name], self._maps[map_name][key]
         if self.recent is not None:
-            self.recent.forget(map_name, key, held)
+            self.recent.discard(map_name, key, held)
         entries[key] = entry
         self._tombstones[map_name] += (entry.value is None) - (held.value is None)
         self._count(len(entry.value or b"") - len(held.value or b""))
@@ -436,7 +436,7 @@ class PartitionReplica:
         held = self.entry(victim.map, victim.key)
         if held is None or held.version != (victim.hlc, victim.origin):
             return False
-        self._forget(victim.map, victim.key, held)
+        self._discard(victim.map, victim.key, held)
         if self.listener is not None:
             self.listener(victim.map, victim.key, held, None, EVICTED)
         return True
@@ -576,7 +576,7 @@ class PartitionReplica:
         Returns:
             (entries expired, tombstones discarded, keys checked).
         """
-        expired = forgotten = 0
+        expired = discarded = 0
         due = self._wheel.due(now, limit)
         for map_name, key in due:
             entry = self.entry(map_name, key)
@@ -594,20 +594,20 @@ class PartitionReplica:
                 self._wheel.add(map_name, key, ends_at)
                 expired += 1
             else:
-                self._forget(map_name, key, entry)
-                forgotten += 1
+                self._discard(map_name, key, entry)
+                discarded += 1
                 if self.listener is not None and value is not None:
                     self.listener(map_name, key, entry, None, EXPIRED)
         if self._emptied:
-            self._forget_empty_maps()
-        return expired, forgotten, len(due)
+            self._discard_empty_maps()
+        return expired, discarded, len(due)
 
-    def _forget_empty_maps(self) -> None:
+    def _discard_empty_maps(self) -> None:
         self._emptied = False
         for name in [name for name, entries in self._maps.items() if not entries]:
             for table in (self._maps, self._tombstones, self.readable, self.bookkeeping):
                 table.pop(name, None)
-            self._wheel.forget(name)
+            self._wheel.discard(name)
 
     # -- uses --------------------------------------------------------------------------------
 
@@ -646,9 +646,9 @@ class PartitionReplica:
         for bookkeeping in self.bookkeeping.values():
             bookkeeping.demote()
 
-    def _forget(self, map_name: str, key: bytes, entry: Entry) -> None:
+    def _discard(self, map_name: str, key: bytes, entry: Entry) -> None:
         if self.recent is not None:
-            self.recent.forget(map_name, key, entry)
+            self.recent.discard(map_name, key, entry)
         del self._maps[map_name][key]
         self._tombstones[map_name] -= entry.value is None
         self._emptied = self._emptied or not self._maps[map_name]
@@ -692,7 +692,7 @@ def apply_plain(
         return False
     else:
         if replica.recent is not None:
-            replica.recent.forget(map_name, key, held)
+            replica.recent.discard(map_name, key, held)
         if growth := len(value) - len(held.value):
             replica._count(growth)
     replica._digest.replace(hasher(key, seed), held, entry)

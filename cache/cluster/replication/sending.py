@@ -155,16 +155,16 @@ class Sender:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._in_flight = 0
         """Number of messages that await a response."""
-        self._was_alone = True
+        self._was_unbatched = True
         self._backlog: dict[MemberId, dict[PendingWrite, None]] = {}
         """For each holder: writes to resend and the writes behind them, in order. See `_send_later`."""
-        self._restamped = metrics.counter("replication.restamped")
+        self._renewed_timestamps = metrics.counter("replication.restamped")
         self._resent = metrics.counter("replication.resent")
         self._fenced = metrics.counter("replication.fenced")
 
     def send(self, pending: PendingWrite, *, is_plain: bool) -> None:
         """Send a write to every holder it waits for. A plain write is one new entry and nothing else."""
-        may_join = is_plain and (self._is_due or self._in_flight or not self._was_alone)
+        may_join = is_plain and (self._is_due or self._in_flight or not self._was_unbatched)
         if may_join and (size := len(pending.changes[0][2].value or b"")) < BATCH_BYTES_MAX:
             self._add(pending, pending.changes[0][0], 1, size)
         else:
@@ -199,7 +199,7 @@ class Sender:
 
     def _flush_all(self) -> None:
         self._is_due = False
-        self._was_alone = True
+        self._was_unbatched = True
         for holder in list(self._gathered):
             self._flush(holder)
             if (address := self._replication.address_of(holder)) is not None:
@@ -213,7 +213,7 @@ class Sender:
         address = self._replication.address_of(holder)
         for name, batch in batches.items():
             if batch.count > 1 or len(batches) > 1:
-                self._was_alone = False
+                self._was_unbatched = False
             if address is None:
                 for pending in _apart(batch.writes):
                     if self._is_awaited(holder, pending):
@@ -312,9 +312,9 @@ class Sender:
             for write in _apart(sent):
                 self._send_later(holder, write)
         self._in_flight += 1
-        call.add_done_callback(partial(self._answered, holder, sent, epochs, now))
+        call.add_done_callback(partial(self._on_response, holder, sent, epochs, now))
 
-    def _answered(
+    def _on_response(
         self,
         holder: MemberId,
         sent: Sequence[Unconfirmed],
@@ -332,7 +332,7 @@ class Sender:
             return
         special: dict[int, Replicated | BaseException] = {}
         if isinstance(reply, ReplicatedEach):
-            special = {place: failure_to_exception(failure) for place, failure in reply.refused}
+            special = {place: failure_to_exception(failure) for place, failure in reply.rejected}
             special.update(reply.newer)
             reply = STORED
         assert isinstance(reply, (Replicated, BaseException))
@@ -357,7 +357,7 @@ class Sender:
                 return
             pending.confirm(holder)
         elif isinstance(outcome, NotOwnerError):
-            self._refused(holder, pending, sent[1])
+            self._on_rejection(holder, pending, sent[1])
         else:
             self._missed(holder, pending, outcome)
 
@@ -378,7 +378,7 @@ class Sender:
         for waiting in list(pending.waiting):
             self._resend(waiting, pending, seconds / 2)
 
-    def _refused(self, holder: MemberId, pending: PendingWrite, epoch: int) -> None:
+    def _on_rejection(self, holder: MemberId, pending: PendingWrite, epoch: int) -> None:
         """Handle a rejection by a holder that knows a newer epoch than `epoch`."""
         ownership = pending.ownership
         if self._is_owned(ownership) and epoch < ownership.epoch:
@@ -479,7 +479,7 @@ class Sender:
             effective = without_keys(reply.operations, overtaken)
             self._replication.remember(ownership.replica, effective)
         else:
-            self._restamp(ownership, newer)
+            self._renew_timestamps(ownership, newer)
         for record in newer:
             current = ownership.replica.entry(record.map, record.key)
             if current is not None:
@@ -489,17 +489,14 @@ class Sender:
         self._send(pending, pending.waiting)
         pending.settle()
 
-    def _restamp(self, ownership: Ownership, newer: Sequence[EntryRecord]) -> None:
+    def _renew_timestamps(self, ownership: Ownership, newer: Sequence[EntryRecord]) -> None:
         """Give newly written values a later timestamp than the versions that a holder already has."""
-        wall, timestamp, origin = (
-            self._clock.wall(),
-            self._replication.next_timestamp,
-            self._replication.origin,
-        )
+        wall, origin = self._clock.wall(), self._replication.origin
         for record in newer:
             self._replication.hlc.observe(record.hlc, wall)
             current = ownership.replica.entry(record.map, record.key)
             if current is not None and current.version < (record.hlc, record.origin):
-                self._restamped.add()
-                current = Entry(current.value, timestamp(), origin, current.expires_at)
+                self._renewed_timestamps.add()
+                timestamp = self._replication.next_timestamp()
+                current = Entry(current.value, timestamp, origin, current.expires_at)
                 ownership.replica.apply(record.map, record.key, current)

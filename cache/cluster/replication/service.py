@@ -442,7 +442,7 @@ class ReplicationService:
         metrics.gauge("replication.bytes", self._count_bytes)
         metrics.gauge("replication.result_bytes", lambda: self.budget.usage.result_bytes)
         metrics.gauge("replication.recent_bytes", lambda: self.recent.size_bytes)
-        metrics.gauge("replication.recent_forgotten", lambda: self.recent.forgotten)
+        metrics.gauge("replication.recent_forgotten", lambda: self.recent.clear_count)
 
     def _count_entries(self) -> float:
         return sum(replica.entry_count for replica in self.replicas.values())

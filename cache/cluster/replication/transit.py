@@ -63,7 +63,7 @@ class RoundTrips:
         """For each address: the time that counts, the last measurement, and the instant of its end."""
 
     def note(self, address: Address, requested_at: float, now: float) -> None:
-        """Record a request to `address` that was sent at `requested_at` and is answered `now`."""
+        """Record a request to `address` that was sent at `requested_at` and completed `now`."""
         seconds = now - requested_at
         counted, before, ended_at = self._last.get(address, (seconds, seconds, requested_at))
         if requested_at < ended_at:

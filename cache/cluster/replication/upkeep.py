@@ -54,7 +54,7 @@ class Upkeep:
 
         A check counts only if the loop did not stall during it, because its responses could be outdated:
 
-        1. The member stalls briefly and asks for the table. The response still lists it as owner.
+        1. The member stalls briefly and requests the table. The response still lists it as owner.
         2. It stalls again before it reads the response, and the others replace it.
         """
         replication = self._replication
@@ -92,10 +92,10 @@ class Upkeep:
             self._commits.end_overdue(now)
             for sweep in self._sweeps:
                 sweep(now)
-            is_turn = number % generation == 0
-            if is_turn:
+            is_rotation = number % generation == 0
+            if is_rotation:
                 replication.unsorted.sort()
-                replication.callers.turn()
+                replication.callers.rotate()
             worked = 0
             for partition, replica in list(replication.replicas.items()):
                 if replication.replicas.get(partition) is not replica:
@@ -104,12 +104,12 @@ class Upkeep:
                 if replica.operations.recent or replica.operations.before:  # Most have none.
                     worked += len(replica.operations) // KEPT_WORK
                     replica.operations.discard_finished(replication.callers)
-                    if is_turn:
-                        replica.operations.turn()
+                    if is_rotation:
+                        replica.operations.rotate()
                 replica.drop_views(now)
                 if replica.bookkeeping:
                     worked += self._end_idle(partition, replica, now)
-                names = tuple(replica.bookkeeping)  # The sweep forgets empty maps.
+                names = tuple(replica.bookkeeping)  # The sweep discards empty maps.
                 while replication.replicas.get(partition) is replica:
                     expired, _, looked = replica.sweep(now, SWEEP_LIMIT)
                     self._expired.add(expired)

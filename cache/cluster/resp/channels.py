@@ -115,7 +115,7 @@ class Channels:
         """Subscribers share the bytes of the latest message, in RESP2 and in RESP3."""
 
     def check_capacity(self, count: int) -> None:
-        """Raise `CommandError` unless the member has room for `count` more subscriptions."""
+        """Raise `CommandError` unless the member can accept `count` more subscriptions."""
         if self._subscription_count + count > MEMBER_SUBSCRIPTIONS_MAX:
             raise CommandError(
                 f"ERR the clients of a member have {MEMBER_SUBSCRIPTIONS_MAX} subscriptions at most"
@@ -161,7 +161,7 @@ class Channels:
             self._subscription_count -= 1
             self._topics.remove(listening)
 
-    def forget(self, client: Subscriber) -> None:
+    def unsubscribe_all(self, client: Subscriber) -> None:
         """Remove all subscriptions of a client."""
         for held in (client.channels, client.patterns):
             for name in list(held):

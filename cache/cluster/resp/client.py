@@ -127,7 +127,7 @@ class Client:
 
     def reset(self) -> None:
         """Restore the state of a new connection."""
-        self.shared.channels.forget(self)
+        self.shared.channels.unsubscribe_all(self)
         self.name = self.library = self.library_version = b""
         self.protocol = RESP2
         self.transaction = Transaction()

@@ -3,7 +3,7 @@
 Local commands run inside `data_received`. A command that has to wait gets a task, which also runs the
 commands behind it. An idle connection has no task. While a client does not read its replies, its commands are
 received but not executed, because redis-py sends a whole pipeline before it reads. `Backlog` bounds all
-bytes held here. A read whose reply finds no room is executed again when there is room.
+bytes held here. A read whose reply does not fit is executed again when the reply fits.
 A subscriber that falls too far behind is disconnected. `Turns` bounds the parsing and the execution.
 """
 
@@ -52,8 +52,8 @@ BATCH_BYTES: Final = 64 * 1024
 BATCH_DELAY: Final = 0.01
 """Seconds after which finished replies are sent although a later command still waits."""
 
-NO_ROOM: Final = ErrorReply(
-    "TIMEOUT may have been applied: no room for the reply (limits.send_buffer_bytes_max)"
+REPLY_DOES_NOT_FIT: Final = ErrorReply(
+    "TIMEOUT may have been applied: the reply does not fit (limits.send_buffer_bytes_max)"
 )
 
 Waiting = Coroutine[Any, Any, Reply]  # Any: a coroutine's yield and send types
@@ -92,9 +92,9 @@ class RespConnection(asyncio.Protocol):
         self._words_bytes = 0
         """Size of that command, while it waits."""
         self._deferred: tuple[int, asyncio.Event] | None = None
-        """The size of a reply that found no room, and the event that repeats its command."""
+        """The size of a reply that did not fit, and the event that repeats its command."""
         self._reserved_bytes = 0
-        """Room that is kept for the reply of the repeated command."""
+        """Bytes reserved for the reply of the repeated command."""
         self._replies: list[bytes] = []
         self._replies_bytes = 0
         self._flush_is_due = False
@@ -180,7 +180,7 @@ class RespConnection(asyncio.Protocol):
         self._writable = False
         if not self.client.authenticated:
             self._counts.slow_clients.add()
-            self.abort()  # Strangers must not fill the budget of the clients.
+            self.abort()  # Unauthenticated peers must not fill the budget of the clients.
         self._regulate()
 
     def held_bytes(self) -> tuple[int, int]:
@@ -196,11 +196,11 @@ class RespConnection(asyncio.Protocol):
         return is_receiving or self._ended or self._unsent_bytes() >= PROGRESS_BYTES
 
     def proceed(self) -> None:
-        """Repeat the deferred command and resume reading, if there is room."""
+        """Repeat the deferred command and resume reading, if the buffers have free space."""
         if self._deferred is not None and self._backlog.admit(self, self._deferred[0]):
-            self._reserved_bytes, has_room = self._deferred
+            self._reserved_bytes, fits = self._deferred
             self._deferred = None
-            has_room.set()
+            fits.set()
         self._regulate()
 
     def _unsent_bytes(self) -> int:
@@ -224,7 +224,7 @@ class RespConnection(asyncio.Protocol):
         if self._task is not None:
             self._task.cancel()
         if self._shared.clients.pop(self._number, None) is not None:
-            self._shared.channels.forget(self.client)
+            self._shared.channels.unsubscribe_all(self.client)
             self.client.transaction = Transaction()
         self._connections.pop(self, None)
         self._backlog.discard(self)
@@ -267,9 +267,9 @@ class RespConnection(asyncio.Protocol):
         self._finish_batch()
         self._regulate()
 
-    async def _repeat(self, has_room: asyncio.Event) -> Reply:
-        """Execute the current command again, once there is room for its reply."""
-        await has_room.wait()
+    async def _repeat(self, fits: asyncio.Event) -> Reply:
+        """Execute the current command again, once its reply fits."""
+        await fits.wait()
         reply = execute(self.client, self._words)
         return cast(Reply, await reply if isinstance(reply, CoroutineType) else reply)
 
@@ -349,7 +349,7 @@ class RespConnection(asyncio.Protocol):
             self.stream.close()
 
     def _regulate(self) -> None:
-        """Count the client's bytes, and read only while there is room for more commands."""
+        """Count the client's bytes, and read only while more commands fit."""
         if self not in self._connections:
             return
         unread = self._backlog.count(self) - self._words_bytes
@@ -369,7 +369,7 @@ class RespConnection(asyncio.Protocol):
             self.drop("it left too many messages unread (limits.resp_output_bytes_max)")
             return
         if not self._backlog.has_reserve(self, len(data)):
-            self.drop("there is no room for its messages (limits.send_buffer_bytes_max)")
+            self.drop("its messages do not fit (limits.send_buffer_bytes_max)")
             return
         self._gather(data)
         if not self._flush_is_due:
@@ -381,14 +381,14 @@ class RespConnection(asyncio.Protocol):
         limit = self._limits.resp_output_bytes_max
         if type(reply) is list and (size := size_bytes(reply)) > limit:
             text = f"ERR reply of {size} bytes is over limits.resp_output_bytes_max={limit}"
-            reply = ErrorReply(f"{text}; ask for less")
+            reply = ErrorReply(f"{text}; request less")
         data = encode(reply, self.client.protocol)
         reserved, self._reserved_bytes = self._reserved_bytes, 0
         if len(data) > reserved + SMALL_BYTES:
             self._turns.charge(self, len(data) // COPIED_STEP_BYTES)
             if not is_read(self._words):
                 if not self._backlog.has_reserve(self, len(data)):
-                    return self._add(NO_ROOM)
+                    return self._add(REPLY_DOES_NOT_FIT)
             elif not self._backlog.admit(self, len(data)):
                 self._deferred = len(data), asyncio.Event()
                 return self._repeat(self._deferred[1])

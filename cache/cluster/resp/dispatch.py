@@ -10,7 +10,7 @@ from typing import Any, Final
 from cache.cluster.resp.client import Client
 from cache.cluster.resp.command import RespCommand
 from cache.cluster.resp.commands.table import TABLE
-from cache.cluster.resp.commands.transactions import enqueue, run_alone
+from cache.cluster.resp.commands.transactions import enqueue, run_as_transaction
 from cache.cluster.resp.replies import RESP2, CommandError, ErrorReply, Reply, SimpleString
 from cache.cluster.resp.transaction import Transaction
 from cache.cluster.resp.values import WRONG_TYPE
@@ -48,7 +48,7 @@ def execute(client: Client, words: list[bytes]) -> Reply | Coroutine[Any, Any, R
         )
     client.command = command.name
     if command.on_owner:
-        return run_alone(client, command, words)
+        return run_as_transaction(client, command, words)
     assert command.handler is not None, "containers need a subcommand by their arity"
     return command.handler(client, words)
 

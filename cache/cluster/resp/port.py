@@ -52,7 +52,7 @@ class SharedPort:
         self._others = others
         self._rpc = rpc
         self._check_interval = check_interval
-        self._ask_at = asyncio.get_running_loop().time() + check_interval
+        self._check_at = asyncio.get_running_loop().time() + check_interval
         self._is_foreign = False
         self._holder: MemberId | None = None
 
@@ -75,9 +75,9 @@ class SharedPort:
 
     async def _is_taken_by_other_program(self) -> bool:
         now = asyncio.get_running_loop().time()
-        if now >= self._ask_at:
+        if now >= self._check_at:
             self._is_foreign = not await self._is_taken_by_member()
-            self._ask_at = now + self._check_interval
+            self._check_at = now + self._check_interval
         return self._is_foreign
 
     async def _is_taken_by_member(self) -> bool:

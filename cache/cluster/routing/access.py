@@ -205,8 +205,8 @@ class MapAccess:
         if near is None:
             raw = self._read_loaded(encoded, partition)
             return raw or await self.router.peek(self.name, partition, encoded, deadline)
-        if (copy := near.get(encoded, self.now(), None)) is not None:
-            return copy
+        if (cached := near.get(encoded, self.now(), None)) is not None:
+            return cached
         if await self.router.peek(self.name, partition, encoded, deadline) is None:
             return None  # A fetch would load the row.
         return await near.fetch(partition, encoded, deadline)
@@ -254,7 +254,7 @@ class MapAccess:
         return fields
 
     def shared_entry(self, partition: int, encoded: bytes) -> Found | None:
-        """Return the response to `GetEntry` from shared memory, or None if the owner has to be asked."""
+        """Return the response to `GetEntry` from shared memory, or None if the owner has to be queried."""
         if self.shared is None or self._serving[partition] is not None:
             return None
         cells = self.shared.cells[partition]
@@ -297,7 +297,7 @@ class MapAccess:
 
     def remember(self, key: str, entry: Entry, value: object) -> None:
         """Offer `recent` the value of an entry that was read in this iteration of the event loop."""
-        if self.site.recent.has_turn():
+        if self.site.recent.sample_read():
             encoded, partition = self.locate(key)
             replica = self._serving[partition]
             if replica is not None and replica.entry(self.name, encoded) is entry:
@@ -309,8 +309,12 @@ class MapAccess:
         if self.is_loaded and (raw := self._read_loaded(encoded, partition)) is not None:
             return raw
         if self.near is not None and self._serving[partition] is None:
-            copy = self.near.get(encoded, self.now(), max_staleness)
-            return copy if copy is not None else await self.near.fetch(partition, encoded, deadline)
+            cached = self.near.get(encoded, self.now(), max_staleness)
+            return (
+                cached
+                if cached is not None
+                else await self.near.fetch(partition, encoded, deadline)
+            )
         if max_staleness is None:
             return await self.requests.read(self.name, partition, encoded, deadline)
         request = Get(self.name, partition, encoded, False)
@@ -319,7 +323,7 @@ class MapAccess:
         return reply.value
 
     def _read_loaded(self, encoded: bytes, partition: int) -> bytes | None:
-        """Read a key of a read-through map locally. None means that the caller must ask the owner."""
+        """Read a key of a read-through map locally. None means that the caller must query the owner."""
         replica, now = self._serving[partition], self.now()
         is_current = now <= self.validity.until
         is_enough = self.router.config.read_quorum == 1 and is_current
@@ -355,7 +359,7 @@ class MapAccess:
 
         1. A lookup is a few atomic reads of lists and of dicts with `bytes` keys. Entries are immutable.
         2. An overwrite may remove a key and insert it again. None therefore does not prove absence, and the
-           caller has to ask the event loop.
+           caller has to use the event loop.
         3. The partition may migrate between the lookups in the table and in the replica. The entry was then
            still current when the call began, because a replica only receives newer values or rolls back
            unacknowledged ones.

@@ -45,17 +45,17 @@ class Batches:
         """
         keys: list[K] = []
         values: list[bytes | None] = []
-        asked, requests = [], []
+        requested, requests = [], []
         for member, batch in self._by_owner(columns):
             if self._shared is not None and (shared := self._shared(member, batch)) is not None:
                 keys += batch.keys
                 values += shared
             else:
-                asked.append(batch.keys)
+                requested.append(batch.keys)
                 request = GetMany(self._name, batch.partitions, batch.encoded, False)
                 requests.append((member, request))
         replies = await self._router.to_members(requests, share=share) if requests else ()
-        for its_keys, reply in zip(asked, replies, strict=True):
+        for its_keys, reply in zip(requested, replies, strict=True):
             if not isinstance(reply, CacheError):
                 assert isinstance(reply, Many)
                 keys += its_keys[: len(reply.values)]
@@ -70,18 +70,18 @@ class Batches:
             BatchError: names the keys that were not, or may not have been, stored.
         """
 
-        def together(batch: Columns[K], first: int, finished_below: int) -> SetMany:
+        def batched(batch: Columns[K], first: int, finished_below: int) -> SetMany:
             values = [encoded[key] for key in batch.keys]
             place = (self._name, batch.partitions, batch.encoded)
             return SetMany(*place, values, seconds, first, finished_below)
 
-        def alone(key: K, place: bytes, partition: int, operation: int) -> Set:
+        def single(key: K, place: bytes, partition: int, operation: int) -> Set:
             finished_below = self._router.operations.lowest()
             return Set(
                 self._name, partition, place, encoded[key], seconds, operation, finished_below
             )
 
-        await self._write(columns, together, alone)
+        await self._write(columns, batched, single)
 
     async def delete(self, columns: Columns[K]) -> int:
         """Remove the keys; return how many were present.
@@ -91,28 +91,28 @@ class Batches:
             BatchError: names the keys that were not, or may not have been, removed.
         """
 
-        def together(batch: Columns[K], first: int, finished_below: int) -> DeleteMany:
+        def batched(batch: Columns[K], first: int, finished_below: int) -> DeleteMany:
             return DeleteMany(self._name, batch.partitions, batch.encoded, first, finished_below)
 
-        def alone(_: K, place: bytes, partition: int, operation: int) -> Modify:
+        def single(_: K, place: bytes, partition: int, operation: int) -> Modify:
             return Modify(
                 self._name, partition, place, operation, Modification.DELETE, b"", NEVER, 0
             )
 
-        return await self._write(columns, together, alone)
+        return await self._write(columns, batched, single)
 
     async def _write(
         self,
         columns: Columns[K],
-        together: Callable[[Columns[K], int, int], SetMany | DeleteMany],
-        alone: Callable[[K, bytes, int, int], Set | Modify],
+        batched: Callable[[Columns[K], int, int], SetMany | DeleteMany],
+        single: Callable[[K, bytes, int, int], Set | Modify],
     ) -> int:
         """Write the keys in batches, then retry each failed key; return how many keys changed."""
         operations, deadline = self._router.operations, self._router.deadline()
         first = operations.begin(max(1, len(columns.keys)))
         try:
-            changed, left = await self._send(columns, together, first)
-            return changed + (await self._retry(columns, left, alone, deadline) if left else 0)
+            changed, left = await self._send(columns, batched, first)
+            return changed + (await self._retry(columns, left, single, deadline) if left else 0)
         finally:
             operations.end(first)
 

@@ -12,7 +12,7 @@ from typing import Any
 
 from cache.cluster.ids import MemberId
 from cache.cluster.maps.messages import Pipelined, PipelineReplies
-from cache.cluster.routing.outcomes import ALONE_MAX, NOT_APPLIED, each, uncertain
+from cache.cluster.routing.outcomes import NOT_APPLIED, UNBATCHED_MAX, each, uncertain
 from cache.cluster.routing.router import RETRIED, Router
 from cache.cluster.transport.failures import failure_to_exception
 from cache.cluster.wire.encoding import decode_reply, encode_message
@@ -60,7 +60,7 @@ class Delivery:
             numbers: dict[bytes, int] = {}
             queues: dict[int, deque[KeyCall]] = {}
             for call in of_owner[owner]:
-                number = numbers.setdefault(call.message.key, len(numbers) % ALONE_MAX)
+                number = numbers.setdefault(call.message.key, len(numbers) % UNBATCHED_MAX)
                 queues.setdefault(number, deque()).append(call)
             ended = await each(queues, lambda number: self._drain(queues[number], deadline))
             assert not any(ended.values()), "errors are the outcomes of calls"

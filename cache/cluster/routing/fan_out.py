@@ -105,7 +105,7 @@ class FanOut:
                     continue
                 assert isinstance(reply, Counted)
                 progress.total += reply.count
-                todo.extend(reply.refused)
+                todo.extend(reply.rejected)
             return None if todo else progress.total
 
         try:

@@ -4,7 +4,7 @@ A lone request is not delayed: it is sent at once if no other is pending and the
 Large values are sent one by one, because batching them saves nothing and makes each wait for all.
 Reads of large values queue here, so that their replies fill neither the stream nor the owner's memory.
 
-When a store fails a batch of reads, each key is resent alone. The router handles all other failures.
+When a store fails a batch of reads, each key is resent separately. The router handles all other failures.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ BATCH_MAX: Final = 256
 BATCH_BYTES_MAX: Final = 64 * 1024
 """Size of the values at which a batch of writes is full. A larger value is not batched."""
 
-ALONE_BYTES: Final = 256 * 1024
+UNBATCHED_BYTES: Final = 256 * 1024
 """Size of a value that stops the batching of its map's reads."""
 
 Waiter = asyncio.Future[Any]  # Any: an encoded value or None; the reply itself for a lone write
@@ -84,7 +84,7 @@ class _LargeReads:
 
     waiting: deque[tuple[_Batch, range]] = field(default_factory=deque)
     under_way: int = 0
-    value_bytes: int = ALONE_BYTES
+    value_bytes: int = UNBATCHED_BYTES
     """Expected size of a value. It rises at once and falls slowly."""
 
 
@@ -100,7 +100,7 @@ class _Gatherer(ABC, Generic[P]):
         self._timeout = timeout
         self._loop = asyncio.get_running_loop()  # A lookup is a system call before Python 3.12.
         self._gathering: dict[P, _Batch] = {}
-        self._was_alone = True
+        self._was_unbatched = True
         """Whether the last flush had a single key."""
 
     def _open(self, place: P, address: Address) -> _Batch:
@@ -111,7 +111,9 @@ class _Gatherer(ABC, Generic[P]):
 
     def _flush(self) -> None:
         gathered, self._gathering = self._gathering, {}
-        self._was_alone = len(gathered) == 1 and all(len(b.keys) == 1 for b in gathered.values())
+        self._was_unbatched = len(gathered) == 1 and all(
+            len(b.keys) == 1 for b in gathered.values()
+        )
         for place, batch in gathered.items():
             self._send_batch(place, batch)
         for batch in gathered.values():
@@ -127,7 +129,7 @@ class Reads(_Gatherer[tuple[Address, str]]):
     def __init__(self, rpc: RpcEndpoint, *, timeout: float, operation_timeout: float) -> None:
         super().__init__(rpc, timeout=timeout)
         self._has_lone = False
-        """Whether a lone read is pending. Later reads are batched meanwhile."""
+        """Whether a lone read is pending. Until it completes, later reads are batched."""
         self._large: dict[tuple[Address, str], _LargeReads] = {}
         self._settled: Waiter = self._loop.create_future()
         self._settled.set_result(None)
@@ -137,8 +139,8 @@ class Reads(_Gatherer[tuple[Address, str]]):
         self, address: Address, map_name: str, partition: int, key: bytes
     ) -> Awaitable[bytes | None]:
         """Read a key's encoded value from its owner at `address`, once. Await the result at once."""
-        if self._was_alone and not self._has_lone:
-            return self._read_alone(address, Get(map_name, partition, key, False))
+        if self._was_unbatched and not self._has_lone:
+            return self._read_unbatched(address, Get(map_name, partition, key, False))
         place = (address, map_name)
         batch = self._gathering.get(place) or self._open(place, address)
         reading: Waiter = self._loop.create_future()
@@ -147,7 +149,7 @@ class Reads(_Gatherer[tuple[Address, str]]):
         batch.waiters.append(reading)
         return reading
 
-    async def _read_alone(self, address: Address, request: Get) -> bytes | None:
+    async def _read_unbatched(self, address: Address, request: Get) -> bytes | None:
         self._has_lone = True
         try:
             reply = await self._rpc.call(address, request, timeout=self._timeout)
@@ -217,10 +219,10 @@ class Reads(_Gatherer[tuple[Address, str]]):
             and isinstance(response.exception(), StoreError)
         ):
             for row in rows:  # One key's failed load must not fail the reads of other callers.
-                alone = _Batch(batch.address, batch.opened_at)
-                alone.partitions, alone.keys = [batch.partitions[row]], [batch.keys[row]]
-                alone.waiters = [batch.waiters[row]]
-                self._send(place, alone, range(1), None)
+                single = _Batch(batch.address, batch.opened_at)
+                single.partitions, single.keys = [batch.partitions[row]], [batch.keys[row]]
+                single.waiters = [batch.waiters[row]]
+                self._send(place, single, range(1), None)
             return
         values = _settle_reads(batch.waiters[rows.start : rows.stop], response)
         # The rest of the batch may wait for long, and must not keep these values in memory.
@@ -229,14 +231,14 @@ class Reads(_Gatherer[tuple[Address, str]]):
         rest = rows[len(values) :] if values else None
         if large is not None:
             large.under_way -= 1
-        elif rest or size >= ALONE_BYTES:
+        elif rest or size >= UNBATCHED_BYTES:
             if len(self._large) >= MAPS_MAX:
                 self._large.clear()
             large = self._large.setdefault(place, _LargeReads())
         else:
             return
         if rest:
-            # The reply ended early. Its next value is at least as large as the room that was left.
+            # The reply ended early. Its next value is at least as large as the space that was left.
             size = max(size, MANY_BYTES_MAX - total_size(values))
             large.waiting.append((batch, rest))
         large.value_bytes = max(large.value_bytes * 7 // 8, size)
@@ -245,7 +247,7 @@ class Reads(_Gatherer[tuple[Address, str]]):
             error = UnavailableError(f"{batch.address}: an earlier read failed")
             _fail(batch.waiters[rows.start : rows.stop], error)
         self._send_large(place, large)
-        if size < ALONE_BYTES and (not large.under_way or large.value_bytes < BATCH_BYTES_MAX):
+        if size < UNBATCHED_BYTES and (not large.under_way or large.value_bytes < BATCH_BYTES_MAX):
             self._leave(place, large)
 
 
@@ -278,7 +280,7 @@ class Sets(_Gatherer[tuple[Route, str, float]]):
         The future fails with `IndeterminateError` if the key may have been written, with `NotOwnerError` or
         `UnavailableError` if it was not, or with another error of `RpcEndpoint.call`.
         """
-        is_lone = self._was_alone and not self._under_way and not self._gathering
+        is_lone = self._was_unbatched and not self._under_way and not self._gathering
         if is_lone or len(value) >= BATCH_BYTES_MAX:
             operation = self._operations.begin()
             finished_below = 0 if operation % LOWEST_INTERVAL else self._operations.lowest()
@@ -289,7 +291,7 @@ class Sets(_Gatherer[tuple[Route, str, float]]):
         if batch is None:
             batch = self._open(place, route.address)
         elif len(batch.keys) >= BATCH_MAX or batch.size >= BATCH_BYTES_MAX:
-            self._was_alone = False
+            self._was_unbatched = False
             self._send_batch(place, batch)
             batch = self._open(place, route.address)
         writing: Waiter = self._loop.create_future()
@@ -325,10 +327,10 @@ class Sets(_Gatherer[tuple[Route, str, float]]):
             self._operations.end(request.operation)
             raise
         self._under_way += 1
-        response.add_done_callback(partial(self._answered, request.operation, writings))
+        response.add_done_callback(partial(self._on_response, request.operation, writings))
         return response
 
-    def _answered(
+    def _on_response(
         self, first: int, writings: Sequence[Waiter], response: asyncio.Future[Reply]
     ) -> None:
         """Settle the writes of a request. `writings` is empty if the caller awaits `response` itself."""

@@ -20,7 +20,7 @@ from cache.keys import K, Key
 T = TypeVar("T")
 H = TypeVar("H")
 
-ALONE_MAX: Final = 64
+UNBATCHED_MAX: Final = 64
 """Maximum number of keys that `each` handles concurrently."""
 
 BATCH_SHARE: Final = 0.5
@@ -46,8 +46,8 @@ async def each(keys: Collection[H], do: Callable[[H], Awaitable[T]]) -> dict[H, 
                 outcomes[key] = error
 
     async with asyncio.TaskGroup() as group:
-        for number in range(min(ALONE_MAX, len(keys))):
-            group.create_task(work(), name=f"batch.alone.{number}")
+        for number in range(min(UNBATCHED_MAX, len(keys))):
+            group.create_task(work(), name=f"batch.key.{number}")
     return outcomes
 
 
@@ -58,7 +58,7 @@ def gave_up(unknown: IndeterminateError | None, last: CacheError, seconds: float
             f"no confirmation within operation_timeout={seconds} s: {unknown}"
         )
     if isinstance(last, IndeterminateError):  # A read: nothing can have been applied.
-        return UnavailableError(f"no answer within operation_timeout={seconds} s: {last}")
+        return UnavailableError(f"no response within operation_timeout={seconds} s: {last}")
     return type(last)(f"gave up after operation_timeout={seconds} s: {last}")
 
 

@@ -55,7 +55,7 @@ RETRIED: Final = (IndeterminateError, NotOwnerError, OverloadedError, Unavailabl
 """Errors after which another attempt may succeed."""
 
 READ_TIMEOUT: Final = 1.0
-"""Seconds an owner has to answer a read before the router tries a backup. The timeout doubles with each
+"""Seconds an owner has to respond to a read before the router tries a backup. The timeout doubles with each
 attempt, because a large value or a slow link may need longer.
 """
 
@@ -170,13 +170,13 @@ class Router:
         if deadline is None:
             deadline, is_read = self.deadline(), type(request) in (GetEntry, TimeToLive, CheckLock)
 
-        def ask(remaining: float) -> Awaitable[Reply]:
-            return self._ask(self.owner(partition), request, remaining)
+        def send(remaining: float) -> Awaitable[Reply]:
+            return self._request(self.owner(partition), request, remaining)
 
         if self.on_write is not None:
             self.on_write(request)
         try:
-            return await self._until_answered(ask, deadline, is_read=is_read)
+            return await self._retry_until(send, deadline, is_read=is_read)
         finally:
             if self.on_write is not None:
                 self.on_write(request)
@@ -224,7 +224,7 @@ class Router:
                 began_at = began_at or self._now()
                 operations.under_way[operation] = None
                 try:
-                    await response  # type: ignore[misc]  # Any other answer waits for the backups.
+                    await response  # type: ignore[misc]  # Any other response waits for the backups.
                 except RETRIED as error:
                     await self._retry_set(request, began_at, error)
                 finally:
@@ -242,11 +242,11 @@ class Router:
             request, operation=operation, finished_below=self.operations.lowest()
         )
 
-        def ask(remaining: float) -> Awaitable[Reply]:
-            return self._ask(self.owner(sent.partition), sent, remaining)
+        def send(remaining: float) -> Awaitable[Reply]:
+            return self._request(self.owner(sent.partition), sent, remaining)
 
         try:
-            await self._until_answered(ask, began_at + self.config.operation_timeout, failed=failed)
+            await self._retry_until(send, began_at + self.config.operation_timeout, failed=failed)
         finally:
             if not request.operation:
                 self.operations.end(operation)
@@ -288,7 +288,7 @@ class Router:
         partition = request.partition
         backup = msgspec.structs.replace(request, backup=True)
 
-        async def ask(remaining: float) -> Reply:
+        async def send(remaining: float) -> Reply:
             nonlocal attempt
             attempt += 1
             member, message = self.owner(partition), request
@@ -305,9 +305,11 @@ class Router:
                 if replicas := self._tables.table.rows[partition].replicas[1:]:
                     member, message = replicas[(attempt // 2 - 1) % len(replicas)], backup
             attempt_timeout = READ_TIMEOUT * 2 ** (attempt - 1)
-            return await self._ask(member, message, min(self._remaining(deadline), attempt_timeout))
+            return await self._request(
+                member, message, min(self._remaining(deadline), attempt_timeout)
+            )
 
-        reply = await self._until_answered(ask, deadline, is_read=True)
+        reply = await self._retry_until(send, deadline, is_read=True)
         assert isinstance(reply, Value)
         return reply.value
 
@@ -365,20 +367,20 @@ class Router:
             (reply, member that replied, instant at which the successful attempt was sent).
         """
         # Any: a map request.
-        asked: MemberId | None = None
+        queried: MemberId | None = None
         sent_at = 0.0
 
-        async def ask(remaining: float) -> Reply:
-            nonlocal asked, sent_at, attempt_timeout
+        async def send(remaining: float) -> Reply:
+            nonlocal queried, sent_at, attempt_timeout
             timeout, attempt_timeout = min(attempt_timeout, remaining), attempt_timeout * growth
-            asked, sent_at = self.owner(partition), self.clock.monotonic()
-            return await self._ask(asked, request(), timeout)
+            queried, sent_at = self.owner(partition), self.clock.monotonic()
+            return await self._request(queried, request(), timeout)
 
-        reply = await self._until_answered(ask, deadline, is_read=is_read)
-        assert asked is not None, "a member responded"
-        return reply, asked, sent_at
+        reply = await self._retry_until(send, deadline, is_read=is_read)
+        assert queried is not None, "a member responded"
+        return reply, queried, sent_at
 
-    def ask(self, member: MemberId, request: Any, timeout: float) -> asyncio.Future[Reply]:
+    def send_once(self, member: MemberId, request: Any, timeout: float) -> asyncio.Future[Reply]:
         """Send a request to one member, once."""
         # Any: a map request.
         response = self._start(member, request, timeout)
@@ -390,9 +392,7 @@ class Router:
             future.set_exception(response)
             future.exception()  # Marks it as retrieved, because the caller may never await it.
         else:
-            assert not isinstance(response, Awaitable), (
-                "requests are answered at once, or by a future"
-            )
+            assert not isinstance(response, Awaitable), "a handler returns a reply or a future"
             future.set_result(response)
         return future
 
@@ -464,11 +464,11 @@ class Router:
         try:
             if member == self.site.member:
                 return self._dispatch(request)
-            return self._ask(member, request, timeout)
+            return self._request(member, request, timeout)
         except CacheError as error:
             return error
 
-    def _ask(self, member: MemberId | None, request: Any, remaining: float) -> Awaitable[Reply]:
+    def _request(self, member: MemberId | None, request: Any, remaining: float) -> Awaitable[Reply]:
         # Any: a map request.
         if member == self.site.member:
             return confirmed(self._dispatch(request), remaining)
@@ -477,15 +477,15 @@ class Router:
             raise self._no_owner()
         return self.site.rpc.call(address, request, timeout=remaining)
 
-    async def _until_answered(
+    async def _retry_until(
         self,
-        ask: Callable[[float], Awaitable[T]],
+        send: Callable[[float], Awaitable[T]],
         deadline: float,
         *,
         is_read: bool = False,
         failed: CacheError | None = None,
     ) -> T:
-        """Retry `ask` until it returns. `failed` is the error of an attempt that the caller already made."""
+        """Retry `send` until it returns. `failed` is the error of an attempt that the caller already made."""
         unknown: IndeterminateError | None = None
         last, failures = failed, 0
         remaining = deadline - self.clock.monotonic()
@@ -495,7 +495,7 @@ class Router:
             if last is None:
                 try:
                     self.check()
-                    return await ask(max(ATTEMPT_MIN, remaining))
+                    return await send(max(ATTEMPT_MIN, remaining))
                 except RETRIED as error:
                     last = error
                 except NOT_APPLIED as error:
@@ -509,7 +509,7 @@ class Router:
             failures, now = failures + 1, self.clock.monotonic()
             if not await BACKOFF.wait(failures, now, deadline=deadline, sleep=self._wait_for_table):
                 break
-            # A member is notified when an owner dies, but a client has to ask.
+            # A member is notified when an owner dies, but a client has to request the table.
             if isinstance(last, NotOwnerError) or not self.site.member:
                 await self._refresh(deadline)
             if (remaining := deadline - self.clock.monotonic()) <= 0:
@@ -544,14 +544,14 @@ class Router:
             UnavailableError: the operation timeout passed.
         """
 
-        async def ask(remaining: float) -> T:
+        async def send(remaining: float) -> T:
             if (result := await advance(remaining / self.config.operation_timeout)) is None:
                 is_owned = all(row.replicas for row in self._tables.table.rows)
-                reason = "an owner refused or did not respond" if is_owned else self._no_owner()
+                reason = "an owner rejected it or did not respond" if is_owned else self._no_owner()
                 raise NotOwnerError(f"{what}: {reason}")  # The retry fetches the table.
             return result
 
         try:
-            return await self._until_answered(ask, self.deadline())
+            return await self._retry_until(send, self.deadline())
         except NotOwnerError as error:
             raise UnavailableError(str(error)) from error

@@ -46,7 +46,7 @@ class MemoryInbox(Protocol):
 
 
 class SharedMemory(Protocol):
-    """Creates segments and inboxes. Both methods raise `OSError` if the system refuses."""
+    """Creates segments and inboxes. Both methods raise `OSError` if the system call fails."""
 
     def create(self, size_bytes: int) -> Segment:
         """Return a new segment, which lives no longer than the calling thread."""

@@ -30,7 +30,7 @@ ATTACH_INTERVAL: Final = 0.1
 
 ATTACH_TIMEOUT: Final = 1.0
 BACKOFF: Final = Backoff(first=0.5, longest=60.0)
-"""The pauses before a sibling is asked again for its memory."""
+"""The pauses between the requests for a sibling's memory."""
 
 
 class SharedReader:

@@ -120,7 +120,7 @@ class CellReader:
     def read_all(self, names: Iterable[bytes], /) -> list[bytes] | None:
         """Return the values that the names had at one instant, or None if only the owner can tell.
 
-        If no cell was published meanwhile, each cell that was read was valid when the call began.
+        If no cell was published during the call, each cell that was read was valid when the call began.
         """
         published, values = self._words[PUBLISHED], []
         for name in names:

@@ -12,7 +12,7 @@ TOKEN_BYTES: Final = 16
 
 
 class ShareMemory(WireMessage, frozen=True, tag=250):
-    """Send the memory with the published entries to a sibling. Answered by `Done`.
+    """Send the memory with the published entries to a sibling. The response is `Done`.
 
     The tag stands for the layout in `cells.py`, too.
     """

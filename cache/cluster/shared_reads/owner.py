@@ -127,9 +127,9 @@ class SharedOwner:
     def close(self) -> None:
         """End the lease, and stop sharing permanently."""
         self.extend(0.0)
-        self.forget()
+        self.detach()
 
-    def forget(self) -> None:
+    def detach(self) -> None:
         """Stop sharing without a write to the memory, which in a forked child is the parent's."""
         segment = self._segment
         self._system = self._segment = self._cells = self._replication.recent.cells = None

@@ -198,7 +198,7 @@ class WriteBehind:
                 try:
                     while calls and not replication.stalled:
                         call = calls.pop(0)
-                        async with self._turn(store, call):
+                        async with self._locked(store, call):
                             is_any |= await self._write(store, call, calls)
                 except CacheError as error:
                     if is_retry:
@@ -210,10 +210,10 @@ class WriteBehind:
             raise outage
         return is_any
 
-    def _turn(self, store: Store, batch: list[Waiting]) -> AbstractAsyncContextManager[None]:
+    def _locked(self, store: Store, batch: list[Waiting]) -> AbstractAsyncContextManager[None]:
         """Lock the keys of a write-through map, so that a queued write cannot overtake a new one."""
         keys = [key for _, key, _ in batch] if store.map in self._stores.through else []
-        return self._stores.turn(store.map, keys, self._stores.deadline())
+        return self._stores.locked(store.map, keys, self._stores.deadline())
 
     async def _write(self, store: Store, batch: list[Waiting], later: list[list[Waiting]]) -> bool:
         """Write `batch`; return False if it is outdated or migrates. On failure, `later` is retried too."""
@@ -230,8 +230,8 @@ class WriteBehind:
             places += [(ownership.partition, key) for call in later for ownership, key, _ in call]
             if retries.fail(places, error, self._replication.clock.monotonic(), batch[0][2].hlc):
                 logger.warning(
-                    "store.set_aside map=%s key=%.80r error=%s: it is retried alone. If the store rejects"
-                    " the value, write another one or delete the key",
+                    "store.set_aside map=%s key=%.80r error=%s: it is retried separately. If the store"
+                    " rejects the value, write another one or delete the key",
                     *(store.map, decode_key(places[0][1]), error),
                 )
             raise
@@ -277,13 +277,13 @@ class WriteBehind:
 
 def _calls(store: Store, batch: list[Waiting]) -> list[list[Waiting]]:
     """Split a batch, so that each row without a batch method gets its own call and timeout."""
-    together, alone = list[Waiting](), list[list[Waiting]]()
+    batched, unbatched = list[Waiting](), list[list[Waiting]]()
     for one in batch:
         if store.is_atomic(deletes=one[2].value == DELETED):
-            together.append(one)
+            batched.append(one)
         else:
-            alone.append([one])
-    return [together, *alone] if together else alone
+            unbatched.append([one])
+    return [batched, *unbatched] if batched else unbatched
 
 
 def _unpacked(entry: Entry) -> tuple[bytes | None, int]:

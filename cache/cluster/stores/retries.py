@@ -1,10 +1,11 @@
 """Plans the calls of a write-behind store, so that a rejected row does not block others. Pure.
 
 A failed call does not say whether the store is down or one row is bad. So its batch is split at once, down to
-single keys. A key that fails alone is *set aside*: it stays in the queue, and is retried alone with back-off.
+single keys. A key that fails by itself is *set aside*: it stays in the queue, and is retried
+unbatched, with back-off.
 
 A round gives three queues a turn: new keys, *suspects* (the keys of failed batches), and keys that are set
-aside. A turn ends when several keys in a row fail alone, because the store may be down. The suspects get a
+aside. A turn ends when several single keys fail in a row, because the store may be down. The suspects get a
 longer turn with each row that the store rejects, so that a few good rows are found among many bad ones.
 """
 

@@ -220,7 +220,7 @@ class Store:
             self.failed_in_a_row[direction] += 1
             for abandoned in self._abandoned:
                 abandoned.cancel()
-            # The cause tells `Retries` that the store is down.
+            # The cause shows `Retries` that the store is down.
             raise StoreError(f"{name} was not called: too many calls hang") from ConnectionError()
 
         async def call() -> Any:
@@ -287,7 +287,7 @@ class Stores:
         self.behind = {n: s for n, s in stores.items() if s.config.write == BEHIND}
         self.writing = {**self.through, **self.behind}
         self.full = metrics.counter("stores.queue_full")
-        self._turns: dict[tuple[str, bytes], tuple[asyncio.Lock, list[None]]] = {}
+        self._key_locks: dict[tuple[str, bytes], tuple[asyncio.Lock, list[None]]] = {}
 
     def failing(self) -> list[str]:
         """Return the maps whose stores keep failing. A single rejected row does not count."""
@@ -335,7 +335,7 @@ class Stores:
                 raise UnavailableError(f"map {map_name!r} first finished earlier writes")
             waiting = ownership.replica.entry(queue_of(map_name), key)
             if waiting is None or waiting.value is None:  # Otherwise the key is queued already.
-                self._check_room(self.behind[map_name])
+                self._check_capacity(self.behind[map_name])
         return ownership
 
     def queue_intents(self, map_name: str, ownership: Ownership) -> bool:
@@ -374,7 +374,7 @@ class Stores:
         return finished(map_name, key, timestamp, origin, self._replication.clock.monotonic())
 
     def check_memory(self, map_name: str, ownership: Ownership, key: bytes, entry: Entry) -> None:
-        """Raise `OverloadedError` if the map's queue or intents have no room for a decided write.
+        """Raise `OverloadedError` if the map's queue or intents are too full for a decided write.
 
         The limit is by partition, because they cannot be evicted and also fill the backups.
         """
@@ -396,7 +396,7 @@ class Stores:
             )
 
     def _is_reserve_full(self, name: str, size: int, size_max: float) -> bool:
-        """Return whether the partitions over `size_max` leave no room for a partition that has `size`.
+        """Return whether the partitions over `size_max` leave no space for a partition that has `size`.
 
         They share a reserve, so that a large rejected row blocks no others. The members divide the reserve,
         because all such partitions may have the same backup.
@@ -404,12 +404,12 @@ class Stores:
         replication = self._replication
         if size > size_max:
             limit = replication.budget.usage.limit or math.inf
-            room = QUEUE_RESERVE * limit / len(replication.partitions.table.addresses)
+            capacity = QUEUE_RESERVE * limit / len(replication.partitions.table.addresses)
         else:  # The small reserve would throttle a healthy store whose values are all that large.
-            room = size_max * len(replication.owned)
+            capacity = size_max * len(replication.owned)
         sizes = (_waiting_bytes(name, one) for one in replication.owned.values())
         # A running total stops early, which keeps rejections cheap while a store is down.
-        return any(total > room for total in accumulate(one for one in sizes if one > size_max))
+        return any(total > capacity for total in accumulate(one for one in sizes if one > size_max))
 
     def _queued(self, store: Store) -> int:
         return self._replication.budget.usage.of(queue_of(store.map)).pending
@@ -417,7 +417,7 @@ class Stores:
     def _is_queue_full(self, store: Store) -> bool:
         return self._queued(store) >= store.config.queue_max
 
-    def _check_room(self, store: Store) -> None:
+    def _check_capacity(self, store: Store) -> None:
         if self._is_queue_full(store):
             self.full.add()
             raise OverloadedError(
@@ -444,11 +444,11 @@ class Stores:
         return is_owner and ownership.serving and now >= ownership.stores_resume_at
 
     def is_locked(self, map_name: str, key: bytes) -> bool:
-        """Return whether a write-through call holds or awaits the `turn` of a key."""
-        return (map_name, key) in self._turns
+        """Return whether a write-through call holds or awaits the lock of a key."""
+        return (map_name, key) in self._key_locks
 
     @asynccontextmanager
-    async def turn(
+    async def locked(
         self, map_name: str, keys: Iterable[bytes], deadline: float
     ) -> AsyncIterator[None]:
         """Lock `keys` against other write-through calls; first come, first served.
@@ -461,24 +461,24 @@ class Stores:
         """
         places = [(map_name, key) for key in sorted(dict.fromkeys(keys))]
         limit = self._replication.config.limits.pending_writes_max
-        if len(self._turns) + len(places) > limit:
+        if len(self._key_locks) + len(places) > limit:
             raise OverloadedError(f"{limit} writes wait for stores (limits.pending_writes_max)")
         held: list[asyncio.Lock] = []
         for place in places:
-            self._turns.setdefault(place, (asyncio.Lock(), []))[1].append(None)
+            self._key_locks.setdefault(place, (asyncio.Lock(), []))[1].append(None)
         try:
             async with self._until(map_name, deadline):
                 for place in places:
-                    await self._turns[place][0].acquire()
-                    held.append(self._turns[place][0])
+                    await self._key_locks[place][0].acquire()
+                    held.append(self._key_locks[place][0])
             yield
         finally:
             for lock in held:
                 lock.release()
             for place in places:
-                self._turns[place][1].pop()
-                if not self._turns[place][1]:
-                    del self._turns[place]
+                self._key_locks[place][1].pop()
+                if not self._key_locks[place][1]:
+                    del self._key_locks[place]
 
     # -- reads -------------------------------------------------------------------------------
 

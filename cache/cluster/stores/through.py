@@ -104,9 +104,9 @@ class WriteThrough:
         if not messages:
             return []
         map_name = messages[0].map
-        async with self.turn(map_name, [(one.partition, one.key) for one in messages], deadline):
+        async with self.locked(map_name, [(one.partition, one.key) for one in messages], deadline):
             if isinstance(messages[0], Modify | Execute) and self._stores.needs_load(messages[0]):
-                await self._stores.bring_in(messages[0], deadline)  # Such requests come alone.
+                await self._stores.bring_in(messages[0], deadline)  # These are never batched.
             outcomes = [self._decide(message, decide, repeated) for message in messages]
             to_do = [one for one in outcomes if isinstance(one, Decided)]
             try:
@@ -144,7 +144,7 @@ class WriteThrough:
         return Decided(ownership, message.key, entry, reply, operations)
 
     @asynccontextmanager
-    async def turn(
+    async def locked(
         self, map_name: str, places: Sequence[Place], deadline: float
     ) -> AsyncIterator[None]:
         """Lock the keys against other writers, and first complete their unfinished writes.
@@ -153,7 +153,7 @@ class WriteThrough:
             StoreError, IndeterminateError: an earlier write of one of the keys cannot be finished yet.
             OverloadedError: `deadline` has passed.
         """
-        async with self._stores.turn(map_name, [key for _, key in places], deadline):
+        async with self._stores.locked(map_name, [key for _, key in places], deadline):
             if begun := self._begun(map_name, places):
                 try:
                     await self._store(map_name, begun)
@@ -176,7 +176,7 @@ class WriteThrough:
     async def carry_out(
         self, map_name: str, writes: Sequence[Decided], deadline: float
     ) -> list[ReplyOrAwaitable | CacheError]:
-        """Replicate the intents, call the store, and commit. The caller holds `turn` for the keys.
+        """Replicate the intents, call the store, and commit. The caller holds the locks of the keys.
 
         A store without a batch method gets one write after the other, until one fails or `deadline` passes.
 
@@ -344,11 +344,11 @@ class WriteThrough:
         while places := self._with_intents(map_name):
             places = [one for one in places if not self._stores.is_locked(map_name, one[1])]
             # An intent may expire before its turn comes, and the old value must not outlive it.
-            with suppress(CacheError):  # `turn` reports a damaged intent.
+            with suppress(CacheError):  # `locked` reports a damaged intent.
                 self._invalidate(map_name, self._begun(map_name, places))
             for place in places:
                 try:
-                    async with self.turn(map_name, [place], self._stores.deadline()):
+                    async with self.locked(map_name, [place], self._stores.deadline()):
                         pass
                 except CacheError as error:
                     logger.warning("store.unfinished map=%s error=%s", map_name, error)

@@ -186,7 +186,7 @@ class ReliableSubscription:
             raise ClosedError(f"{self!r} was entered before; make a new one")
         self._state = "open"
         if self._cursor is None:
-            found = await self._ask(None, wait=0.0)
+            found = await self._request(None, wait=0.0)
             self._cursor = {
                 (timestamp, origin): number for timestamp, origin, number in found.cursor
             }
@@ -222,14 +222,14 @@ class ReliableSubscription:
 
     async def _fill(self) -> None:
         assert self._cursor is not None, "entered"
-        found = await self._ask(self._cursor, wait=WAIT)
+        found = await self._request(self._cursor, wait=WAIT)
         for place, value, missed in zip(found.places, found.values, found.missed, strict=True):
             self._queue.append((place, value, missed + self._missed))
             self._missed = 0
         self._missed += found.missed_after
         self._cursor = {(timestamp, origin): number for timestamp, origin, number in found.cursor}
 
-    async def _ask(self, cursor: dict[Segment, int] | None, wait: float) -> TopicSlice:
+    async def _request(self, cursor: dict[Segment, int] | None, wait: float) -> TopicSlice:
         places = None if cursor is None else [(*name, n) for name, n in cursor.items()]
         request = ReadTopic(self._topic, self._partition, places, SLICE_COUNT, wait)
         while True:

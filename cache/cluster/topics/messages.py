@@ -21,7 +21,7 @@ TOPIC_COLUMNS_MAX: Final = 65_536
 
 
 class AnnounceInterest(WireMessage, frozen=True, tag=100):
-    """Announces the sender's subscriptions. Answered by `InterestAnnounced`."""
+    """Announces the sender's subscriptions. The response is `InterestAnnounced`."""
 
     is_first: bool
     """True for the full list of subscriptions, and False for changes only."""
@@ -41,7 +41,7 @@ class InterestAnnounced(WireMessage, frozen=True, tag=101):
 
 
 class Deliver(WireMessage, frozen=True, tag=102):
-    """Messages for the receiver's subscribers, in the order they were published. Answered by `Done`."""
+    """Messages for the receiver's subscribers, in the order they were published. The response is `Done`."""
 
     stream: int
     """Increases whenever the sender restarts its sequence numbers."""
@@ -55,7 +55,7 @@ class Deliver(WireMessage, frozen=True, tag=102):
 
 
 class AppendMessage(WireMessage, frozen=True, tag=103):
-    """Append a message to a reliable topic. Answered by `Appended` once every replica has it."""
+    """Append a message to a reliable topic. The response is `Appended` once every replica has it."""
 
     topic: str
     partition: int
@@ -81,7 +81,7 @@ class Appended(WireMessage, frozen=True, tag=104):
 
 
 class ReadTopic(WireMessage, frozen=True, tag=105):
-    """Long-polls a reliable topic for messages after `cursor`. Answered by `TopicSlice` within `wait` s."""
+    """Long-polls a reliable topic after `cursor`. The response is `TopicSlice` within `wait` s."""
 
     topic: str
     partition: int

@@ -30,7 +30,7 @@ class Outbox:
     """
 
     def __init__(self, stream: int) -> None:
-        self.unanswered = 0
+        self.in_flight = 0
         self.is_due = False
         """Whether a call of `take` is scheduled."""
         self._stream = stream
@@ -44,7 +44,7 @@ class Outbox:
     @property
     def may_send(self) -> bool:
         """Whether messages are queued and another request may be sent."""
-        return bool(self._messages) and self.unanswered < REQUESTS_MAX
+        return bool(self._messages) and self.in_flight < REQUESTS_MAX
 
     def add(self, topic: str, value: bytes) -> bool:
         """Queue a message; return False if the outbox is full."""
@@ -56,7 +56,7 @@ class Outbox:
         return True
 
     def take(self) -> Deliver:
-        """Return the next request. Call `answered` once when it completes."""
+        """Return the next request. Call `complete` once when it completes."""
         topics: list[str] = []
         values: list[bytes] = []
         size = 0
@@ -71,12 +71,12 @@ class Outbox:
         self._bytes -= size
         first = self._sequence
         self._sequence += len(topics)
-        self.unanswered += 1
+        self.in_flight += 1
         return Deliver(self._stream, first, topics, values)
 
-    def answered(self) -> None:
+    def complete(self) -> None:
         """Record that a request has succeeded or failed."""
-        self.unanswered -= 1
+        self.in_flight -= 1
 
 
 class Inbox:

@@ -1,4 +1,4 @@
-"""The owner's side of reliable topics: appends messages, and answers readers.
+"""The owner's side of reliable topics: appends messages, and serves readers.
 
 `ring.py` has the rules of places and cursors. The owner builds a ring from its replica on a topic's first
 request, and discards it when it stops serving the partition. Waiting readers then poll the next owner.
@@ -178,16 +178,16 @@ class TopicOwner:
         if done is not None:
             return self._repeat(ownership, done)
         stamper = self._replication.stamper(map_of(message.topic))
-        stamped = stamper.live(message.value, stamper.expires_at(-1))
-        place = opened.ring.append(stamped.hlc, stamped.origin, len(message.value))
+        appended = stamper.live(message.value, stamper.expires_at(-1))
+        place = opened.ring.append(appended.hlc, appended.origin, len(message.value))
         map_name, key = map_of(message.topic), message_key(place)
-        changes = [(map_name, key, stamped)]
+        changes = [(map_name, key, appended)]
         dropping: list[KeyVersion] = []
         if removed := opened.ring.evict(message.capacity, message.capacity_bytes):
             self._overwritten.add(len(removed))
             floors = pack_floors(opened.ring.floors())
-            entry = stamper.live(floors, stamped.expires_at)
-            changes.append((map_name, floors_key(stamped.origin), entry))
+            entry = stamper.live(floors, appended.expires_at)
+            changes.append((map_name, floors_key(appended.origin), entry))
             dropping = _versions(ownership.replica, map_name, removed)
         record = OperationRecord(message.operation, map_name, key, pack_place(place))
         self._appended.add()
@@ -203,7 +203,7 @@ class TopicOwner:
         return after(reply, pending)
 
     def _repeat(self, ownership: Ownership, done: OperationRecord) -> ReplyOrFuture:
-        """Answer a retry without appending again, once the replicas have the original message."""
+        """Respond to a retry without appending again, once the replicas have the original message."""
         reply = Appended(unpack_place(done.result or b""))
         pending = self._commits.repeat(ownership, done, (done.map, done.key))
         return reply if pending is None else after(reply, pending)

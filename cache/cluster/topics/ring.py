@@ -154,10 +154,10 @@ class Ring:
                 place = (*name, number)
                 self.remove(place)
                 removed.append(place)
-        self._forget_segments()
+        self._discard_segments()
         return removed
 
-    def _forget_segments(self) -> None:
+    def _discard_segments(self) -> None:
         """Discard empty segments that are older than the latest `CURSOR_MAX`."""
         for name in list(self._segments)[:-CURSOR_MAX]:
             if not self._segments[name].sizes and name != self._own:

@@ -113,7 +113,7 @@ class TopicService:
         self.interest.learn(self.member, (), is_first=True)
         self._published = metrics.counter("topics.published")
         self._delivered = metrics.counter("topics.delivered")
-        self._refused = metrics.counter("topics.outbox_full")
+        self._rejected = metrics.counter("topics.outbox_full")
         self._failed = metrics.counter("topics.undelivered")
         self._lost = metrics.counter("topics.lost")
         self._late = metrics.counter("topics.late")
@@ -162,7 +162,7 @@ class TopicService:
 
     def _begin_announcing(self, member: MemberId, other: _Other) -> None:
         if not self._closed:
-            self._scope.spawn(self._announce(member, other), name=f"topics.tell.{member}")
+            self._scope.spawn(self._announce(member, other), name=f"topics.announce.{member}")
 
     async def _announce(self, member: MemberId, other: _Other) -> None:
         """Announce changes to a member until none is left, or the member is gone."""
@@ -297,7 +297,7 @@ class TopicService:
         other = self._others[member]
         outbox = other.outbox
         if not outbox.add(topic, value):
-            self._refused.add()
+            self._rejected.add()
             return False
         if not outbox.is_due and outbox.may_send:
             outbox.is_due = True
@@ -313,12 +313,12 @@ class TopicService:
             assert record is not None, "a live member is known"
             request = outbox.take()
             call = self._rpc.call(record.address, request, timeout=DELIVER_TIMEOUT)
-            call.add_done_callback(partial(self._answered, member, other, len(request.topics)))
+            call.add_done_callback(partial(self._on_response, member, other, len(request.topics)))
 
-    def _answered(
+    def _on_response(
         self, member: MemberId, other: _Other, count: int, call: asyncio.Future[Reply]
     ) -> None:
-        other.outbox.answered()
+        other.outbox.complete()
         if not call.cancelled() and call.exception() is not None:
             self._failed.add(count)
         if not other.outbox.is_due:

@@ -131,7 +131,7 @@ async def test_a_holder_refuses_gathered_writes_of_whoever_is_not_the_owner(
         handler = node._rpc._handlers[ReplicateEach]
         reply = await run_on(cluster, holder, lambda: handler(message, Peer(sender, None)))
         assert isinstance(reply, ReplicatedEach)
-        return [place for place, _ in reply.refused] == [0]
+        return [place for place, _ in reply.rejected] == [0]
 
     assert await refused(row.epoch, other.id)  # The other side of a split gave it this epoch, too.
 

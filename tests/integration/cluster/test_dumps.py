@@ -433,7 +433,7 @@ def test_dumps_that_are_written_or_read_are_not_removed_for_their_age(folder: Pa
     path = siblings.folder() / "one.dump"
     write_old_dump(path, 2 * HOUR)
 
-    with file.claim(path) or pytest.fail("nobody has it"):
+    with file.open_locked(path) or pytest.fail("nobody has it"):
         siblings.remove_old_dumps(HOUR)
         assert [path] == dumps(folder)
     siblings.remove_old_dumps(HOUR)
@@ -483,11 +483,11 @@ async def test_a_disk_that_cannot_be_read_is_a_warning(
     [bad] = dumps(folder)
     good = bad.read_bytes()
 
-    def claim(path: Path) -> Any:  # Any: as the real one, or nearly
-        found = file.claim(path)
+    def open_locked(path: Path) -> Any:  # Any: as the real one, or nearly
+        found = file.open_locked(path)
         return Failing(found, readable) if found is not None and path == bad else found
 
-    monkeypatch.setattr(service, "claim", claim)
+    monkeypatch.setattr(service, "open_locked", open_locked)
     async with AsyncExitStack() as stack:
         if joins:
             await stack.enter_async_context(worker(folder, data=False))
@@ -888,7 +888,7 @@ async def test_a_member_that_does_not_answer_in_time_costs_no_dump(
     """Only the others know which dumps count. Until one of them says so, none is removed."""
     for node in await filled([host(folder, ports, index) for index in range(2)]):
         await node.drain()
-    asked, unanswered = service.Dumps._ask, list[str]()
+    asked, unanswered = service.Dumps._query, list[str]()
 
     async def ask(self: service.Dumps, member: Member) -> Reply | None:
         if not unanswered and self._history == DeleteHistory():
@@ -896,7 +896,7 @@ async def test_a_member_that_does_not_answer_in_time_costs_no_dump(
             return None
         return await asked(self, member)
 
-    monkeypatch.setattr(service.Dumps, "_ask", ask)
+    monkeypatch.setattr(service.Dumps, "_query", ask)
     environment = replace(system_environment(), clock=Later(HOUR))
     _, found = await first_looks(
         [host(folder, ports, index, environment=environment) for index in range(2)]

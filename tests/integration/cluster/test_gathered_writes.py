@@ -194,10 +194,10 @@ async def test_a_holder_refuses_those_of_an_older_epoch_and_takes_the_others(
         sender=0,
     )
 
-    assert [1, 2, 3] == [place for place, _ in reply.refused]
+    assert [1, 2, 3] == [place for place, _ in reply.rejected]
     assert ["is over", "a century ahead", "is outside"] == [
         next(word for word in ("is over", "a century ahead", "is outside") if word in failure.text)
-        for _, failure in reply.refused
+        for _, failure in reply.rejected
     ]
     held = node._services.replication.replicas[owned[0]].entry("users", encode_key(0))
     assert held is not None
@@ -226,7 +226,7 @@ async def test_a_holder_that_took_writes_of_an_epoch_takes_them_from_its_owner_o
             hlcs=[timestamp],
             sender=sender,
         )
-        return [failure.text for _, failure in reply.refused]
+        return [failure.text for _, failure in reply.rejected]
 
     accepted, of_another = await replicate(0), await replicate(2)
     await cluster.pause(0)

@@ -195,7 +195,7 @@ def test_a_read_that_times_out_is_rejected(name: str) -> None:
         await cluster.pause(1)
 
         async def read(node: Node) -> None:
-            with pytest.raises(UnavailableError, match="no answer within"):
+            with pytest.raises(UnavailableError, match="no response within"):
                 await getattr(node.map("users"), name)(key)
 
         await cluster.member(0).run(read)

@@ -210,7 +210,7 @@ async def test_a_list_over_the_limit_is_an_error_and_not_made(cluster: TestClust
     answer = await client.ask(b"MGET", *[b"k"] * 1000)
 
     assert answer.startswith(b"-ERR reply of 10485")
-    assert b"limits.resp_output_bytes_max=33554432; ask for less" in answer
+    assert b"limits.resp_output_bytes_max=33554432; request less" in answer
     assert await client.ask(b"PING") == b"+PONG\r\n"
     close([client])
 

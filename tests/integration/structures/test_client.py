@@ -258,7 +258,7 @@ async def test_a_stranger_is_refused(cluster: TestCluster) -> None:
 @cluster_test("simulated", "sockets", size=0)
 async def test_a_client_of_nobody_says_so(cluster: TestCluster) -> None:
     """It has tried for as long as it may."""
-    with pytest.raises(UnavailableError, match=r"no member answered within 0\.5 s"):
+    with pytest.raises(UnavailableError, match=r"no member responded within 0\.5 s"):
         await cluster.client(seeds=["127.0.0.1:1"], join_timeout=0.5)
 
 

@@ -14,7 +14,7 @@ from unittest.mock import patch
 import pytest
 
 from cache.cluster import MutableEntry, NearCache
-from cache.cluster.loads.caller import SILENT_OWNER_TIMEOUT
+from cache.cluster.loads.caller import UNRESPONSIVE_OWNER_TIMEOUT
 from cache.cluster.maps.messages import Execute
 from cache.cluster.replication.entries import Entry
 from cache.cluster.routing.access import MapAccess
@@ -282,7 +282,7 @@ async def test_a_silent_owner_holds_up_no_load_for_long(cluster: TestCluster) ->
     reader = run_on(cluster, first, lambda: near.get_or_set(key, loads.on(first)))
 
     assert ["loaded"] * 11 == await asyncio.gather(reader, *callers)
-    assert cluster.now() - began_at <= SILENT_OWNER_TIMEOUT + 0.01
+    assert cluster.now() - began_at <= UNRESPONSIVE_OWNER_TIMEOUT + 0.01
     assert 2 == len(loads.started)
     await cluster.resume(owner)
 
@@ -601,7 +601,7 @@ async def test_an_owner_that_hangs_during_a_load_delays_it_briefly(cluster: Test
     loads.released.set()
 
     assert "loaded" == await caller
-    assert cluster.now() - began_at <= SILENT_OWNER_TIMEOUT + 0.01
+    assert cluster.now() - began_at <= UNRESPONSIVE_OWNER_TIMEOUT + 0.01
     await cluster.resume(owner)
 
 
@@ -638,7 +638,7 @@ async def test_the_error_of_an_abandoned_load_reaches_no_member(cluster: TestClu
     first = _get(cluster, other, closed)
     await _begun(cluster, closed)
     waiters = [_get(cluster, index, working) for index in (owner, other)]
-    await asyncio.wait(waiters, timeout=2 * SILENT_OWNER_TIMEOUT)
+    await asyncio.wait(waiters, timeout=2 * UNRESPONSIVE_OWNER_TIMEOUT)
 
     first.cancel()
     await asyncio.wait(waiters, timeout=0.1)

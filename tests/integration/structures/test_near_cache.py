@@ -270,15 +270,15 @@ async def test_what_comes_in_during_a_write_with_a_condition_is_from_before_it(
     _, _, (first, _) = await _placed(cluster)
     reader = Reader(cluster, first)
     router = node_of(cluster, first)._services.maps.router
-    real = router._ask
+    real = router._request
     found = []
 
-    async def overtaken(member: Any, request: Any, remaining: float) -> Any:  # Any: as `_ask`
+    async def overtaken(member: Any, request: Any, remaining: float) -> Any:  # Any: as `_request`
         if isinstance(request, Modify | Execute):
             found.append(await reader.users.get(KEY))
         return await real(member, request, remaining)
 
-    router._ask = overtaken  # type: ignore[method-assign]
+    router._request = overtaken  # type: ignore[method-assign]
     await reader.do(lambda: reader.users.set(KEY, 2, if_present=True))
 
     assert [1] == found

@@ -51,7 +51,7 @@ def run(seed: int, folder: Path, outage_count: int) -> list[str]:
     world = World(seed)
     hosts = _Hosts(world, folder)
     with (
-        patch.object(service, "claim", hosts.tracked(file.claim)),
+        patch.object(service, "open_locked", hosts.tracked(file.open_locked)),
         patch.object(service, "create", hosts.tracked(file.create)),
     ):
         try:
@@ -194,7 +194,7 @@ class _Hosts:
     def _has_backups(self, victim: _Worker) -> bool:
         """Return whether each partition has a replica on another running worker, in all their tables."""
         nodes = [one.node for one in self._running.values() if one.node and one is not victim]
-        others = {node.id for node in nodes if not node._receipt}
+        others = {node.id for node in nodes if not node._drain_result}
         rows = [row for node in nodes for row in node._services.partitions.table.rows]
         is_backed = all(not others.isdisjoint(row.replicas) for row in rows)
         return self._config.replica_count > 1 and bool(others) and is_backed

@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple
 from xxhash import xxh3_128_digest
 
 from cache.cluster import Node
-from cache.cluster.loads.caller import SILENT_OWNER_TIMEOUT
+from cache.cluster.loads.caller import UNRESPONSIVE_OWNER_TIMEOUT
 from cache.testing.history import Operation
 from cache.testing.linearizability import check
 from cache.testing.models import ANY, Model
@@ -173,8 +173,8 @@ def is_explained(history: Sequence[Operation]) -> bool:
     """Return whether some order of the operations explains all results.
 
     A load is not a write. Its value may vanish with the owner at any time. A retried load may store its value
-    and then return a later one. A load whose owner did not respond for `SILENT_OWNER_TIMEOUT` may return its
-    own value without storing it.
+    and then return a later one. A load whose owner did not respond for `UNRESPONSIVE_OWNER_TIMEOUT` may
+    return its own value without storing it.
     """
     for one in history:
         if _may_be_unstored(one):
@@ -205,7 +205,7 @@ def shape_of(history: Sequence[Operation]) -> bytes:
 
 def _may_be_unstored(call: Operation) -> bool:
     is_own = call.name == "load" and call.result == call.argument
-    return is_own and call.ended_at - call.started_at >= SILENT_OWNER_TIMEOUT
+    return is_own and call.ended_at - call.started_at >= UNRESPONSIVE_OWNER_TIMEOUT
 
 
 def described(history: Sequence[Operation]) -> str:

@@ -44,7 +44,7 @@ def replica_of(kind: str, events: list[object]) -> PartitionReplica:
     policies = Policies({"m": MapPolicy(max_entries=9)} if kind == "bookkeeping" else {})
     usage = Usage(10**6 if kind == "limit" else None, policies)
     replica = PartitionReplica(tombstone_lifetime=60.0, usage=usage)
-    observer: Any = SimpleNamespace(forget=note, changed=note, size_bytes=0)  # Any: a stub
+    observer: Any = SimpleNamespace(discard=note, changed=note, size_bytes=0)  # Any: a stub
     replica.recent = observer
     if kind == "listener":
         replica.listener = note

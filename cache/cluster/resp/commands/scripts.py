@@ -174,12 +174,12 @@ async def _hit_sliding(
     client: KeyClient, previous: bytes, current: bytes, *arguments: bytes
 ) -> Reply:
     limit, seconds, amount = arguments
-    if (room := integer(limit) - integer(amount)) < 0:
+    if (allowed := integer(limit) - integer(amount)) < 0:
         return None
     period = await _slide(client, previous, current, seconds)
     overlap = max(0, await keys.milliseconds_left(client, previous))
     before, now = await strings.read(client, previous), await strings.read(client, current)
-    if integer(before or b"0") * overlap // period + integer(now or b"0") > room:
+    if integer(before or b"0") * overlap // period + integer(now or b"0") > allowed:
         return None
     await _add(client, current, amount)
     if now is None:

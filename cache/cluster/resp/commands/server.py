@@ -28,8 +28,8 @@ def time(client: Client, words: list[bytes]) -> Reply:
 
 async def info(client: Client, words: list[bytes]) -> Reply:
     """INFO [section…]."""
-    asked = [word.decode(errors="replace").lower() for word in words[1:]]
-    wanted = dict.fromkeys(asked or _SECTIONS)
+    requested = [word.decode(errors="replace").lower() for word in words[1:]]
+    wanted = dict.fromkeys(requested or _SECTIONS)
     if not {"all", "default", "everything"}.isdisjoint(wanted):
         wanted.update(dict.fromkeys(_SECTIONS))
     sections = []

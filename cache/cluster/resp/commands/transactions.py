@@ -34,7 +34,7 @@ from cache.cluster.routing.outcomes import each
 from cache.errors import CacheError, IndeterminateError
 
 KEYS_MAX: Final = 4096
-"""Keys that the commands of one partition may name, because their owner does nothing else meanwhile."""
+"""Keys that the commands of one partition may name, because their owner does nothing else while they run."""
 
 WORDS_MAX: Final = 250_000
 """Words of all commands of a transaction."""
@@ -127,7 +127,7 @@ async def exec_(client: Client, words: list[bytes]) -> Reply:
     return NullArray() if replies is None else replies
 
 
-async def run_alone(client: Client, row: RespCommand, words: list[bytes]) -> Reply:
+async def run_as_transaction(client: Client, row: RespCommand, words: list[bytes]) -> Reply:
     """Run a script or a command such as `RENAME` as a transaction of its own."""
     transaction = Transaction()
     _add(client, transaction, row, words)

@@ -20,9 +20,9 @@ from cache.cluster.dumps.file import (
     Header,
     Record,
     append,
-    claim,
     create,
     is_dump,
+    open_locked,
     records,
 )
 
@@ -44,7 +44,7 @@ def write(folder: Path) -> Path:
 
 
 def read(path: Path) -> list[Record]:
-    file = claim(path)
+    file = open_locked(path)
     assert file is not None
     with file:
         return list(records(file))
@@ -106,11 +106,11 @@ def test_a_dump_is_locked_until_its_writer_closes_it(tmp_path: Path) -> None:
     writer = create(tmp_path, "one")
     path = tmp_path / f"one{WAITING}"
 
-    assert claim(path) is None
+    assert open_locked(path) is None
     writer.close()
-    first = claim(path)
+    first = open_locked(path)
     assert first is not None
-    assert claim(path) is None, "one reader at a time"
+    assert open_locked(path) is None, "one reader at a time"
     first.close()
 
 
@@ -119,7 +119,7 @@ def test_a_dump_that_went_meanwhile_is_not_claimed(tmp_path: Path) -> None:
     path = write(tmp_path)
     path.unlink()
 
-    assert claim(path) is None
+    assert open_locked(path) is None
 
 
 def test_a_name_that_is_taken_is_an_error(tmp_path: Path) -> None:
@@ -139,7 +139,7 @@ def test_a_folder_with_the_name_of_a_dump_leaks_no_descriptor(tmp_path: Path) ->
 
     assert not is_dump(path)
     with pytest.raises(IsADirectoryError):
-        claim(path)
+        open_locked(path)
 
     assert before >= len(list(Path("/dev/fd").iterdir()))
 

@@ -61,7 +61,7 @@ async def test_a_gap_in_the_log_of_a_former_owner_precedes_the_events_of_the_nex
 
     delivered = [event for _, _, event in events._queue]
     assert [EventsMissed(None), EntryEvent("updated", "k", None)] == delivered[:2]
-    assert former.is_heard, "a later move needs no gap"
+    assert former.is_gapless, "a later move needs no gap"
 
 
 async def test_a_member_that_leaves_before_its_log_is_read_leaves_a_gap() -> None:

@@ -275,7 +275,7 @@ def test_a_poll_about_a_forgotten_source_is_ignored(near: Near) -> None:
     """Its owner left, and came back, while the answer was on its way."""
     old = near.fill()
     assert old is not None
-    near.entries.forget(ADA)
+    near.entries.remove_source(ADA)
     near.fill(sent_at=0.0)
 
     news = NearChanges(7, 1, True, 0.0, [], [])

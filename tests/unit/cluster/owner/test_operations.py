@@ -41,7 +41,7 @@ def run(
 
 def stamper() -> Stamper:
     timestamp = count(STAMP).__next__
-    return Stamper(now=NOW, timestamp=timestamp, origin=ORIGIN, tombstone_lifetime=LIFETIME)
+    return Stamper(now=NOW, next_timestamp=timestamp, origin=ORIGIN, tombstone_lifetime=LIFETIME)
 
 
 def holding(value: bytes, expires_at: float = math.inf) -> Entry:

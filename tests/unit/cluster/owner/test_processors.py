@@ -22,7 +22,7 @@ TOMBSTONE = Entry(None, STAMP, ORIGIN, NOW + LIFETIME)
 
 def entry_of(held: Entry | None, *, default_ttl: float = 5.0) -> MutableEntry:
     timestamp = count(STAMP).__next__
-    stamper = Stamper(now=NOW, timestamp=timestamp, origin=ORIGIN, tombstone_lifetime=LIFETIME)
+    stamper = Stamper(now=NOW, next_timestamp=timestamp, origin=ORIGIN, tombstone_lifetime=LIFETIME)
     return MutableEntry(encode_key("k"), held, stamper, default_ttl=default_ttl)
 
 

@@ -63,8 +63,8 @@ def test_an_undone_operation_is_forgotten() -> None:
     usage = Usage()
     operations = operations_of(done(1), usage=usage)
 
-    operations.forget(1)
-    operations.forget(1)
+    operations.discard(1)
+    operations.discard(1)
 
     assert operations.get(1) is None
     assert 0 == usage.bytes == usage.result_bytes
@@ -104,14 +104,14 @@ def test_an_operation_outlasts_one_generation_and_not_two() -> None:
     """Its caller may have left without a word."""
     operations = operations_of(done(1))
 
-    operations.turn()
+    operations.rotate()
     operations.remember(done(2))
     assert [1, 2] == [operation.id for operation in operations.all()]
 
-    operations.turn()
+    operations.rotate()
     assert [2] == [operation.id for operation in operations.all()]
 
-    operations.turn()
+    operations.rotate()
     assert 0 == len(operations) == operations.size_bytes
 
 
@@ -171,7 +171,7 @@ def test_a_write_that_came_with_others_can_be_undone() -> None:
     copy = Copy()
     copy.unsorted.add([(7, [0, 1])], [0, 0], [b"a", b"b"])
 
-    copy.operations.forget(7)
+    copy.operations.discard(7)
 
     assert [8] == copy.ids()
 
@@ -222,10 +222,10 @@ def test_a_silent_caller_is_forgotten_after_two_generations() -> None:
     callers = Callers()
     callers.advance(5)
 
-    callers.turn()
+    callers.rotate()
     assert 5 == callers.lowest(3)
 
-    callers.turn()
+    callers.rotate()
     assert 0 == callers.lowest(3)
 
 

@@ -197,8 +197,8 @@ def test_all_is_forgotten_when_the_limit_is_reached_and_then_few_are_remembered(
         note(recent, replica, key)
 
     assert {"c": 3} == recent.of(MAP)
-    assert 1 == recent.forgotten
-    assert [False] * (TURNS - 1) + [True] == [recent.has_turn() for _ in range(TURNS)]
+    assert 1 == recent.clear_count
+    assert [False] * (TURNS - 1) + [True] == [recent.sample_read() for _ in range(TURNS)]
 
 
 def test_a_limit_of_one_byte_keeps_nothing() -> None:
@@ -213,7 +213,7 @@ def test_a_limit_of_one_byte_keeps_nothing() -> None:
 
 def test_another_thread_adds_nothing() -> None:
     """Between its look at the copy and its note the entry might change."""
-    assert not RecentReads(LIMIT, lambda: False).has_turn()
+    assert not RecentReads(LIMIT, lambda: False).sample_read()
 
 
 def test_keys_that_no_caller_has_are_passed_over() -> None:

@@ -21,7 +21,7 @@ async def test_clients_share_one_limit_on_subscriptions(monkeypatch: pytest.Monk
 
     with pytest.raises(CommandError, match="2 subscriptions"):
         await shared.subscribe(other, b"c")
-    shared.forget(one)
+    shared.unsubscribe_all(one)
     await shared.subscribe(other, b"d")
 
     assert [b"d"] == list(other.channels)

@@ -18,7 +18,7 @@ NOW, DEFAULT_TTL, END = 100.0, 5.0, 130.0
 
 def entry_of(value: object = ..., ends_at: float = END, tags: tuple[str, ...] = ()) -> MutableEntry:
     """Return the entry of a key; without a value it is absent."""
-    stamper = Stamper(now=NOW, timestamp=lambda: 7, origin=1, tombstone_lifetime=60)
+    stamper = Stamper(now=NOW, next_timestamp=lambda: 7, origin=1, tombstone_lifetime=60)
     held = None if value is ... else Entry(with_tags(encode_value(value), tags), 1, 1, ends_at)
     return MutableEntry(b"sk", held, stamper, default_ttl=DEFAULT_TTL)
 

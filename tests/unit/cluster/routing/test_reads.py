@@ -13,7 +13,7 @@ import pytest
 
 from cache.cluster.ids import Address
 from cache.cluster.maps.messages import MANY_BYTES_MAX, Get, GetMany, Many, Value
-from cache.cluster.routing.gather import ALONE_BYTES, BATCH_MAX, Reads
+from cache.cluster.routing.gather import BATCH_MAX, UNBATCHED_BYTES, Reads
 from cache.cluster.transport.rpc import RpcEndpoint
 from cache.cluster.wire.messages import Done
 from cache.cluster.wire.registry import Reply
@@ -264,7 +264,7 @@ async def test_a_reader_that_left_does_not_disturb_the_others(peers: Peers, busy
 
 async def test_large_values_are_not_gathered(peers: Peers, busy: Reads) -> None:
     """Once a map gave one its reads leave one by one; other maps, and small values, are gathered again."""
-    large = b"v" * ALONE_BYTES
+    large = b"v" * UNBATCHED_BYTES
     first = await begin(*(ask(busy, ANN, "users", 0, b"k") for _ in range(2)))
     peers.answers[0].set_result(Many([large, b"v"]))
     await asyncio.gather(*first)

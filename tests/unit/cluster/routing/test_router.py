@@ -40,7 +40,7 @@ async def test_a_refusal_after_an_attempt_that_was_sent_is_no_refusal() -> None:
     router = a_router()
     deadline = asyncio.get_running_loop().time() + 5.0
     with pytest.raises(IndeterminateError, match="sent; then: too few"):
-        await router._until_answered(ask, max(deadline, router.deadline()))
+        await router._retry_until(ask, max(deadline, router.deadline()))
 
 
 async def test_a_refusal_of_the_only_attempt_is_one() -> None:
@@ -51,7 +51,7 @@ async def test_a_refusal_of_the_only_attempt_is_one() -> None:
 
     router = a_router()
     with pytest.raises(NoQuorumError):
-        await router._until_answered(ask, router.deadline())
+        await router._retry_until(ask, router.deadline())
 
 
 async def test_an_attempt_that_is_answered_ends_it() -> None:
@@ -64,7 +64,7 @@ async def test_an_attempt_that_is_answered_ends_it() -> None:
         return Done()
 
     router = a_router()
-    assert Done() == await router._until_answered(ask, router.deadline())
+    assert Done() == await router._retry_until(ask, router.deadline())
 
 
 async def test_no_write_is_sent_after_its_deadline() -> None:
@@ -80,7 +80,7 @@ async def test_no_write_is_sent_after_its_deadline() -> None:
 
     for error in (IndeterminateError, UnavailableError):
         with pytest.raises(error):
-            await router._until_answered(ask, deadline)
+            await router._retry_until(ask, deadline)
 
 
 async def test_calls_that_wait_for_a_table_share_no_future() -> None:

@@ -36,7 +36,7 @@ def test_few_requests_are_unanswered_at_once() -> None:
     outbox.add("a", b"")
     assert not outbox.may_send
 
-    outbox.answered()
+    outbox.complete()
 
     assert outbox.may_send
 
