@@ -131,7 +131,7 @@ class RecordedStorage(ABC):
         if self._state is not StorageState.OPEN:
             raise ClosedError(f"{self!r} is not open; `await storage.open()` first")
         if asyncio.get_running_loop() is not self._loop:
-            raise WrongLoopError(f"{self!r} lives on another event loop")
+            raise WrongLoopError(f"{self!r} belongs to another event loop")
 
     # -- groups and writes -----------------------------------------------------------------------
 

@@ -27,7 +27,7 @@ CALL_MUTATIONS: Final[tuple[Mutation, ...]] = (
     Mutation(
         "calls: a consistent call waits for the former leader",
         "HostedGroup.note_leader",
-        condition("done", "asked == leader and (not call.done())"),
+        condition("done", "addressee == leader and (not call.done())"),
         f"{SILENT_OWNER}::test_a_consistent_call_goes_to_the_next_leader[simulated]",
     ),
     Mutation(

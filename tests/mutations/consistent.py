@@ -38,7 +38,7 @@ CONSISTENT_MUTATIONS: Final[tuple[Mutation, ...]] = (
     _of(
         "grant more than there is",
         "Grants._grant",
-        condition("capacity", "claim.permits > held.capacity - held.taken + 1"),
+        condition("capacity", "request.permits > held.capacity - held.taken + 1"),
         "test_linearizability.py::test_histories_under_faults_are_linearizable[raft-lock-0]",
     ),
     _of(
@@ -49,7 +49,7 @@ CONSISTENT_MUTATIONS: Final[tuple[Mutation, ...]] = (
     ),
     _of(
         "leave the claim of a caller that is gone",
-        "Claims.acquire",
+        "Acquirer.acquire",
         condition("is_open", "not attempt.is_open"),
         "test_lock.py::test_who_is_cancelled_while_waiting_withdraws",
     ),

@@ -25,7 +25,7 @@ GROUP_MUTATIONS: Final[tuple[Mutation, ...]] = (
     Mutation(
         "groups: a command that is sent again is a new one",
         "GroupCaller._commit",
-        instead("numbers answered", "numbers = session.number, session.begin(), 0"),
+        instead("numbers finished_through", "numbers = session.number, session.begin(), 0"),
         CONSISTENT_LOAD,
         first=3,
     ),

@@ -40,7 +40,7 @@ HOST_MUTATIONS: Final[tuple[Mutation, ...]] = (
     Mutation(
         "disks: a member with a damaged log does not start",
         "RaftHost.load",
-        instead("forget", "raise"),
+        instead("discard", "raise"),
         "tests/integration/consensus/test_consensus.py::test_a_damaged_log_is_forgotten_and_fetched_anew",
     ),
 )

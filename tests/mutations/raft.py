@@ -75,7 +75,7 @@ RAFT_MUTATIONS: Final[tuple[Mutation, ...]] = (
         "stale-read-of-a-deposed-leader",
         "answer reads without a majority",
         "ReadRounds.take_confirmed",
-        assign("answered", "self.round"),
+        assign("agreed_round", "self.round"),
     ),
     _of(
         "read-before-the-first-commit",

@@ -48,7 +48,7 @@ class Approvals:
     """Records, expires and decides requests to join.
 
     Args:
-        clock: the agreed time, because requests outlive the process that stamped them.
+        clock: the agreed time, because requests outlive the process that recorded them.
         timeout: seconds until a request expires.
     """
 
@@ -80,11 +80,11 @@ class Approvals:
         scope.spawn(self._maintain(), name="admission.maintain")
 
     def is_admitted(self, name: str) -> bool:
-        """Return whether this member knows `name` as admitted, without asking the group."""
+        """Return whether this member knows `name` as admitted, without querying the group."""
         return name in self.names or name in self._membership.names()
 
-    def ask(self, member: MemberId, *, address: str, host: str | None) -> JoinState:
-        """Return the state of a node's request. A new one is recorded in the background, if there is room."""
+    def submit(self, member: MemberId, *, address: str, host: str | None) -> JoinState:
+        """Return the state of a node's request. Record a new one in the background, up to `REQUESTS_MAX`."""
         name, now = member_name(member), self._clock.wall()
         state = self._admissions.state_of(name, member, now)
         if (
@@ -165,7 +165,7 @@ class Approvals:
             if self._updated(self._admissions) != self._admissions:
                 await self._change(self._updated)
         finally:
-            self._arrivals.clear()  # A node whose request was not recorded asks again.
+            self._arrivals.clear()  # A node whose request was not recorded repeats it.
 
     def _updated(self, admissions: AdmissionList) -> AdmissionList:
         # This member's copy restores the names after the group was given up.

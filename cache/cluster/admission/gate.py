@@ -34,7 +34,7 @@ from cache.storage.base import Put, Storage
 logger = logging.getLogger(__name__)
 
 REQUEST_INTERVAL: Final = 0.5
-"""Seconds between two rounds in which a waiting node asks for its verdict."""
+"""Seconds between two rounds in which a waiting node requests its verdict."""
 
 CONTACTS_MAX: Final = 8
 """Addresses that a waiting node remembers, in addition to its peers."""
@@ -76,15 +76,15 @@ class AdmissionGate:
         """Whether the stored ticket and the group's logs have been read."""
         self._ticket = b""
         self._is_ticket_new = False
-        self._refusal = ""
+        self._rejection = ""
         self._callers: dict[MemberId, None] = {}
         """The latest nodes that passed, so that their `PushPull` is served."""
         self._open_until = -math.inf
         """An exchange between nodes without a ticket may be under way until this instant."""
-        self._asking_back: asyncio.Task[None] | None = None
+        self._requesting_back: asyncio.Task[None] | None = None
         approvals.on_names = lambda: scope.spawn_if_open(self._store(), name="admission.store")
         # The port is already open, and other nodes take a missing handler for another value of `admit`.
-        rpc.register(RequestApproval, self._on_ask)
+        rpc.register(RequestApproval, self._on_request)
 
     async def open(self) -> None:
         """Load the ticket, and start judging other nodes. A damaged ticket counts as absent."""
@@ -113,14 +113,14 @@ class AdmissionGate:
 
     async def introduce(self, address: Address) -> bool:
         """See `JoinGate`."""
-        verdict = await self._ask(address)
+        verdict = await self._request(address)
         if verdict.standing == "foreign":
             raise JoinRefusedError(
                 f"{address} belongs to a cluster that was founded separately; to join it, start this"
                 " member with an empty data_dir"
             )
         if verdict.standing == "outside" and not self.ticket():
-            await self._ask_each(map(Address, verdict.contacts[:CONTACTS_MAX]))
+            await self._request_each(map(Address, verdict.contacts[:CONTACTS_MAX]))
         has_passed = verdict.standing == "admitted" and verdict.ticket == self.ticket()
         return has_passed and self._allow_exchange()
 
@@ -129,17 +129,17 @@ class AdmissionGate:
         timeout = self._config.admit_timeout
         deadline = self._clock.monotonic() + timeout + self._config.join_timeout
         while self.is_waiting and not self.ticket():
-            if self._refusal or self._clock.monotonic() >= deadline:
-                reason = self._refusal or f"was not answered within {timeout:g} s (admit_timeout)"
+            if self._rejection or self._clock.monotonic() >= deadline:
+                reason = self._rejection or f"got no decision within {timeout:g} s (admit_timeout)"
                 name = self._membership.local().name
                 raise JoinRefusedError(f"the request of {name} to join {reason}")
             await asyncio.sleep(REQUEST_INTERVAL / 5)
         is_new, self._is_ticket_new = self._is_ticket_new, False
         return is_new
 
-    # -- asking ----------------------------------------------------------------------------------
+    # -- requesting ------------------------------------------------------------------------------
 
-    async def _ask(self, address: Address) -> JoinVerdict:
+    async def _request(self, address: Address) -> JoinVerdict:
         companions = self._companions()
         request = RequestApproval(self.ticket(), self._config.host or "", companions)
         try:
@@ -147,7 +147,7 @@ class AdmissionGate:
         except RemoteProtocolError as error:
             raise JoinRefusedError(f"{address}: {ADMIT_DIFFERS}") from error
         if not isinstance(verdict, JoinVerdict):
-            raise RemoteProtocolError(f"{address} answered with {type(verdict).__name__}")
+            raise RemoteProtocolError(f"{address} responded with {type(verdict).__name__}")
         if self.ticket() or verdict.standing in ("outside", "foreign"):
             return verdict
         if verdict.standing == "admitted":
@@ -165,17 +165,17 @@ class AdmissionGate:
                 return verdict
         if verdict.standing in ("rejected", "expired"):
             is_rejected = verdict.standing == "rejected"
-            self._refusal = "was rejected" if is_rejected else "has expired (admit_timeout)"
+            self._rejection = "was rejected" if is_rejected else "has expired (admit_timeout)"
         self._begin_waiting([address, *map(Address, verdict.contacts)])
         return verdict
 
-    async def _ask_each(self, addresses: Iterable[Address]) -> None:
-        async def ask(address: Address) -> None:
+    async def _request_each(self, addresses: Iterable[Address]) -> None:
+        async def request(address: Address) -> None:
             with suppress(CacheError):
-                await self._ask(address)
+                await self._request(address)
 
         own = self._membership.local().address
-        await asyncio.gather(*(ask(one) for one in addresses if one != own))
+        await asyncio.gather(*(request(one) for one in addresses if one != own))
 
     def _companions(self) -> list[str]:
         if self.ticket():
@@ -191,12 +191,12 @@ class AdmissionGate:
                 "admission.waiting name=%s: it serves nothing until `cache approve %s --at %s` admits it",
                 *(self._membership.local().name, self._membership.local().name, contacts[0]),
             )
-            self._scope.spawn_if_open(self._keep_asking(), name="admission.ask")
+            self._scope.spawn_if_open(self._keep_requesting(), name="admission.request")
 
-    async def _keep_asking(self) -> None:
+    async def _keep_requesting(self) -> None:
         while not self.ticket():
             await asyncio.sleep(REQUEST_INTERVAL)
-            await self._ask_each(await self._finder.find())
+            await self._request_each(await self._finder.find())
         self._set_waiting(is_waiting=False)
 
     def _set_waiting(self, *, is_waiting: bool) -> None:
@@ -221,18 +221,20 @@ class AdmissionGate:
 
     # -- responding ------------------------------------------------------------------------------
 
-    def _on_ask(self, message: RequestApproval, peer: Peer) -> JoinVerdict:
+    def _on_request(self, message: RequestApproval, peer: Peer) -> JoinVerdict:
         member, address = peer.member, peer.address
         if member is None or address is None or not _is_plausible(member, address, message.host):
-            raise RemoteProtocolError("only a node with a valid name and address can ask to join")
+            raise RemoteProtocolError(
+                "only a node with a valid name and address can request to join"
+            )
         if not self._is_open:
             # The caller counts this node as absent, like one that has not started.
             return JoinVerdict("outside")
         ticket, name = self.ticket(), member_name(member)
         if not ticket:
-            if message.ticket and (self._asking_back is None or self._asking_back.done()):
-                asking = self._ask_each([address])
-                self._asking_back = self._scope.spawn(asking, name="admission.ask_back")
+            if message.ticket and (self._requesting_back is None or self._requesting_back.done()):
+                requesting = self._request_each([address])
+                self._requesting_back = self._scope.spawn(requesting, name="admission.request_back")
             if message.ticket or not self._allow_exchange():
                 return JoinVerdict("outside", contacts=self._finder.contacts)
         elif message.ticket not in (b"", ticket):
@@ -240,7 +242,7 @@ class AdmissionGate:
         elif not message.ticket and self._membership.member(member) is None:
             contacts = tuple(self._membership.other_addresses()[:CONTACTS_MAX])
             if not self.approvals.is_admitted(name):
-                state = self.approvals.ask(member, address=address, host=message.host or None)
+                state = self.approvals.submit(member, address=address, host=message.host or None)
                 return JoinVerdict("pending" if state == "approved" else state, contacts=contacts)
             if not all(map(self.approvals.is_admitted, message.companions)):
                 return JoinVerdict("pending", contacts=contacts)

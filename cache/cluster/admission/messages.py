@@ -1,4 +1,4 @@
-"""The messages with which a node asks to join, and an operator responds. Pure."""
+"""The messages with which a node requests to join, and an operator responds. Pure."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ Standing = Literal["admitted", "pending", "rejected", "expired", "outside", "for
 
 
 class RequestApproval(WireMessage, frozen=True, tag=230):
-    """Precedes each exchange of member lists if `admit="ask"`. Answered by `JoinVerdict`."""
+    """Precedes each exchange of member lists if `admit="ask"`. The response is `JoinVerdict`."""
 
     ticket: bytes
     """The caller's ticket, or empty."""
@@ -27,11 +27,11 @@ class JoinVerdict(WireMessage, frozen=True, tag=231):
     ticket: bytes = b""
     """The responder's ticket, if the caller is admitted."""
     contacts: tuple[str, ...] = ()
-    """Addresses of other members to ask."""
+    """Addresses of other members to contact."""
 
 
 class ReviewJoins(WireMessage, frozen=True, tag=232):
-    """An operator lists the pending requests, or decides one. Answered by `Inspected`."""
+    """An operator lists the pending requests, or decides one. The response is `Inspected`."""
 
     action: Literal["pending", "approve", "reject"]
     name: str = ""

@@ -11,13 +11,13 @@ from dataclasses import dataclass, replace
 from typing import Final, Literal
 
 REQUESTS_MAX: Final = 64
-"""Requests kept at once, including decided ones. Further nodes keep asking until there is room."""
+"""Requests kept at once, including decided ones. Further nodes retry until one is discarded."""
 
 NAMES_MAX: Final = 1024
 """Admitted names kept, the latest ones. Both limits together fit into one consistent register."""
 
 DECIDED_LIFETIME: Final = 60.0
-"""Seconds for which a decided request is kept. A rejected name may ask again afterwards."""
+"""Seconds for which a decided request is kept. A rejected name may try again afterwards."""
 
 JoinState = Literal["pending", "approved", "rejected", "expired"]
 
@@ -28,7 +28,7 @@ class JoinRequest:
 
     name: str
     id: str
-    """Id of the instance that asked first."""
+    """Id of the instance that sent the first request."""
     address: str
     host: str | None
     asked: float

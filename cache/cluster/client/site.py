@@ -90,7 +90,7 @@ class ClientSite:
         self.member = MemberId("")
         self.rpc = rpc
         rpc.detours.members = lambda: list(self.table.addresses.values())
-        rpc.on_silent = self._on_unresponsive
+        rpc.on_unresponsive = self._on_unresponsive
         self.scope = scope
         self.table = empty_table(0)
         self.serving: list[PartitionReplica | None] = []

@@ -111,7 +111,7 @@ class GroupContext:
         if self.is_lost(dependent.session):
             dependent.lose()
 
-    def forget(self, dependent: Losable) -> None:
+    def stop_notifying(self, dependent: Losable) -> None:
         """Stop notifying `dependent` of lost sessions."""
         self._dependents.pop(dependent, None)
         self._release_if_idle()
@@ -136,7 +136,7 @@ class GroupContext:
     def settle(self, command: Command) -> None:
         """Retry `command` in the background until the group applies it or a session is lost.
 
-        This releases or withdraws for a caller that is gone, which nothing else does while the session lives.
+        This releases or withdraws for a caller that is gone. Nothing else does that in an open session.
         The request belongs to the current session or an earlier one, so the next session loss removes it
         anyway, as does closing the node.
         """

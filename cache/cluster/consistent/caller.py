@@ -99,7 +99,7 @@ class GroupCaller(SessionKeeper):
         self._rng = rng
         self._attempt_timeout = host.directory.timeout
         self._hold_max = max(HOLD_MIN, self._attempt_timeout)
-        self._asked = 0
+        self._queried_count = 0
         self._closed = False
         self._last_group = NO_GROUP
         """The uuid of the group that opened the latest session."""
@@ -198,7 +198,7 @@ class GroupCaller(SessionKeeper):
         def make_request(uuid: bytes, remaining: float) -> CallGroup:
             if session is None:
                 return CallGroup(self.name, uuid, kind, data, 0, 0, 0, remaining)
-            numbers = session.number, sequence, session.answered
+            numbers = session.number, sequence, session.finished_through
             return CallGroup(self.name, session.group, kind, data, *numbers, remaining)
 
         # Only closing continues after the session was reported as lost.
@@ -303,14 +303,14 @@ class GroupCaller(SessionKeeper):
         group.want()
         me = self._host.directory.me
         members = [one for one in self._host.directory.stayers() if one.id != me]
-        start = self._asked % max(1, len(members))
-        self._asked += QUERIED_MAX
-        asked = [*members[start:], *members[:start]][:QUERIED_MAX]
+        start = self._queried_count % max(1, len(members))
+        self._queried_count += QUERIED_MAX
+        queried = [*members[start:], *members[:start]][:QUERIED_MAX]
         if members and group.witness.known == NO_GROUP:
             founder = min(members, key=lambda one: one.id)
-            asked = [founder, *(one for one in asked if one is not founder)]
+            queried = [founder, *(one for one in queried if one is not founder)]
         request = FindGroup(self.name, is_wanted=True)
-        waiting = [self._rpc.call(one.address, request, timeout=timeout) for one in asked]
+        waiting = [self._rpc.call(one.address, request, timeout=timeout) for one in queried]
         try:
             while waiting and group.leader is None:
                 await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
@@ -342,7 +342,7 @@ class GroupCaller(SessionKeeper):
     # -- errors ----------------------------------------------------------------------------------
 
     def _timeout_error(self, call: GroupCall) -> CacheError:
-        text = f"group {self.name} did not answer in time: {why_not(self._host, self.name)}"
+        text = f"group {self.name} did not respond in time: {why_not(self._host, self.name)}"
         return OperationTimeoutError(text) if call.maybe_applied else NoQuorumError(text)
 
     def _closed_error(self, call: GroupCall) -> CacheError:

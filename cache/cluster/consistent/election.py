@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from cache.cluster.consistent.access import GroupAccess, Wait
-from cache.cluster.consistent.claims import Claims
+from cache.cluster.consistent.acquirer import Acquirer
 from cache.cluster.consistent.state.commands import Look, Seats, StructureKind
 from cache.cluster.consistent.watch import Watch
 from cache.cluster.locks.caller import LockToken
@@ -42,7 +42,7 @@ class ConsistentElection:
 
     def __init__(self, access: GroupAccess) -> None:
         self._access = access
-        self._claims = Claims(access, StructureKind.ELECTION)
+        self._acquirer = Acquirer(access, StructureKind.ELECTION)
 
     def __repr__(self) -> str:
         return f"<ConsistentElection {self._access.label}>"
@@ -59,7 +59,7 @@ class ConsistentElection:
             CodecError: `value` cannot be stored.
             RejectedError, SessionLostError, IndeterminateError: see `ConsistentLock.acquire`.
         """
-        return await self._claims.acquire(wait=wait, value=self._access.encode(value))
+        return await self._acquirer.acquire(wait=wait, value=self._access.encode(value))
 
     def led(
         self, value: object = None, *, wait: Wait = "1d"
@@ -69,7 +69,7 @@ class ConsistentElection:
         Raises:
             SessionLostError: on exit, if leadership was lost during a block that raised nothing.
         """
-        return self._claims.held(wait=wait, value=self._access.encode(value))
+        return self._acquirer.held(wait=wait, value=self._access.encode(value))
 
     async def resign(self, token: LockToken | None = None) -> None:
         """Pass leadership to the next candidate.
@@ -79,7 +79,7 @@ class ConsistentElection:
             LockLostError: this handle does not lead.
             RejectedError, IndeterminateError: the group is unavailable; the node retries in the background.
         """
-        await self._claims.release(token)
+        await self._acquirer.release(token)
 
     async def leader(self, *, lease: bool = False) -> Leader | None:
         """Return the current leader, or None; `lease` reads by the Raft leader's lease."""

@@ -58,10 +58,10 @@ class FolderChanges:
     def close(self) -> None:
         """Stop watching."""
         self._loop.remove_reader(self._file)
-        self.forget()
+        self.close_in_child()
 
-    def forget(self) -> None:
-        """In a forked child: close the parent's file, and leave its loop alone."""
+    def close_in_child(self) -> None:
+        """In a forked child: close the parent's file, without touching the parent's event loop."""
         os.close(self._file)
 
 

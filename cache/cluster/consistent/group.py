@@ -65,7 +65,7 @@ class Group(Protocol):
         ...
 
     def release_session(self, user: object = None) -> None:
-        """Stop keeping the session alive for `user`. It lives on while another user needs it."""
+        """Stop keeping the session alive for `user`. It stays open while another user needs it."""
         ...
 
     def on_session_lost(self, hook: Callable[[int], None]) -> Callable[[], None]:

@@ -7,7 +7,7 @@ from contextlib import AbstractAsyncContextManager
 from types import TracebackType
 
 from cache.cluster.consistent.access import GroupAccess, Wait
-from cache.cluster.consistent.claims import Claims
+from cache.cluster.consistent.acquirer import Acquirer
 from cache.cluster.consistent.state.commands import Look, Seats, StructureKind
 from cache.cluster.locks.caller import LockToken
 
@@ -43,7 +43,7 @@ class ConsistentLock:
         wait: Wait = "1m",
     ) -> None:
         self._access = access
-        self._claims = Claims(access, StructureKind.LOCK, lease=lease, reentrant=reentrant)
+        self._acquirer = Acquirer(access, StructureKind.LOCK, lease=lease, reentrant=reentrant)
         self._wait = wait
         self._blocks: list[tuple[object, AbstractAsyncContextManager[LockToken]]] = []
         """The open `async with` blocks, oldest first, each with the task that entered it."""
@@ -78,7 +78,7 @@ class ConsistentLock:
     @property
     def lost(self) -> asyncio.Event:
         """The `token.lost` of the hold that `release()` would release; already set if there is none."""
-        return self._claims.lost
+        return self._acquirer.lost
 
     async def acquire(self, *, wait: Wait | None = None) -> LockToken:
         """Acquire the lock; return its fencing token. `wait` overrides the handle's; 0: do not wait.
@@ -95,7 +95,7 @@ class ConsistentLock:
             LockLostError: the lease expired before the grant arrived.
             IndeterminateError: the outcome is unknown; the request is withdrawn.
         """
-        return await self._claims.acquire(wait=self._wait if wait is None else wait)
+        return await self._acquirer.acquire(wait=self._wait if wait is None else wait)
 
     def held(self, *, wait: Wait | None = None) -> AbstractAsyncContextManager[LockToken]:
         """Return a context manager that acts like `async with lock`, with its own `wait`.
@@ -103,7 +103,7 @@ class ConsistentLock:
         Raises:
             SessionLostError, LockLostError: on exit, if the lock was lost during a block that raised nothing.
         """
-        return self._claims.held(wait=self._wait if wait is None else wait)
+        return self._acquirer.held(wait=self._wait if wait is None else wait)
 
     async def release(self, token: LockToken | None = None) -> None:
         """Release the hold of `token`. Call it once for each `acquire`.
@@ -116,7 +116,7 @@ class ConsistentLock:
             RejectedError, IndeterminateError: the group is unavailable. The node retries in the background
                 until it succeeds or loses its session.
         """
-        await self._claims.release(token)
+        await self._acquirer.release(token)
 
     async def renew(self, token: LockToken | None = None) -> None:
         """Restart the lease.
@@ -126,7 +126,7 @@ class ConsistentLock:
             ConfigError: the lock has no lease.
             RejectedError, IndeterminateError: the group is unavailable; the current lease remains valid.
         """
-        await self._claims.renew(token)
+        await self._acquirer.renew(token)
 
     async def locked(self, *, lease: bool = False) -> bool:
         """Return whether anybody holds the lock; `lease` reads by the leader's lease."""

@@ -7,9 +7,9 @@ fills a record's slot before it applies the record, and every reader compares it
 processes write the same bytes to the same place, so they need no lock, and a late write undoes nothing.
 A damaged slot counts as empty. The file is never flushed, so it is valid only until the next reboot.
 
-**The seal** ends a damaged log file, in which readers might miss an end record. A process answers only if it
+**The seal** ends a damaged log file, in which readers might miss an end record. A process responds only if it
 fills the slots and then finds no seal. A process replaces the file only if it finds the seal and then no
-further slot. So the replacement has every record on which an answer depended.
+further slot. So the replacement has every record on which a response depended.
 """
 
 from __future__ import annotations

@@ -56,7 +56,7 @@ from cache.cluster.consistent.state.commands import (
     encode,
 )
 from cache.cluster.consistent.state.counters import Counters, Latches, Sequences
-from cache.cluster.consistent.state.grants import Grants, claim_key
+from cache.cluster.consistent.state.grants import Grants, request_key
 from cache.cluster.consistent.state.logs import Logs
 from cache.cluster.consistent.state.maps import Maps
 from cache.cluster.consistent.state.shards import Shards
@@ -204,7 +204,7 @@ class ConsistentMachine:
             case CounterGet(name=name):
                 return topic_of(StructureKind.COUNTER, name)
             case AwaitGrant(name=name, kind=kind, session=session, owner=owner):
-                return topic_of(kind, name, claim_key((session, owner)))
+                return topic_of(kind, name, request_key((session, owner)))
             case Look(name=name, kind=kind):
                 return topic_of(kind, name)
             case LatchGet(name=name):

@@ -113,7 +113,7 @@ class ConsistentRegister(Generic[V]):
             Siblings without `peers` have it in their shared log, where a power cut can lose it.
         Under partition: the side with a majority of the voters serves; the other raises `NoQuorumError` or
             `OperationTimeoutError` within the deadline.
-        Under pause: callers resend to other members the requests that a paused member does not answer.
+        Under pause: callers resend to other members the requests that a paused member does not respond to.
         Clocks: none. Reads with `lease=True` are correct while no clock is off by more than
             `RaftConfig.clock_drift_max`.
         Loss is reported by: errors only. After `IndeterminateError` the write may be applied once.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import AbstractAsyncContextManager
 
 from cache.cluster.consistent.access import GroupAccess, Wait
-from cache.cluster.consistent.claims import Claims
+from cache.cluster.consistent.acquirer import Acquirer
 from cache.cluster.consistent.state.commands import PERMITS_MAX, Look, Seats, StructureKind
 from cache.cluster.locks.caller import LockToken
 from cache.errors import ConfigError
@@ -36,7 +36,7 @@ class ConsistentSemaphore:
         self.permits = permits
         """The total number of permits."""
         self._access = access
-        self._claims = Claims(access, StructureKind.SEMAPHORE, capacity=permits)
+        self._acquirer = Acquirer(access, StructureKind.SEMAPHORE, capacity=permits)
 
     def __repr__(self) -> str:
         return f"<ConsistentSemaphore {self._access.label} of {self.permits}>"
@@ -56,7 +56,7 @@ class ConsistentSemaphore:
             raise ConfigError(
                 f"{self._access.label}: permits={permits!r}: must be 1 to {self.permits}"
             )
-        return await self._claims.acquire(wait=wait, permits=permits)
+        return await self._acquirer.acquire(wait=wait, permits=permits)
 
     def held(
         self, permits: int = 1, *, wait: Wait = "1m"
@@ -66,7 +66,7 @@ class ConsistentSemaphore:
         Raises:
             SessionLostError: on exit, if the permits were lost during a block that raised nothing.
         """
-        return self._claims.held(wait=wait, permits=permits)
+        return self._acquirer.held(wait=wait, permits=permits)
 
     async def release(self, token: LockToken | None = None) -> None:
         """Release the permits of `token`; by default the latest of this task, or else of this handle.
@@ -76,7 +76,7 @@ class ConsistentSemaphore:
             LockLostError: this handle does not hold the permits.
             RejectedError, IndeterminateError: the group is unavailable; the node retries in the background.
         """
-        await self._claims.release(token)
+        await self._acquirer.release(token)
 
     async def available(self, *, lease: bool = False) -> int:
         """Return how many permits are free; `lease` reads by the leader's lease."""

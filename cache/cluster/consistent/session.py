@@ -62,7 +62,7 @@ class Session:
     is_kept: bool = False
     """Whether the keep-alive task was started."""
     users: set[object] = field(default_factory=set)
-    """The users that asked for the session and have not released it."""
+    """The users that requested the session and have not released it."""
 
     def is_over(self, now: float, ttl: float) -> bool:
         """Return whether the node must stop using the session.
@@ -84,7 +84,7 @@ class Session:
         del self.pending[sequence]
 
     @property
-    def answered(self) -> int:
+    def finished_through(self) -> int:
         """The sequence number up to which all commands are finished."""
         return next(iter(self.pending), self.sequence + 1) - 1
 
@@ -98,7 +98,7 @@ class SessionKeeper(ABC):
 
     Args:
         name: the group's name.
-        ttl: seconds for which a session lives without a command or keep-alive.
+        ttl: seconds for which a session stays open without a command or keep-alive.
         retry_interval: seconds until a failed keep-alive is retried.
     """
 
@@ -154,7 +154,7 @@ class SessionKeeper(ABC):
             self._lose(session)
             if call.maybe_applied:
                 raise IndeterminateError(
-                    f"group {self.name}: the session ended before the command was answered"
+                    f"group {self.name}: the session ended before the command got a response"
                 )
             if session.users:
                 raise self._session_lost(session)

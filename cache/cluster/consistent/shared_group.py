@@ -22,8 +22,8 @@ from xxhash import xxh3_64_intdigest
 from cache.asyncio_cleanup import time_limit
 from cache.clock import Clock
 from cache.cluster.consistent.folder_changes import FolderChanges
-from cache.cluster.consistent.lives import SUFFIX, Lives
 from cache.cluster.consistent.session import GroupCall, Session, SessionKeeper
+from cache.cluster.consistent.session_files import SUFFIX, SessionFiles
 from cache.cluster.consistent.shared_replica import CARE_INTERVAL, SharedReplica
 from cache.cluster.consistent.shared_state import Operation, SizedMachine
 from cache.cluster.loop_guard import LoopGuard
@@ -62,7 +62,7 @@ class SharedGroup(SessionKeeper):
         name: names the group and its files.
         folder: holds the files; the same for all processes of the application on this host.
         machine: an empty state machine, to which the log is applied.
-        ttl: seconds for which a session lives without a command or keep-alive.
+        ttl: seconds for which a session stays open without a command or keep-alive.
         boot: identifies the current boot of the machine.
         clock: its monotonic time must be the same in all processes of the host.
         scope: owns the tasks.
@@ -99,7 +99,7 @@ class SharedGroup(SessionKeeper):
         self._is_following = self._is_cared_for = False
         self._changes: FolderChanges | None = None
 
-        self._lives = Lives(folder, name)
+        self._session_files = SessionFiles(folder, name)
         watch(self, SharedGroup._forked)
 
     # -- Group -----------------------------------------------------------------------------------
@@ -159,7 +159,7 @@ class SharedGroup(SessionKeeper):
         session = self._living() or await self._open(GroupCall(math.inf))
         if not session.is_kept:
             with suppress(OSError):  # Without its file the session still expires.
-                self._lives.begin(session.number)
+                self._session_files.begin(session.number)
         return self._keep(session, user)
 
     async def close(self, timeout: float) -> None:
@@ -173,7 +173,7 @@ class SharedGroup(SessionKeeper):
                         await self._replica.enter(
                             Operation(Kind.CLOSE_SESSION, session=session.number)
                         )
-                        self._lives.bury(session.number)
+                        self._session_files.remove(session.number)
                     await self._replica.leave()
         finally:
             self.stop()
@@ -195,9 +195,9 @@ class SharedGroup(SessionKeeper):
         """Close the inherited files in a forked child, so that only the parent holds their locks."""
         self._closed = True
         self._replica.forked()
-        self._lives.end()
+        self._session_files.end()
         if self._changes is not None:
-            self._changes.forget()
+            self._changes.close_in_child()
 
     def _check(self) -> None:
         """Reject a call that cannot be served. The first call starts the maintenance task."""
@@ -305,9 +305,9 @@ class SharedGroup(SessionKeeper):
 
     async def _close_dead_sessions(self) -> None:
         """Close the sessions of dead processes."""
-        for session in self._lives.dead():
+        for session in self._session_files.dead():
             await self._replica.enter(Operation(Kind.CLOSE_SESSION, session=session))
-            self._lives.bury(session)
+            self._session_files.remove(session)
 
     async def _expire(self) -> None:
         """Append an empty entry if a session or lease is due to expire."""
@@ -317,11 +317,13 @@ class SharedGroup(SessionKeeper):
     async def _commit(
         self, kind: Kind, data: bytes, call: GroupCall, session: Session | None, sequence: int = 0
     ) -> GroupReply:
-        numbers = (0, 0, 0) if session is None else (session.number, sequence, session.answered)
+        numbers = (
+            (0, 0, 0) if session is None else (session.number, sequence, session.finished_through)
+        )
         done = await self._replica.enter(Operation(kind, data, *numbers))
         return GroupReply(OUTCOMES[done.effect], done.response)
 
     def _lose(self, session: Session) -> None:
         if self._session is session:
-            self._lives.end()  # Other processes close the session if it is still open.
+            self._session_files.end()  # Other processes close the session if it is still open.
         super()._lose(session)

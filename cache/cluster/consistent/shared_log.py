@@ -80,7 +80,7 @@ class SharedLog:
         self._has_gap = False
         """Whether a record of the open file was missed, so that later ones have no known slot."""
         self.is_sealed = False
-        """Whether the last `read` found the seal. No answer may depend on its records then."""
+        """Whether the last `read` found the seal. No response may depend on its records then."""
         self._frames = Frames(b"")
         self._unconfirmed: list[bytes | None] = []
         """Records of a `read` that failed at the witness. The next one returns them."""
@@ -335,7 +335,7 @@ class SharedLog:
         if self._witness is not None:
             yield self._witness.file, self._witness_path(self.number)
 
-    def room(self) -> int:
+    def free_bytes(self) -> int:
         """Return the bytes that are free on the disk."""
         free = os.statvfs(self._folder)
         return free.f_bavail * free.f_frsize

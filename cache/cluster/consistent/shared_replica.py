@@ -125,7 +125,7 @@ class _Written:
     """Whether the batch is also in a sealed file, whose replacement may include it."""
 
     def complete(self, results: list[Applied]) -> None:
-        """Complete the calls. Only a live session can tell whether a repeated entry was applied before."""
+        """Complete the calls. Only a live session can show whether a repeated entry was applied before."""
         for future, one in zip(self.futures, results, strict=True):
             if self.may_be_applied and one.effect is Effect.SESSION_UNKNOWN:
                 _reject([future], IndeterminateError("the session ended while the log was damaged"))
@@ -426,7 +426,7 @@ class SharedReplica:
             return False
         self._is_read = self._is_read or is_all
         if (self._log.position >= self._end_bytes or self._is_clock_behind()) and not self._is_old:
-            self._end_if_there_is_room()
+            self._rotate_if_it_fits()
         return is_all
 
     def _is_clock_behind(self) -> bool:
@@ -467,7 +467,7 @@ class SharedReplica:
         logger.error("shared_log.damaged %s", self.damage)
         self._phase, self._damaged = _Phase.DAMAGED, self._latest_file()
         self._fail(UnavailableError(self.damage))
-        self._refuse()
+        self._seal_and_raise()
 
     def _latest_file(self) -> tuple[int, bytes]:
         number = self._log.latest()
@@ -477,22 +477,22 @@ class SharedReplica:
         """Start over if another log has replaced the damaged one; raise otherwise."""
         latest = self._latest_file()
         if latest == self._damaged and latest[0]:
-            self._refuse()
+            self._seal_and_raise()
         if not self._log.path(latest[0]).exists():
             raise UnavailableError(self.damage)
         self._unreadable.clear()
         self._top, self._phase, self._leaps = 0, _Phase.OPENING, True
 
-    def _refuse(self) -> NoReturn:
+    def _seal_and_raise(self) -> NoReturn:
         """Seal the damaged file and raise. Each call seals it, because the disk may have been full before."""
         with suppress(OSError):
             self._log.seal(self._top)
         raise UnavailableError(self.damage)
 
-    def _end_if_there_is_room(self) -> None:
+    def _rotate_if_it_fits(self) -> None:
         """Rotate the file. While the state does not fit on the disk, keep using this one."""
         with suppress(OSError):
-            if self._log.room() > self.state.machine.used_bytes + SPARE_BYTES:
+            if self._log.free_bytes() > self.state.machine.used_bytes + SPARE_BYTES:
                 self._end_file()
                 self._end_bytes = 2 * self._log.position  # One end record is enough.
 
@@ -593,7 +593,9 @@ class SharedReplica:
             head.boot != self._boot or head.time > self.now() or beginning.number < self._top
         )
         self._on_changed(self.state.machine.take_changed())
-        if self._log.latest() > self._top:  # A sealed witness may have been removed meanwhile.
+        if (
+            self._log.latest() > self._top
+        ):  # A sealed witness may have been removed during the load.
             return
         self._phase = _Phase.OPEN
         if self._is_old:

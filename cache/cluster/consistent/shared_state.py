@@ -49,7 +49,7 @@ class Operation(msgspec.Struct, frozen=True, array_like=True):
     data: bytes = b""
     session: int = 0
     sequence: int = 0
-    answered: int = 0
+    finished_through: int = 0
 
 
 class Batch(msgspec.Struct, frozen=True, array_like=True):
@@ -150,7 +150,7 @@ class SharedState:
                 one.data,
                 one.session,
                 one.sequence,
-                one.answered,
+                one.finished_through,
             )
         )
 

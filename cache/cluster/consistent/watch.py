@@ -44,7 +44,7 @@ class Watch(AsyncIterator[T], Generic[Q, A, T]):
         self._items: deque[T] = deque()
         self._outcome: A | CacheError | None = None
         self._is_closed = False
-        self._asking: asyncio.Task[None] | None = None
+        self._polling: asyncio.Task[None] | None = None
 
     async def __anext__(self) -> T:
         if isinstance(self._outcome, CacheError):
@@ -66,21 +66,23 @@ class Watch(AsyncIterator[T], Generic[Q, A, T]):
         """End the iteration and its query. The query of an abandoned watch ends by itself."""
         self._is_closed = True
         self._items.clear()
-        if self._asking is not None:
-            self._asking.cancel()
+        if self._polling is not None:
+            self._polling.cancel()
 
     async def _wait(self) -> None:
-        asking = self._asking
-        if asking is None or asking.done():
+        polling = self._polling
+        if polling is None or polling.done():
             try:
-                asking = self._asking = self._access.context.scope.spawn(self._ask(), name="watch")
+                polling = self._polling = self._access.context.scope.spawn(
+                    self._poll(), name="watch"
+                )
             except RuntimeError:
                 raise ClosedError(f"{self._access.label}: this node is closed") from None
-        await asyncio.wait((asking,))
-        if not asking.cancelled():
-            asking.result()
+        await asyncio.wait((polling,))
+        if not polling.cancelled():
+            polling.result()
 
-    async def _ask(self) -> None:
+    async def _poll(self) -> None:
         try:
             self._outcome = await self._access.poll(self._query, self._kind)
         except CacheError as error:

@@ -102,8 +102,8 @@ class _DnsPresence(Presence):
         targets = sorted(await self._lookup.services(name))[:TARGETS_MAX]
         # Members are known by IP address. A host name would look like a further, absent peer.
         hosts = dict.fromkeys(host for host, _ in targets)
-        asked = (self._lookup.addresses(host) for host in hosts)
-        responses = await asyncio.gather(*asked, return_exceptions=True)
+        lookups = (self._lookup.addresses(host) for host in hosts)
+        responses = await asyncio.gather(*lookups, return_exceptions=True)
         found = dict(zip(hosts, responses, strict=True))
         if targets and all(isinstance(response, Exception) for response in responses):
             raise OSError(f"no target of {name} has an address: {responses[0]}")
@@ -120,19 +120,19 @@ class System(Lookup):
     """The system's resolver; for SRV records, the name servers that the system has."""
 
     def __init__(self) -> None:
-        self._asking: dict[str, asyncio.Future[Sequence[str]]] = {}
+        self._lookups: dict[str, asyncio.Future[Sequence[str]]] = {}
 
     async def addresses(self, name: str) -> Sequence[str]:
         """Resolve in a thread. Callers share one query per name, because a thread cannot be cancelled."""
-        asking = self._asking.get(name)
-        if asking is None:
-            asking = self._asking[name] = in_thread(_addresses, name, pool="names")
-            asking.add_done_callback(partial(self._asked, name))
-        return await shielded(asking)
+        lookup = self._lookups.get(name)
+        if lookup is None:
+            lookup = self._lookups[name] = in_thread(_addresses, name, pool="names")
+            lookup.add_done_callback(partial(self._on_resolved, name))
+        return await shielded(lookup)
 
-    def _asked(self, name: str, asking: asyncio.Future[Sequence[str]]) -> None:
-        self._asking.pop(name, None)
-        mark_retrieved(asking)
+    def _on_resolved(self, name: str, lookup: asyncio.Future[Sequence[str]]) -> None:
+        self._lookups.pop(name, None)
+        mark_retrieved(lookup)
 
     async def services(self, name: str) -> Sequence[tuple[str, int]]:
         """Query the system's name servers for SRV records."""
@@ -160,7 +160,7 @@ class Servers(Lookup):
             OSError: the name has neither, or no server responds.
         """
         kinds = await asyncio.gather(
-            self._ask(name, "A"), self._ask(name, "AAAA"), return_exceptions=True
+            self._query(name, "A"), self._query(name, "AAAA"), return_exceptions=True
         )
         found = [
             record.address
@@ -179,9 +179,9 @@ class Servers(Lookup):
         Raises:
             OSError: the name has none, or no server responds.
         """
-        return [(str(record.target), record.port) for record in await self._ask(name, "SRV")]
+        return [(str(record.target), record.port) for record in await self._query(name, "SRV")]
 
-    async def _ask(self, name: str, kind: str) -> Sequence[Any]:  # Any: dnspython's records
+    async def _query(self, name: str, kind: str) -> Sequence[Any]:  # Any: dnspython's records
         from dns.exception import DNSException  # noqa: PLC0415  # the extra
 
         try:

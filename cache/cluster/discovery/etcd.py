@@ -133,13 +133,13 @@ class EtcdPresence(Presence):
             OSError: etcd is unreachable or rejects a request.
         """
         assert self._folder is not None
-        async with self._gateway.session() as ask:
+        async with self._gateway.session() as post:
             own = self._own
             if own is None:
-                return self._addresses(await self._folder.read(ask))
-            values = await self._folder.publish(ask, own, own.encode())
+                return self._addresses(await self._folder.read(post))
+            values = await self._folder.publish(post, own, own.encode())
             if self._own is None:  # The node withdrew during the registration.
-                await self._folder.withdraw(ask)
+                await self._folder.withdraw(post)
             return self._addresses(values)
 
     def _addresses(self, values: Mapping[str, bytes]) -> list[Address]:
@@ -159,8 +159,8 @@ class EtcdPresence(Presence):
         """Remove this node's key. If etcd does not respond, the key expires with its lease."""
         self._own = None
         if self._folder is not None:
-            async with time_limit(WITHDRAW_TIMEOUT), self._gateway.session() as ask:
-                await self._folder.withdraw(ask)
+            async with time_limit(WITHDRAW_TIMEOUT), self._gateway.session() as post:
+                await self._folder.withdraw(post)
 
 
 def _is_url(url: object) -> bool:

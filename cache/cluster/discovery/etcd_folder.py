@@ -9,7 +9,7 @@ from typing import Final, TypeVar
 
 import msgspec
 
-from cache.cluster.discovery.etcd_gateway import Ask, EtcdError
+from cache.cluster.discovery.etcd_gateway import EtcdError, Post
 
 logger = logging.getLogger(__name__)
 
@@ -57,46 +57,46 @@ class EtcdFolder:
     def __repr__(self) -> str:
         return f"<EtcdFolder {self._path.decode()}>"
 
-    async def publish(self, ask: Ask, name: str, value: bytes) -> dict[str, bytes]:
+    async def publish(self, post: Post, name: str, value: bytes) -> dict[str, bytes]:
         """Keep the key `name` alive with `value`, and return the result of a later `read`.
 
         If several members publish at the same time, at least the last one therefore sees all others.
         """
-        lease = await self._renew(ask)
-        own, entries = _Entry(self._path + name.encode(), value, lease), await self._entries(ask)
+        lease = await self._renew(post)
+        own, entries = _Entry(self._path + name.encode(), value, lease), await self._entries(post)
         if own not in entries:
-            await ask("/v3/kv/put", msgspec.to_builtins(own))
+            await post("/v3/kv/put", msgspec.to_builtins(own))
             logger.debug("etcd.registered name=%s lease=%s", name, lease)
-            entries = await self._entries(ask)
+            entries = await self._entries(post)
         return self._by_name(entries)
 
-    async def read(self, ask: Ask) -> dict[str, bytes]:
+    async def read(self, post: Post) -> dict[str, bytes]:
         """Return the values by name. The result includes each key that exists throughout the call."""
-        return self._by_name(await self._entries(ask))
+        return self._by_name(await self._entries(post))
 
-    async def withdraw(self, ask: Ask) -> None:
+    async def withdraw(self, post: Post) -> None:
         """Remove this member's key. Idempotent."""
         lease, self._lease = self._lease, ""
         if lease:
-            await ask("/v3/lease/revoke", {"ID": lease})
+            await post("/v3/lease/revoke", {"ID": lease})
 
-    async def _renew(self, ask: Ask) -> str:
+    async def _renew(self, post: Post) -> str:
         if lease := self._lease:
-            response = await ask("/v3/lease/keepalive", {"ID": lease})
+            response = await post("/v3/lease/keepalive", {"ID": lease})
             if _parse(response, _Renewal).result.ttl > 0:
                 return lease
         # The lease is kept before its key is written, so that `withdraw` also removes an unconfirmed key.
-        self._lease = _parse(await ask("/v3/lease/grant", {"TTL": str(self._ttl)}), _Lease).id
+        self._lease = _parse(await post("/v3/lease/grant", {"TTL": str(self._ttl)}), _Lease).id
         if not self._lease:  # A key without a lease would never expire.
             raise EtcdError("the response has no lease; is this etcd?")
         return self._lease
 
-    async def _entries(self, ask: Ask) -> list[_Entry]:
+    async def _entries(self, post: Post) -> list[_Entry]:
         start, end = self._path, self._path[:-1] + b"0"  # "0" follows "/".
         entries: list[_Entry] = []
         while len(entries) < KEYS_MAX:
             request = {"key": _text(start), "range_end": _text(end), "limit": str(KEYS_PER_PAGE)}
-            page = _parse(await ask("/v3/kv/range", request), _Page)
+            page = _parse(await post("/v3/kv/range", request), _Page)
             entries += page.kvs
             if not (page.more and page.kvs):
                 break

@@ -27,7 +27,7 @@ REQUEST_TIMEOUT: Final = 1.0
 RESPONSE_BYTES_MAX: Final = 16 * 1024 * 1024
 
 Json = dict[str, Any]  # Any: JSON
-Ask = Callable[[str, Json], Awaitable[Json]]
+Post = Callable[[str, Json], Awaitable[Json]]
 """Posts a request to a path and returns the response. Raises `EtcdError`."""
 
 
@@ -35,7 +35,7 @@ class EtcdError(OSError):
     """Etcd did not respond, or its response is unusable."""
 
 
-class _RefusedError(EtcdError):
+class _RejectedError(EtcdError):
     """A server rejected the request, and the others would do the same."""
 
 
@@ -81,7 +81,7 @@ class EtcdGateway:
             raise ConfigError(f"EtcdPeers: a file of ca, certificate, key: {error}") from error
 
     @asynccontextmanager
-    async def session(self) -> AsyncIterator[Ask]:
+    async def session(self) -> AsyncIterator[Post]:
         """Yield a function that sends requests. Its connections close with the block."""
         import aiohttp  # noqa: PLC0415  # heavy
 
@@ -90,23 +90,23 @@ class EtcdGateway:
             ssl=self._ssl, resolver=cast("AbstractResolver", _Resolver())
         )
         async with aiohttp.ClientSession(timeout=timeout, connector=connector) as session:
-            yield partial(self._ask, session)
+            yield partial(self._request, session)
 
-    async def _ask(self, session: ClientSession, path: str, request: Json) -> Json:
+    async def _request(self, session: ClientSession, path: str, request: Json) -> Json:
         """Try the server that responded last, then the others."""
         failures = []
         for _ in self._endpoints:
             endpoint = self._endpoints[self._current]
             try:
-                return await self._ask_one(session, endpoint, path, request)
-            except _RefusedError:
+                return await self._request_one(session, endpoint, path, request)
+            except _RejectedError:
                 raise
             except (OSError, TimeoutError) as error:
                 failures.append(f"{endpoint}: {error!r}")
                 self._current = (self._current + 1) % len(self._endpoints)
-        raise EtcdError(f"no etcd server answers: {'; '.join(failures)}")
+        raise EtcdError(f"no etcd server responds: {'; '.join(failures)}")
 
-    async def _ask_one(
+    async def _request_one(
         self, session: ClientSession, endpoint: str, path: str, request: Json
     ) -> Json:
         headers = {}
@@ -140,12 +140,12 @@ class EtcdGateway:
         if 400 <= response.status < 500:
             # The token may have expired (401), or predate a change of any user or role (400).
             self._token = None
-        answer = _parse(url, body)
+        content = _parse(url, body)
         if response.status != 200:
-            said = answer.get("error") or answer.get("message")
-            kind = _RefusedError if response.status < 500 else EtcdError
+            said = content.get("error") or content.get("message")
+            kind = _RejectedError if response.status < 500 else EtcdError
             raise kind(f"{url}: {response.status} {said}")
-        return answer
+        return content
 
 
 def _parse(url: str, body: bytearray) -> Json:

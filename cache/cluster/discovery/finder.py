@@ -111,11 +111,11 @@ class Finder:
         if self._presence.is_constant:
             self._found = tuple(await self._presence.find())
         else:
-            await self._ask()
+            await self._query()
         standbys = () if self._standbys is None else self._standbys.find()
         return list(dict.fromkeys((*self._peers, *self._found, *standbys, *self.contacts)))
 
-    async def _ask(self) -> None:
+    async def _query(self) -> None:
         try:
             async with time_limit(FIND_TIMEOUT):
                 self._found = tuple(await self._presence.find())[:PEERS_MAX]

@@ -229,7 +229,7 @@ class Register:
         if descriptor is not None:
             os.close(descriptor)
 
-    def forget(self) -> None:
+    def close_in_child(self) -> None:
         """Close the descriptors in a forked child, so that the locks end when the parent does."""
         self.release()
         descriptor, self._lock = self._lock, None

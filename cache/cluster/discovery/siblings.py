@@ -280,7 +280,7 @@ class SiblingsPresence(Presence, StreamPaths):
     def hold_starts(self, known: Collection[Address]) -> bool:
         """Take the lock in shared mode.
 
-        Several leaving siblings can hold it together; a starting one needs it alone, and waits.
+        Several leaving siblings can hold it together; a starting one needs it exclusively, and waits.
         """
         register = self._register
         if register is None or register.is_locked or register.is_lock_shared:
@@ -309,7 +309,7 @@ class SiblingsPresence(Presence, StreamPaths):
     def _forked(self) -> None:
         register, self._register = self._register, None
         if register is not None:
-            register.forget()
+            register.close_in_child()
 
     # -- streams ---------------------------------------------------------------------------------
 

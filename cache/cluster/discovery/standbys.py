@@ -24,7 +24,7 @@ class Standbys:
     def __init__(self, port: Address) -> None:
         self._folder = runtime_folder() / f"port-{port}{network_namespace()}"
         self._register = Register(self._folder)
-        watch(self._register, Register.forget)
+        watch(self._register, Register.close_in_child)
 
     def find(self) -> list[Address]:
         """Return the addresses of the live workers; none if another user could have forged them."""

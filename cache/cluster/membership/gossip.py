@@ -293,8 +293,8 @@ class MemberView:
         3. Together they make the oldest suspicion overdue, just before the refutations arrive.
         """
         awareness = self.awareness
-        hearing = awareness.scale(self.gossip.probe_timeout) if awareness.score else 0.0
-        return suspicion.confirm(accuser, now, hearing=hearing)
+        grace = awareness.scale(self.gossip.probe_timeout) if awareness.score else 0.0
+        return suspicion.confirm(accuser, now, grace=grace)
 
     def declare_dead(self, member: Member, accuser: MemberId, now: float) -> None:
         """Declare a member dead."""

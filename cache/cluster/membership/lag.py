@@ -32,15 +32,15 @@ class Lag:
 
     def note(self, seconds: float, now: float) -> None:
         """Record a stall of `seconds`."""
-        self._turn(now)
+        self._advance(now)
         self._current = max(self._current, seconds)
 
     def worst(self, now: float) -> float:
         """Return the seconds of the longest stall that is still remembered, 0 for none."""
-        self._turn(now)
+        self._advance(now)
         return max(self._current, self._before)
 
-    def _turn(self, now: float) -> None:
+    def _advance(self, now: float) -> None:
         window = int(now // LAG_WINDOW)
         if window != self._window:
             self._before = self._current if window == self._window + 1 else 0.0

@@ -54,7 +54,7 @@ from cache.cluster.membership.standing import Standing
 from cache.cluster.membership.swim import Swim
 from cache.cluster.scope import Scope
 from cache.cluster.transport.base import Transport
-from cache.cluster.transport.link import SilentPeerError
+from cache.cluster.transport.link import UnresponsivePeerError
 from cache.cluster.transport.rpc import Peer, RpcEndpoint
 from cache.cluster.wire.messages import Done
 from cache.cluster.wire.packets import Drop, MemberUpdate, Packet, PacketCodec, Part
@@ -89,7 +89,7 @@ EXCHANGES_MAX: Final = 16
 UNKNOWN_SENDERS_MAX: Final = 4
 """Senders that may be dialled within `EXCHANGE_TIMEOUT` and remain unknown."""
 
-SIGNS_OF_LIFE: Final = (IndeterminateError, OverloadedError, SilentPeerError)
+RUNNING_PEER_ERRORS: Final = (IndeterminateError, OverloadedError, UnresponsivePeerError)
 """Errors that show that a member is running: it accepted the connection or the call, or was at a limit."""
 
 WARNINGS: Final = ("member.cannot_refute", "member.name_conflict", "member.no_room")
@@ -320,7 +320,7 @@ class MembershipService:
                 responses = await self._find_cluster(timeout)
             if not responses:
                 raise UnavailableError("no member responds, and this one may not form a cluster")
-        await self._refuse_to_clone(responses)
+        await self._check_not_clone(responses)
         records = [record for response in responses for record in response.records]
         now = self._clock.monotonic()
         self._joined = True
@@ -352,7 +352,7 @@ class MembershipService:
         peers = dict.fromkeys((*await self._finder.find(), *addresses))
         await self.meet([peer for peer in peers if peer != self.local().address])
 
-    async def _refuse_to_clone(self, responses: Sequence[PushPull]) -> None:
+    async def _check_not_clone(self, responses: Sequence[PushPull]) -> None:
         """Raise `StorageMismatchError` if a member with the same Raft logs responds.
 
         A member that does not respond may be the previous instance, whose disk was moved. The vote of those
@@ -394,18 +394,18 @@ class MembershipService:
             peers = [peer for peer in self._swim.peers if peer != self.local().address]
             if not peers:
                 break
-            responses = await asyncio.gather(*(self._ask_to_join(peer) for peer in peers))
+            responses = await asyncio.gather(*(self._request_join(peer) for peer in peers))
             if self.gate is not None and await self.gate.await_ticket():
                 deadline, was_first = self._clock.monotonic() + timeout, False
                 continue  # The responses are from before this node was admitted.
             found = [response for response in responses if isinstance(response, PushPull)]
             if found:
                 return sorted(found, key=lambda response: -len(response.records))
-            refusals = [
+            rejections = [
                 response for response in responses if isinstance(response, JoinRefusedError)
             ]
-            if refusals:
-                raise refusals[0]
+            if rejections:
+                raise rejections[0]
             if all(peer in self._refused for peer in peers):
                 logger.info(
                     "member.alone peers=%s: none of them has started yet; this member serves alone, and "
@@ -423,20 +423,20 @@ class MembershipService:
                 break
             was_first = is_first
             if self._clock.monotonic() >= deadline:
-                self._refuse_to_split(responses)
+                self._check_no_cluster_runs(responses)
                 self._warn_alone(peers)
                 break
             await asyncio.sleep(JOIN_RETRY_INTERVAL)
         return []
 
-    def _refuse_to_split(self, responses: Sequence[Reply | CacheError]) -> None:
+    def _check_no_cluster_runs(self, responses: Sequence[Reply | CacheError]) -> None:
         """Raise `UnavailableError` if a peer is a running member, although none admitted this node.
 
         A second, empty cluster would miss every key and add keys that already exist. A peer that does not
-        accept the connection may not have started yet. A silent sibling on the only host is paused, and
-        must not keep the application from starting.
+        accept the connection may not have started yet. A sibling on the only host that does not respond is
+        paused, and must not keep the application from starting.
         """
-        kinds = OverloadedError if self._finder.is_only_host else SIGNS_OF_LIFE
+        kinds = OverloadedError if self._finder.is_only_host else RUNNING_PEER_ERRORS
         signs = [response for response in responses if isinstance(response, kinds)]
         if signs:
             raise UnavailableError(
@@ -449,14 +449,14 @@ class MembershipService:
         await asyncio.sleep(self._config.join_timeout)
         if any(member.address in peers for member in self._swim.view.members.all()):
             return  # It may have left again.
-        responses = await asyncio.gather(*(self._ask_to_join(peer) for peer in peers))
+        responses = await asyncio.gather(*(self._request_join(peer) for peer in peers))
         if all(isinstance(response, CacheError) for response in responses):
             self._warn_alone(peers)
 
     def _warn_alone(self, peers: Sequence[Address]) -> None:
         logger.warning(
-            "member.alone peers=%s: none answered within join_timeout=%g s; this member serves alone, and "
-            "joins them when they answer. Check that they run, and that both sides may connect",
+            "member.alone peers=%s: none responded within join_timeout=%g s; this member serves alone, and "
+            "joins them when they respond. Check that they run, and that both sides may connect",
             peers,
             self._config.join_timeout,
         )
@@ -467,7 +467,7 @@ class MembershipService:
             return response.member >= self.local().id
         return peer in self._refused
 
-    async def _ask_to_join(self, peer: Address) -> Reply | CacheError:
+    async def _request_join(self, peer: Address) -> Reply | CacheError:
         self._refused.pop(peer, None)
         try:
             if self.gate is not None and not await self.gate.introduce(peer):
@@ -475,8 +475,8 @@ class MembershipService:
                 return UnavailableError(f"{peer}: one of the two nodes is not admitted")
             request = PushPull(join=True, records=[])
             response = await self._rpc.call(peer, request, timeout=EXCHANGE_TIMEOUT, anybody=True)
-            is_refused = isinstance(response, JoinVerdict)
-            return JoinRefusedError(f"{peer}: {ADMIT_DIFFERS}") if is_refused else response
+            is_rejected = isinstance(response, JoinVerdict)
+            return JoinRefusedError(f"{peer}: {ADMIT_DIFFERS}") if is_rejected else response
         except CacheError as error:
             logger.info("member.join_failed peer=%s error=%s", peer, error)
             return error

@@ -57,15 +57,15 @@ class Suspicion:
             longest=self._longest,
         )
 
-    def confirm(self, accuser: MemberId, now: float, *, hearing: float = 0.0) -> bool:
+    def confirm(self, accuser: MemberId, now: float, *, grace: float = 0.0) -> bool:
         """Add an accuser and shorten the deadline. Return whether the accuser counted.
 
-        The confirmation does not move the deadline closer than `hearing` seconds from now.
+        The confirmation does not move the deadline closer than `grace` seconds from now.
         """
         if accuser in self._accusers or len(self._accusers) > self._needed:
             return False
         self._accusers[accuser] = None
-        self.deadline = min(self.deadline, now + max(hearing, self._remaining(now)))
+        self.deadline = min(self.deadline, now + max(grace, self._remaining(now)))
         return True
 
 

@@ -305,7 +305,7 @@ class Swim:
         probe = self._open_probe()
         if probe is not None:
             if now >= probe.late_at and not probe.has_used_relays:
-                self._ask_relays(probe)
+                self._probe_through_relays(probe)
             if now < probe.ends_at:
                 return  # The probe of a lagging target may outlast the probe interval.
             self._fail_probe(probe, now)
@@ -343,7 +343,7 @@ class Swim:
             parts.insert(0, MemberUpdate(record=target.to_record(), accuser=self.view.local.id))
         self.view.send(target, *parts)
 
-    def _ask_relays(self, probe: Probe) -> None:
+    def _probe_through_relays(self, probe: Probe) -> None:
         probe.has_used_relays = True
         relays = self.view.members.sample(self._gossip.indirect_probes, probe.target.id)
         probe.nacks_missing = len(relays)
@@ -351,9 +351,9 @@ class Swim:
         for relay in relays:
             request = PingRequest(probe.sequence, probe.target.id, probe.target.address)
             self.view.send(relay, request)
-        self._ask_by_stream(probe.target, probe.sequence, probe.ends_at - probe.late_at)
+        self._probe_by_stream(probe.target, probe.sequence, probe.ends_at - probe.late_at)
 
-    def _ask_by_stream(self, member: Member, token: int, timeout: float) -> None:
+    def _probe_by_stream(self, member: Member, token: int, timeout: float) -> None:
         self._streams[token] = _Verification(member.id, member.address)
         self.view.outputs.append(
             StreamProbe(token, member.id, member.address, max(timeout, self._gossip.probe_timeout))
@@ -395,7 +395,7 @@ class Swim:
         if any(v.member == member.id for v in self._streams.values()):
             return
         self._sequence = (self._sequence + 1) % 2**SEQUENCE_BITS
-        self._ask_by_stream(member, self._sequence, self._gossip.probe_timeout)
+        self._probe_by_stream(member, self._sequence, self._gossip.probe_timeout)
 
     # -- full exchanges ----------------------------------------------------------------------
 

@@ -82,10 +82,10 @@ class Coordinator:
         """Adopt a table that descends from the current one."""
         assert table.descends_from(self.table.id), "only a descendant may replace a table"
         if table.id.coordinator != self._me:
-            self._forget_reports()
+            self._discard_reports()
         self.table = table
 
-    def _forget_reports(self) -> None:
+    def _discard_reports(self) -> None:
         """Discard all reports, because they do not apply to another coordinator's table."""
         self._targets = []
         self._caught_up.clear()
@@ -103,13 +103,13 @@ class Coordinator:
         if mine.descends_from(other.id) or other.id in self._merged:
             return False
         if other.descends_from(mine.id):
-            self._forget_reports()
+            self._discard_reports()
             self.table = other
             return True
         living = dict.fromkeys(live)
         if yielding or _owners(other, living) > _owners(mine, living):
             self._merged.extend((mine.id, *mine.ancestors))
-            self._forget_reports()
+            self._discard_reports()
             self.table = other
         else:
             self._merged.extend((other.id, *other.ancestors))
@@ -301,7 +301,7 @@ class Coordinator:
         self, rows: tuple[Row, ...], addresses: dict[MemberId, Address], version: int
     ) -> Table | None:
         previous = self.table
-        # An owner that stopped serving waits for a newer table, also if the previous coordinator asked it.
+        # An owner that stopped serving waits for a newer table, also if the previous coordinator stopped it.
         thaw = bool(self._released) or previous.id.coordinator != self._me
         changed = rows != previous.rows or addresses != dict(previous.addresses)
         self._released.clear()

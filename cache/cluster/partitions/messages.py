@@ -36,7 +36,7 @@ class TableRecord(WireMessage, frozen=True):
 class TableChanges(WireMessage, frozen=True, tag=195):
     """Coordinator to member: adopt a table that is sent as its difference from `base`.
 
-    Answered by `TableReply`. A member whose table is not `base` rejects it.
+    The response is `TableReply`. A member whose table is not `base` rejects it.
     """
 
     base: TableId
@@ -47,13 +47,13 @@ class TableChanges(WireMessage, frozen=True, tag=195):
 
 
 class PushTable(WireMessage, frozen=True, tag=30):
-    """Coordinator to member: adopt this table. Answered by `TableReply`."""
+    """Coordinator to member: adopt this table. The response is `TableReply`."""
 
     table: TableRecord
 
 
 class FetchTable(WireMessage, frozen=True, tag=31):
-    """Requests the peer's current table. Answered by `TableReply` with `table` set.
+    """Requests the peer's current table. The response is `TableReply` with `table` set.
 
     `accepted` is False if the peer has stalled and has not checked its table since.
     """
@@ -100,7 +100,7 @@ class Unreachable(WireMessage, frozen=True, tag=36):
 
 
 class CheckTable(WireMessage, frozen=True, tag=37):
-    """Checks whether the receiver uses this table. Answered by `TableReply` without a table."""
+    """Checks whether the receiver uses this table. The response is `TableReply` without a table."""
 
     id: TableId
 

@@ -113,7 +113,7 @@ class PartitionService:
         self.just_lost: list[int] = []
         """Partitions whose last replicas the latest table has given up."""
         self.expects_dumps = False
-        """Whether this member starts or leaves with dumps. Only the start can tell then what was lost."""
+        """Whether this member starts or leaves with dumps. Then only the start shows what was lost."""
         self.is_stalled: Callable[[], bool] = lambda: False
         """Returns whether this member has stalled and not checked its table since. Replication sets it."""
         self._listeners: list[TableListener] = []
@@ -442,9 +442,9 @@ class PartitionService:
         limit, now = self._config.operation_timeout, asyncio.get_running_loop().time
         deadline = now() + limit
         fetched: dict[MemberId, _Fetched] = {}
-        asking: dict[MemberId, asyncio.Task[None]] = {}
+        fetching: dict[MemberId, asyncio.Task[None]] = {}
 
-        async def ask(member: Member, timeout: float) -> None:
+        async def fetch(member: Member, timeout: float) -> None:
             if (one := await self._fetch(member, timeout)) is not None:
                 fetched[member.id] = one
 
@@ -453,11 +453,13 @@ class PartitionService:
 
         while others := [one for one in self._membership.members() if one.id != self._me]:
             for member in others:
-                last = asking.get(member.id)
+                last = fetching.get(member.id)
                 if last is None or (last.done() and not vouches(member)):
                     timeout = CALL_TIMEOUT if last is None or fetched else limit
-                    asking[member.id] = self._scope.spawn(ask(member, timeout), name="fetch_table")
-            await asyncio.wait(asking.values(), timeout=RETRY_INTERVAL)
+                    fetching[member.id] = self._scope.spawn(
+                        fetch(member, timeout), name="fetch_table"
+                    )
+            await asyncio.wait(fetching.values(), timeout=RETRY_INTERVAL)
             is_complete = all(member.id in fetched for member in others)
             if is_complete or vouches(elect(others)) or (fetched and now() >= deadline):
                 break

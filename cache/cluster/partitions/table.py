@@ -86,7 +86,7 @@ class Table:
     _compared: tuple[tuple[Row, ...], tuple[int, ...]] = field(
         default=((), ()), init=False, repr=False, compare=False
     )
-    """The rows and the result of the last `changed_since`, because every listener asks for the same."""
+    """The rows and the result of the last `changed_since`, because every listener needs the same."""
 
     def __post_init__(self) -> None:
         owners = [row.replicas[0] if row.replicas else None for row in self.rows]
@@ -290,14 +290,14 @@ def _rows_from_records(records: list[RowRecord], members: list[MemberId]) -> tup
 
 def _row_from_record(record: RowRecord, members: list[MemberId]) -> Row:
     if not 0 <= record.epoch <= EPOCH_MAX:
-        raise _refusal(f"has a row of epoch {record.epoch}")
+        raise _invalid_table(f"has a row of epoch {record.epoch}")
     if not 0 <= record.lost <= VERSION_MAX:
-        raise _refusal(f"has a row lost in version {record.lost}")
+        raise _invalid_table(f"has a row lost in version {record.lost}")
     holders = record.replicas + record.joining
     if len(set(holders)) != len(holders):
-        raise _refusal("lists a holder twice in a row")
+        raise _invalid_table("lists a holder twice in a row")
     if holders and not 0 <= min(holders) <= max(holders) < len(members):
-        raise _refusal("has a holder that is not a member")
+        raise _invalid_table("has a holder that is not a member")
     return Row(
         record.epoch,
         tuple([members[holder] for holder in record.replicas]),
@@ -316,8 +316,8 @@ def _checked_address(text: str) -> Address:
 
 def _require(condition: bool, complaint: str) -> None:
     if not condition:
-        raise _refusal(complaint)
+        raise _invalid_table(complaint)
 
 
-def _refusal(complaint: str) -> RemoteProtocolError:
+def _invalid_table(complaint: str) -> RemoteProtocolError:
     return RemoteProtocolError(f"partition table rejected: it {complaint}")

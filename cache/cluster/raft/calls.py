@@ -13,7 +13,7 @@ CALLABLE: Final = (Kind.COMMAND, Kind.OPEN_SESSION, Kind.CLOSE_SESSION, Kind.KEE
 
 
 class QueryMachine(StateMachine, Protocol):
-    """A `StateMachine` that also answers queries. Pure."""
+    """A `StateMachine` that also serves queries. Pure."""
 
     def query(self, data: bytes) -> bytes | None:
         """Return the response to a query, or None if the query has to wait."""
@@ -43,7 +43,7 @@ class Outcome(IntEnum):
     """The entry may be applied, now or later."""
     SESSION_UNKNOWN = 5
     """Not applied by this call: the session is over."""
-    FORGOTTEN = 6
+    DISCARDED = 6
     """The command was applied or abandoned earlier, and its response was discarded."""
     TOO_MANY_SESSIONS = 7
     """Not applied: no session can be opened."""
@@ -53,6 +53,6 @@ OUTCOMES: Final = {
     Effect.APPLIED: Outcome.DONE,
     Effect.REPEATED: Outcome.DONE,
     Effect.SESSION_UNKNOWN: Outcome.SESSION_UNKNOWN,
-    Effect.FORGOTTEN: Outcome.FORGOTTEN,
+    Effect.DISCARDED: Outcome.DISCARDED,
     Effect.TOO_MANY_SESSIONS: Outcome.TOO_MANY_SESSIONS,
 }

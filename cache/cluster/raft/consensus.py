@@ -92,7 +92,7 @@ class Consensus:
         self._leadership: Leadership | None = None
         self._proposals: dict[int, None] = {}
         self._reads: dict[int, None] = {}
-        """The requests that are neither answered nor cancelled."""
+        """The requests that are neither completed nor cancelled."""
         self._results: list[Failed] = []
         self._snapshot_requested_at = snapshot.index
         self._applied_bytes = 0
@@ -127,7 +127,7 @@ class Consensus:
             if now >= self._leadership.heartbeat_at:
                 self._lead_on(self._leadership, now)
         elif self._campaign.may_stand and now >= self._election.due_at:
-            self._ask_first(now)
+            self._start_pre_vote(now)
 
     def next_deadline(self) -> float | None:
         """Return the instant of the next heartbeat or election; None if this replica may not start one."""
@@ -255,7 +255,14 @@ class Consensus:
             reason = leadership.change(request, event.voters, event.learners, now)
         else:
             entry = LogEntry(
-                0, 0, 0.0, event.kind, event.data, event.session, event.sequence, event.answered
+                0,
+                0,
+                0.0,
+                event.kind,
+                event.data,
+                event.session,
+                event.sequence,
+                event.finished_through,
             )
             reason = leadership.propose(entry, now, request)
         if reason is None:
@@ -284,13 +291,13 @@ class Consensus:
             case Vote() if self._election.ignores(message, now):
                 return None
         if message.term < self._election.term:
-            return self._answer_stale(message)
+            return self._reply_to_stale(message)
         if message.term > self._election.term:
             self._leave_term(message.term, now)
         self._on_current(message, now)
         return None
 
-    def _answer_stale(self, message: AnyMessage) -> None:
+    def _reply_to_stale(self, message: AnyMessage) -> None:
         """Send the current term to a stale leader or candidate. Ignore other stale messages."""
         match message:
             case Vote():
@@ -303,7 +310,7 @@ class Consensus:
     def _on_current(self, message: AnyMessage, now: float) -> None:
         match message:
             case Append() | Heartbeat() | Chunk():
-                self._hear_leader(message, now)
+                self._on_leader_message(message, now)
             case AppendReply() | HeartbeatReply() | ChunkReply():
                 if self._leadership is not None:
                     self._leadership.on_reply(message, now)
@@ -313,11 +320,11 @@ class Consensus:
                 self._count(message, now)
             case TimeoutNow():
                 if message.sender == self._election.leader and self._campaign.votes:
-                    self._stand(now, transfer=True)
+                    self._start_election(now, transfer=True)
             case PreVote():
-                raise AssertionError("answered before terms are compared")
+                raise AssertionError("handled before terms are compared")
 
-    def _hear_leader(self, message: Append | Heartbeat | Chunk, now: float) -> None:
+    def _on_leader_message(self, message: Append | Heartbeat | Chunk, now: float) -> None:
         if self._leadership is not None:
             return  # A term cannot have two leaders, so ignore the message.
         if self._election.leader != message.sender:
@@ -357,12 +364,12 @@ class Consensus:
             leadership.heartbeat(now)
             leadership.record_time(self.due_at, now)
 
-    def _ask_first(self, now: float) -> None:
+    def _start_pre_vote(self, now: float) -> None:
         self._end_leadership(now)
         self._campaign.request_pre_votes(now)
         self._decide(now)
 
-    def _stand(self, now: float, *, transfer: bool = False) -> None:
+    def _start_election(self, now: float, *, transfer: bool = False) -> None:
         self._end_leadership(now)
         self._campaign.request_votes(now, transfer=transfer)
         self._decide(now)
@@ -379,7 +386,7 @@ class Consensus:
         if outcome is VoteResult.LOST:
             self._election.follow(None, now)
         elif role is Role.PRE_CANDIDATE:
-            self._stand(now)
+            self._start_election(now)
         else:
             self._election.win(self._replica.me)
             self._leadership = Leadership(self._replica, self._election.term, now)

@@ -2,7 +2,7 @@
 
 Several members may have one name, as in a blue-green deploy. The id of a log names its member and that
 member's store, so a vote belongs to one log on one machine. *Clones* have the same store, because a
-`data_dir` was copied. Their logs take no part while more than one of them lives.
+`data_dir` was copied. Their logs take no part while more than one of them runs.
 """
 
 from __future__ import annotations
@@ -99,7 +99,7 @@ class MemberDirectory:
         self._by_name = None
         self._disowned.clear()
 
-    async def ask(self, member: Member, request: Request) -> Reply | None:
+    async def request(self, member: Member, request: Request) -> Reply | None:
         """Send `request` to `member`; return the response, or None on any failure."""
         try:
             return await self._rpc.call(member.address, request, timeout=self.timeout)
@@ -111,7 +111,9 @@ class MemberDirectory:
     ) -> dict[MemberId, R]:
         """Send `request` to all `members` but this one; return the responses of type `kind` by member id."""
         others = {member.id: member for member in members if member.id != self.me}
-        responses = await asyncio.gather(*(self.ask(member, request) for member in others.values()))
+        responses = await asyncio.gather(
+            *(self.request(member, request) for member in others.values())
+        )
         pairs = zip(others, responses, strict=True)
         return {member: response for member, response in pairs if isinstance(response, kind)}
 

@@ -138,7 +138,7 @@ class Election:
 
 
 class Campaign:
-    """Sends and answers the election messages of one replica."""
+    """Sends and handles the election messages of one replica."""
 
     def __init__(self, replica: Replica, election: Election) -> None:
         self._replica = replica
@@ -167,7 +167,7 @@ class Campaign:
     # -- as a candidate --------------------------------------------------------------------------
 
     def request_pre_votes(self, now: float) -> None:
-        """Ask the other voters whether this replica would win an election. Term and vote are unchanged."""
+        """Request pre-votes, which show whether this replica would win. Term and vote are unchanged."""
         replica, log = self._replica, self._replica.log
         self._election.begin_pre_vote(replica.me, now)
         for voter in self._others():
@@ -178,8 +178,8 @@ class Campaign:
     def request_votes(self, now: float, *, transfer: bool) -> None:
         """Start an election: enter the next term and request the votes of the others.
 
-        With `transfer`, the leader has asked this replica to take over. Voters then reply despite recent
-        contact with a leader.
+        With `transfer`, the leader is transferring leadership to this replica. Voters then reply despite
+        recent contact with a leader.
         """
         replica, log = self._replica, self._replica.log
         self._election.begin_vote(replica.me, now)

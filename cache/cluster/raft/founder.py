@@ -79,7 +79,7 @@ class Founder:
     async def found(self, group: HostedGroup) -> None:
         """Create `group` if all members agree that it does not exist."""
         present = {member.id: member for member in self._directory.stayers()}
-        responses = await self._ask(group)
+        responses = await self._query_views(group)
         if group.witness.known != NO_GROUP:
             return
         known = {
@@ -105,7 +105,7 @@ class Founder:
             logger.warning("raft.not_founded group=%s: %s", group.name, wait.reason)
             self._mistake = wait
 
-    async def _ask(self, group: HostedGroup) -> dict[MemberId, GroupView]:
+    async def _query_views(self, group: HostedGroup) -> dict[MemberId, GroupView]:
         """Return each member's view of `group`, and learn of the group if it exists.
 
         Members without a vote are included, because they may still use a group whose voters restarted.
@@ -130,7 +130,9 @@ class Founder:
         # then both count on the same members.
         is_late = self._clock.monotonic() - now >= self._reserved_for / 2
         if is_late or len(replicas) < len(chosen):
-            group.note_delay("a member is reserved for another founder, or does not answer in time")
+            group.note_delay(
+                "a member is reserved for another founder, or does not respond in time"
+            )
             group.witness.release(uuid)
             await self._directory.request_all(
                 chosen, ReserveMember(group.name, uuid, 0.0), Enlisted
@@ -165,7 +167,7 @@ class Founder:
         async def offer(voter: ReplicaId) -> None:
             member = self._directory.member_of(voter)
             if member is not None and voter != group.me:
-                birth.answered(voter, await self._offer(group, uuid, member, voter, birth.voters))
+                birth.note_reply(voter, await self._offer(group, uuid, member, voter, birth.voters))
 
         await asyncio.gather(*map(offer, birth.voters))
 
@@ -178,7 +180,7 @@ class Founder:
         voters: tuple[ReplicaId, ...],
     ) -> Reply:
         message = OfferGroup(group.name, uuid, replica, list(voters))
-        response = await self._directory.ask(member, message)
+        response = await self._directory.request(member, message)
         if isinstance(response, OfferReply) and response.reply in tuple(Reply):
             return Reply(response.reply)
         return Reply.LATER  # The member may have accepted.

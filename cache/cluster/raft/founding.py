@@ -191,9 +191,9 @@ def decide(
     """
     if wait := why_not_create(me, present, expected_size):
         return wait
-    silent = sorted(set(present) - set(responses))
-    if silent:
-        return Wait(f"waits for a response from {silent[0]}")
+    missing = sorted(set(present) - set(responses))
+    if missing:
+        return Wait(f"waits for a response from {missing[0]}")
     for member in sorted(responses):
         response = responses[member]
         if response.uuid != NO_GROUP:
@@ -231,7 +231,7 @@ class Birth:
     never: dict[ReplicaId, None] = field(default_factory=dict)
     """The voters that rejected the group permanently."""
 
-    def answered(self, voter: ReplicaId, reply: Reply) -> None:
+    def note_reply(self, voter: ReplicaId, reply: Reply) -> None:
         """Record a voter's reply to the offer."""
         if reply is Reply.NEVER and voter in self.voters:
             self.never[voter] = None

@@ -5,7 +5,7 @@ because a crash looks like a split. Only the operator can rule that out, with `a
 A log on a disk outlives its process, so an unreachable one never counts as lost.
 
 1. The operator calls any member. It queries all live members, and aborts if a voter follows a leader.
-2. It asks all whether they agree, which changes nothing. A member refuses if the remaining logs are a
+2. It sends all a trial request, which changes nothing. A member rejects it if the remaining logs are a
    majority in its own configuration.
 3. It has all members discard the group permanently (`Witness.given_up`). One replica goes last.
 
@@ -44,14 +44,14 @@ class GivingUp:
 
     def listen(self) -> None:
         """Start handling the requests of other members."""
-        self._rpc.register(DiscardGroup, self._on_forget)
+        self._rpc.register(DiscardGroup, self._on_discard)
 
     async def give_up(self, name: str, uuid: str, *, assume_dead: bool) -> None:
         """See `Consistent.give_up`."""
         everyone = [one.id for one in self._directory.live().values()]
-        found = await self._ask(everyone, FindGroup(name))
-        if silent := sorted({*everyone} - found.keys()):
-            raise _rejected(name, f"{silent} do not answer")
+        found = await self._request_views(everyone, FindGroup(name))
+        if missing := sorted({*everyone} - found.keys()):
+            raise _rejected(name, f"{missing} do not respond")
         views = {one: view for one, view in found.items() if uuid and view.uuid.hex() == uuid}
         if not views:
             uuids = sorted({view.uuid.hex() for view in found.values() if view.uuid})
@@ -70,22 +70,22 @@ class GivingUp:
             if not gone and not assume_dead:
                 raise _rejected(name, f"no log is known to be lost; {advice}")
         for one, view in views.items():
-            # Only voters notice that their leader is silent.
+            # Only voters notice that their leader does not respond.
             votes = member_name(one) in map(replica_member, view.voters)
             leader = self._directory.member_of(view.leader)
             is_outdated = leader and found.get(leader.id, view).leader != view.leader
             if votes and view.leader not in ("", *gone) and not is_outdated:
                 raise _rejected(name, f"it has the leader {view.leader}")
         known = bytes.fromhex(uuid)
-        if refusing := await self._refusing(everyone, DiscardGroup(name, known, gone, True)):
-            raise _rejected(name, f"{refusing} do not confirm that a majority is lost; {advice}")
+        if unconfirmed := await self._unconfirmed(everyone, DiscardGroup(name, known, gone, True)):
+            raise _rejected(name, f"{unconfirmed} do not confirm that a majority is lost; {advice}")
         logger.warning("raft.give_up group=%s uuid=%s gone=%s", name, uuid, gone)
         voting = {one.id for one in self._directory.stayers()}
         last = max(views, key=lambda one: (bool(views[one].voters), one in voting))
         for members in ({*everyone} - {last}, {last}):
-            if refusing := await self._refusing(members, DiscardGroup(name, known, gone)):
+            if unconfirmed := await self._unconfirmed(members, DiscardGroup(name, known, gone)):
                 raise IndeterminateError(
-                    f"group {name} is given up in part: {refusing} did not confirm; call again"
+                    f"group {name} is given up in part: {unconfirmed} did not confirm; call again"
                 )
 
     def _lost_in_memory(self, views: Views, *, assume_dead: bool) -> list[str]:
@@ -99,7 +99,7 @@ class GivingUp:
     def _lost_on_disks(self, name: str, found: Views, views: Views) -> list[str]:
         """Return the logs whose members run without them.
 
-        Only replicas know the voters. If none is left, every host that may vote has to answer.
+        Only replicas know the voters. If none is left, every host that may vote has to respond.
         """
         if not any(view.voters for view in views.values()):
             hosts = {one.name for one in self._directory.stayers() if one.id in found}
@@ -113,34 +113,38 @@ class GivingUp:
         members = {one: self._directory.member_of(one) for one in sorted(gone)}
         return [one for one, member in members.items() if member and member.id in found]
 
-    async def _refusing(self, ids: Collection[MemberId], request: DiscardGroup) -> list[MemberId]:
-        """Send `request`; return the members that keep the group or do not answer."""
-        views = await self._ask(ids, request)
+    async def _unconfirmed(
+        self, ids: Collection[MemberId], request: DiscardGroup
+    ) -> list[MemberId]:
+        """Send `request`; return the members that keep the group or do not respond."""
+        views = await self._request_views(ids, request)
         return sorted(one for one in ids if one not in views or views[one].uuid == request.uuid)
 
-    async def _ask(self, ids: Collection[MemberId], request: FindGroup | DiscardGroup) -> Views:
+    async def _request_views(
+        self, ids: Collection[MemberId], request: FindGroup | DiscardGroup
+    ) -> Views:
         """Send `request` to members, which may include this one; return their views."""
         group = self._host.group(request.group)
         members = [one for one in self._directory.live().values() if one.id in ids]
         views = await self._directory.request_all(members, request, GroupView)
         if (me := self._directory.me) in ids:
             views[me] = (
-                group.view() if isinstance(request, FindGroup) else await self._forget(request)
+                group.view() if isinstance(request, FindGroup) else await self._discard(request)
             )
         return views
 
-    async def _on_forget(self, message: DiscardGroup, peer: Peer) -> GroupView:
+    async def _on_discard(self, message: DiscardGroup, peer: Peer) -> GroupView:
         if peer.member is None:
             raise RemoteProtocolError("only members give up groups")
-        return await self._forget(message)
+        return await self._discard(message)
 
-    async def _forget(self, message: DiscardGroup) -> GroupView:
+    async def _discard(self, message: DiscardGroup) -> GroupView:
         group = self._host.group(message.group)
         async with group.changing:
             if group.witness.known == message.uuid and self._agrees(group, message.gone):
                 if message.is_trial:
                     return replace(group.view(), uuid=NO_GROUP)
-                await self._host.forget(group)
+                await self._host.discard(group)
             elif group.witness.known == NO_GROUP and not message.is_trial:
                 group.witness.give_up(message.uuid)
         return group.view()

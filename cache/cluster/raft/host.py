@@ -1,8 +1,8 @@
 """Hosts the Raft replicas of one node: delivers their messages and maintains their groups.
 
 A node creates a missing group or learns of the existing one. A leader maintains the voters. A removed replica
-stops. A member answers a message for a lost log with `ReplicaGone`, so that the leader can replace that log
-at once. This is only a hint, because every change still needs a majority.
+stops. A member replies to a message for a lost log with `ReplicaGone`, so that the leader can replace that
+log at once. This is only a hint, because every change still needs a majority.
 """
 
 from __future__ import annotations
@@ -165,9 +165,9 @@ class RaftHost:
             try:
                 kept = await self._logs.load(group.name)
             except CorruptStorageError as error:
-                may_be_alone = 1 in (self.config.expected_size, self.config.voters)
+                may_be_sole_voter = 1 in (self.config.expected_size, self.config.voters)
                 sole_voter = await self._logs.sole_voter(group.name)
-                if may_be_alone or replica_member(sole_voter) == self.directory.my_name:
+                if may_be_sole_voter or replica_member(sole_voter) == self.directory.my_name:
                     raise CorruptStorageError(
                         f"{error}. It may be the only log of group {group.name}, so it is kept. To start"
                         f" without it, give this member {EMPTY_STORE}",
@@ -175,7 +175,7 @@ class RaftHost:
                     ) from error
                 logger.error("raft.log_damaged group=%s error=%s", group.name, error)
                 await self._logs.keep_uuid(group.name)
-                await self._logs.forget(group.name)
+                await self._logs.discard(group.name)
                 kept = None
             if kept is None:  # Members without a log must not create a second group.
                 group.witness.learn(await self._logs.former_uuid(group.name))
@@ -329,14 +329,14 @@ class RaftHost:
         if self._logs is not None:
             if is_born:
                 await self._logs.keep_uuid(group.name)
-            await self._logs.forget(group.name)
+            await self._logs.discard(group.name)
 
-    async def forget(self, group: HostedGroup) -> None:
+    async def discard(self, group: HostedGroup) -> None:
         """Discard `group` permanently. The caller holds `group.changing`."""
         await self._end(group, "an operator gave it up")
         if self._logs is not None:
             await self._logs.remove_uuid(group.name)
-        group.forget()
+        group.discard()
         self._wake(group.name)
 
     def _on_call(self, message: CallGroup, peer: Peer) -> Awaitable[WireReply]:
@@ -457,7 +457,7 @@ class RaftHost:
 
         Clones stop their replicas permanently, because in a later split each would vote on its own side.
         """
-        while await self.directory.ask(other, StreamPing(target=other.id)) is None:
+        while await self.directory.request(other, StreamPing(target=other.id)) is None:
             await asyncio.sleep(self.directory.timeout)
             if other.id not in self._namesakes:
                 return
@@ -504,7 +504,7 @@ class RaftHost:
         if group.leads:
             beat = self.config.raft.heartbeat_interval
             return math.inf if await keeper.step() else beat * (1 + self._rng.random())
-        keeper.forget()
+        keeper.reset()
         stray_after = STRAY_AFTER * self.config.raft.election_timeout_max
         if group.leaderless_since is None:
             if is_voter(status.members, group.me):
@@ -540,13 +540,13 @@ class RaftHost:
         Only a leader has every committed change. A follower may lag, and a member without a running replica
         lists no voters. The commit index does not expose either of them, because a restart resets it here.
         """
-        asked = group.status()
-        if asked is None:
+        before = group.status()
+        if before is None:
             return
         request = FindGroup(group.name)
-        replicas = (*everyone(asked.members), group.leader or group.me)
+        replicas = (*everyone(before.members), group.leader or group.me)
         members = [one for one in map(self.directory.member_of, replicas) if one is not None]
-        if not asked.members.voters:  # A leader enlisted this replica, and never added it.
+        if not before.members.voters:  # A leader enlisted this replica, and never added it.
             members = list(self.directory.live().values())
         responses = await self.directory.request_all(members, request, GroupView)
         status = group.status()

@@ -103,7 +103,7 @@ class HostedGroup:
         """Ends this node's session, before a new group can grant its locks again."""
         self._machine: QueryMachine | None = None
         self._awaiting_leader = TopicWaiters()
-        self._asked: dict[asyncio.Future[registry.Reply], ReplicaId] = {}
+        self._remote_calls: dict[asyncio.Future[registry.Reply], ReplicaId] = {}
         """Pending remote calls, each with the leader that it was sent to."""
         self._held = TopicWaiters()
         self._held_count = 0
@@ -159,7 +159,7 @@ class HostedGroup:
         self.leaderless_since = None
         self.renew_id()
 
-    def forget(self) -> None:
+    def discard(self) -> None:
         """Discard everything known about the group, and ignore its uuid from now on."""
         self.witness.give_up(self.witness.known)
         self.leader, self.leader_term = None, 0
@@ -249,9 +249,9 @@ class HostedGroup:
         self.leader, self.leader_term = leader, term
         if is_news:  # Not for a rediscovered leader, because callers would keep waking each other.
             self._awaiting_leader.wake_all()
-            for call, asked in self._asked.items():
-                if asked != leader and not call.done():
-                    call.set_exception(IndeterminateError(f"{leader} leads instead of {asked}"))
+            for call, addressee in self._remote_calls.items():
+                if addressee != leader and not call.done():
+                    call.set_exception(IndeterminateError(f"{leader} leads instead of {addressee}"))
 
     def discard_leader(self, leader: ReplicaId) -> None:
         """Stop sending calls to `leader`. A different leader that became known since then stays."""
@@ -293,11 +293,11 @@ class HostedGroup:
 
         The group replaces a stalled leader long before its member is declared dead.
         """
-        self._asked[call] = leader
+        self._remote_calls[call] = leader
         try:
             return await call
         finally:
-            del self._asked[call]
+            del self._remote_calls[call]
 
     def note_local_leader(self) -> None:
         """Adopt the leader that the local replica knows, if its term is later.
@@ -381,7 +381,7 @@ class HostedGroup:
 
     # -- calls -----------------------------------------------------------------------------------
 
-    def _refusal(self, uuid: bytes) -> GroupReply | None:
+    def _rejection(self, uuid: bytes) -> GroupReply | None:
         """Return the rejection of a call to the group `uuid`; None if this node serves it."""
         replica = self.replica
         if uuid != self.witness.known:
@@ -403,8 +403,8 @@ class HostedGroup:
             raise RemoteProtocolError(
                 f"an entry of kind {message.kind} may not be proposed by a caller"
             )
-        if refusal := self._refusal(message.uuid):
-            return refusal
+        if rejection := self._rejection(message.uuid):
+            return rejection
         assert self.replica is not None, "otherwise the call was rejected"
         try:
             applied = await self.replica.propose(
@@ -413,30 +413,30 @@ class HostedGroup:
                 kind=Kind(message.kind),
                 session=message.session,
                 sequence=message.sequence,
-                answered=message.answered,
+                finished_through=message.finished_through,
             )
         except (NotLeaderError, ClosedError):
-            return self._refusal(message.uuid) or GroupReply(Outcome.NOT_LEADER)
+            return self._rejection(message.uuid) or GroupReply(Outcome.NOT_LEADER)
         except IndeterminateError:
             return GroupReply(Outcome.UNKNOWN)
         return GroupReply(OUTCOMES[applied.effect], applied.response)
 
     async def query(self, message: QueryGroup) -> GroupReply:
-        """Answer a query after a read barrier, long-polling for up to `message.wait` seconds.
+        """Serve a query after a read barrier, long-polling for up to `message.wait` seconds.
 
         Raises:
             OverloadedError: too many queries are waiting.
             NoQuorumError: no majority responded in time.
         """
-        if refusal := self._refusal(message.uuid):
-            return refusal
+        if rejection := self._rejection(message.uuid):
+            return rejection
         replica, machine = self.replica, self._machine
         assert replica is not None, "otherwise the call was rejected"
         assert machine is not None, "there is one with each replica"
         try:
             await replica.read(timeout=message.remaining, lease=message.lease)
         except (NotLeaderError, ClosedError, IndeterminateError):
-            return self._refusal(message.uuid) or GroupReply(Outcome.NOT_LEADER)
+            return self._rejection(message.uuid) or GroupReply(Outcome.NOT_LEADER)
         response = machine.query(message.data)
         if response is not None:
             return GroupReply(Outcome.DONE, response)
@@ -458,7 +458,7 @@ class HostedGroup:
         try:
             while True:
                 if not self.leads or self._machine is not machine:
-                    return self._refusal(message.uuid) or GroupReply(Outcome.NOT_LEADER)
+                    return self._rejection(message.uuid) or GroupReply(Outcome.NOT_LEADER)
                 left = ends_at - self._context.clock.monotonic()
                 if left <= 0 or not await self._held.wait(topic, left):
                     return GroupReply(Outcome.NOTHING)

@@ -54,9 +54,9 @@ class Keeper:
         self._dead_since: dict[str, float] = {}
         self._declined: dict[str, float] = {}
         self._informed: dict[MemberId, bool] = {}
-        """Members that answered the announcement, and whether each accepted this group."""
+        """Members that responded to the announcement, and whether each accepted this group."""
 
-    def forget(self) -> None:
+    def reset(self) -> None:
         """Reset all observations, because this replica does not lead."""
         self._dead_since.clear()
         self._declined.clear()
@@ -208,7 +208,7 @@ class Keeper:
         if member.id == self._directory.me:
             return None
         request = EnlistReplica(group.name, group.witness.known)
-        response = await self._directory.ask(member, request)
+        response = await self._directory.request(member, request)
         if isinstance(response, Enlisted) and replica_member(response.replica) == member.name:
             replica = ReplicaId(response.replica)
             group.mark_present(replica)

@@ -51,7 +51,7 @@ class Leadership:
         self._clock_base = replica.time
         self._durable = 0
         self._transfer_ends_at = 0.0
-        self._farewell_ends_at: float | None = None
+        self._removal_ends_at: float | None = None
         """Until then, removed replicas still get messages, so they learn that the change committed."""
         self._change_request: int | None = None
         self._made: dict[int, Append] = {}
@@ -135,16 +135,16 @@ class Leadership:
         if members.outgoing:
             self._append_members(settled(members), self._now, last=True)
         else:
-            self._farewell_ends_at = self._now + self._replica.config.election_timeout_max
+            self._removal_ends_at = self._now + self._replica.config.election_timeout_max
 
-    def _forget_who_left(self) -> None:
-        ends_at, committed = self._farewell_ends_at, self._replica.changes.index <= self._log.commit
+    def _drop_removed_followers(self) -> None:
+        ends_at, committed = self._removal_ends_at, self._replica.changes.index <= self._log.commit
         if ends_at is not None and self._now >= ends_at and committed:
             named = everyone(self._replica.members)
             self._followers = {
                 one: progress for one, progress in self._followers.items() if one in named
             }
-            self._farewell_ends_at = None
+            self._removal_ends_at = None
 
     @property
     def is_removed(self) -> bool:
@@ -168,7 +168,7 @@ class Leadership:
                     self.advance()
                     self._continue_transfer()
             case AppendReply():
-                progress.refuse(message, self._log)
+                progress.on_rejection(message, self._log)
             case ChunkReply():
                 progress.chunk_arrived(message.index, message.offset, now)
             case HeartbeatReply():
@@ -227,7 +227,7 @@ class Leadership:
             self.reads.add(request)
 
     def take_readable(self) -> list[int]:
-        """Return the reads that may be answered once all committed entries are applied.
+        """Return the reads that may be served once all committed entries are applied.
 
         They wait for this leader's first entry, because the writes of earlier leaders commit with it.
         """
@@ -238,7 +238,7 @@ class Leadership:
     # -- leaving ---------------------------------------------------------------------------------
 
     def transfer(self, target: ReplicaId | None, now: float) -> None:
-        """Stop taking proposals, bring a voter up to date, and ask it to campaign (§3.10)."""
+        """Stop taking proposals, bring a voter up to date, and make it campaign (§3.10)."""
         voters = [v for v in self._replica.members.voters if v != self._replica.me]
         if target is None:
             target = ReplicaId(max(voters, key=lambda v: (self._match_of(v), v), default=""))
@@ -259,11 +259,11 @@ class Leadership:
     def last_contact_at(self, now: float) -> float:
         """Return the latest instant since which a majority of the voters has replied."""
 
-        def last_heard(replica: str) -> float:
+        def last_contact(replica: str) -> float:
             progress = self._followers.get(replica)
             return now if progress is None else progress.last_contact_at
 
-        return agreed(self._replica.members, last_heard)
+        return agreed(self._replica.members, last_contact)
 
     def heartbeat(self, now: float) -> None:
         """Send heartbeats, and abort a leadership transfer that has timed out."""
@@ -273,7 +273,7 @@ class Leadership:
         if self.transfer_to is not None and now >= self._transfer_ends_at:
             self.transfer_to = None
         self._continue_transfer()
-        self._forget_who_left()
+        self._drop_removed_followers()
         self._begin_round()
 
     def _begin_round(self) -> None:
@@ -318,8 +318,8 @@ class Leadership:
     def _is_commit_urgent(self, progress: Progress) -> bool:
         """Return whether a follower needs the commit index before the next entries or heartbeat carry it.
 
-        Only the leader answers calls. But a follower acts on a change of members, and on the first command,
-        which shows that the group has state.
+        Only the leader responds to calls. But a follower acts on a change of members, and on the first
+        command, which shows that the group has state.
         """
         is_news = progress.commit_sent < min(self._log.commit, progress.match)
         return is_news and progress.commit_sent <= max(
@@ -357,7 +357,7 @@ class ReadRounds:
     """Confirms a leader's reads, by a round of heartbeats or by its lease.
 
     A read must see every write that was acknowledged before it. The leader confirms that it still led *after*
-    the read arrived, and answers from a state with all committed entries.
+    the read arrived, and responds from a state with all committed entries.
 
     * *Round*: a majority replied to a heartbeat that was sent after the read arrived. This needs no clock.
     * *Lease*: a majority replied to a heartbeat sent less than `lease_duration` ago, so it cannot elect
@@ -402,15 +402,15 @@ class ReadRounds:
         return self.round
 
     def take_confirmed(self, members: Members, round_of: Callable[[str], int]) -> list[int]:
-        """Return the reads whose round a majority has answered."""
+        """Return the reads whose round a majority has confirmed."""
         confirmed: list[int] = []
-        answered = agreed(members, round_of) if self._waiting else 0
-        while self._waiting and self._waiting[0][0] <= answered:
+        agreed_round = agreed(members, round_of) if self._waiting else 0
+        while self._waiting and self._waiting[0][0] <= agreed_round:
             confirmed.append(self._waiting.popleft()[1])
         return confirmed
 
     def break_lease(self) -> None:
-        """Serve no more lease reads in this term."""
+        """Stop serving lease reads in this term."""
         self.lease_broken = True
 
     def has_lease(self, members: Members, round_of: Callable[[str], int], now: float) -> bool:

@@ -59,7 +59,7 @@ class LogEntry(_Value, frozen=True):
     """The session number; 0 for none, in which case a retried command may take effect twice."""
     sequence: int = 0
     """Number of a command in its session, from 1; a retry has the same."""
-    answered: int = 0
+    finished_through: int = 0
     """The client needs no responses up to this sequence number, so the session may discard them."""
 
 
@@ -215,7 +215,7 @@ decode_members: Final = exact_decoder(_MEMBERS, "members of a Raft group")
 
 
 class FindGroup(WireMessage, frozen=True, tag=177):
-    """Requests a member's view of a Raft group. Answered by `GroupView`."""
+    """Requests a member's view of a Raft group. The response is `GroupView`."""
 
     group: str
     is_wanted: bool = False
@@ -223,23 +223,23 @@ class FindGroup(WireMessage, frozen=True, tag=177):
 
 
 class KnowGroup(WireMessage, frozen=True, tag=187):
-    """A leader announces its group, so that the receiver creates no second one. Answered by `GroupView`."""
+    """Announces a leader's group, so that the receiver creates no other. The response is `GroupView`."""
 
     group: str
     uuid: bytes
     has_disk: bool = False
-    """Whether the group outlives its processes. The receiver then stores `uuid` before it answers."""
+    """Whether the group outlives its processes. The receiver then stores `uuid` before it responds."""
 
 
 class DiscardGroup(WireMessage, frozen=True, tag=188):
-    """Discard a group, because an operator is recovering from quorum loss. Answered by `GroupView`."""
+    """Discard a group, because an operator is recovering from quorum loss. The response is `GroupView`."""
 
     group: str
     uuid: bytes
     gone: list[str]
     """Logs that no longer exist, according to the members that held them or to the operator."""
     is_trial: bool = False
-    """Whether to change nothing. A member that would discard the group answers with an empty uuid."""
+    """Whether to change nothing. A member that would discard the group responds with an empty uuid."""
 
 
 class GroupView(WireMessage, frozen=True, tag=178):
@@ -267,7 +267,7 @@ class GroupView(WireMessage, frozen=True, tag=178):
 
 
 class ReserveMember(WireMessage, frozen=True, tag=179):
-    """Reserve a member for a new group, or release it with `seconds` 0. Answered by `Enlisted`."""
+    """Reserve a member for a new group, or release it with `seconds` 0. The response is `Enlisted`."""
 
     group: str
     uuid: bytes
@@ -275,7 +275,7 @@ class ReserveMember(WireMessage, frozen=True, tag=179):
 
 
 class EnlistReplica(WireMessage, frozen=True, tag=180):
-    """Leader to member: host a replica and return its name. Answered by `Enlisted`."""
+    """Leader to member: host a replica and return its name. The response is `Enlisted`."""
 
     group: str
     uuid: bytes
@@ -288,7 +288,7 @@ class Enlisted(WireMessage, frozen=True, tag=181):
 
 
 class OfferGroup(WireMessage, frozen=True, tag=182):
-    """Offers a new group to one of its initial voters. Answered by `OfferReply`."""
+    """Offers a new group to one of its initial voters. The response is `OfferReply`."""
 
     group: str
     uuid: bytes
@@ -305,7 +305,7 @@ class OfferReply(WireMessage, frozen=True, tag=183):
 
 
 class CallGroup(WireMessage, frozen=True, tag=184):
-    """Propose an entry for the log of a group. Answered by `GroupReply`."""
+    """Propose an entry for the log of a group. The response is `GroupReply`."""
 
     group: str
     uuid: bytes
@@ -314,13 +314,13 @@ class CallGroup(WireMessage, frozen=True, tag=184):
     data: bytes
     session: int
     sequence: int
-    answered: int
+    finished_through: int
     remaining: Seconds
     """Seconds that the caller waits."""
 
 
 class QueryGroup(WireMessage, frozen=True, tag=185):
-    """Query the state of a group. Answered by `GroupReply`."""
+    """Query the state of a group. The response is `GroupReply`."""
 
     group: str
     uuid: bytes

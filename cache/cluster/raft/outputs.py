@@ -60,7 +60,7 @@ class Propose:
     kind: Kind = Kind.COMMAND
     session: int = 0
     sequence: int = 0
-    answered: int = 0
+    finished_through: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -69,8 +69,8 @@ class Read:
 
     request: int
     lease: bool = False
-    """Answer without a round of messages while the leader's lease lasts. Correct only while no clock is
-    off by more than `clock_drift_max`; otherwise clocks play no part."""
+    """Serve the read without a round of messages while the leader's lease lasts. Correct only while no
+    clock is off by more than `clock_drift_max`; otherwise clocks play no part."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -163,7 +163,7 @@ class Apply:
 
 @dataclass(frozen=True, slots=True)
 class ReadReady:
-    """Answer the read from the state as applied now."""
+    """Serve the read from the state as applied now."""
 
     request: int
 
@@ -180,7 +180,7 @@ class Failed:
 
 @dataclass(frozen=True, slots=True)
 class MakeSnapshot:
-    """Save the state as applied now, up to `index`, and answer with `SnapshotMade`, at any later time.
+    """Save the state as applied now, up to `index`, and respond with `SnapshotMade`, at any later time.
 
     A shell that is still making an earlier snapshot may ignore this output.
     """

@@ -97,7 +97,7 @@ class Progress:
             return False
         return self.match >= min(self.snapshot.index, log.base_index)
 
-    def refuse(self, reply: AppendReply, log: Log) -> None:
+    def on_rejection(self, reply: AppendReply, log: Log) -> None:
         """Lower `next` after a rejected `Append`. Stale rejections are ignored."""
         if reply.index <= self.match or self.state is State.SNAPSHOT:
             return

@@ -180,7 +180,7 @@ class ReplicaRunner:
         kind: Kind = Kind.COMMAND,
         session: int = 0,
         sequence: int = 0,
-        answered: int = 0,
+        finished_through: int = 0,
     ) -> Applied:
         """Commit an entry; return the result of applying it. Leader only.
 
@@ -195,7 +195,7 @@ class ReplicaRunner:
             kind=kind,
             session=session,
             sequence=sequence,
-            answered=answered,
+            finished_through=finished_through,
         )
         return await self._await(event, timeout, OperationTimeoutError)
 
@@ -238,7 +238,7 @@ class ReplicaRunner:
 
         # A plain timer, because `asyncio.wait` and `asyncio.timeout` cost several times as much.
         def expire() -> None:
-            text = f"group {self.group}: no majority answered within {timeout} s"
+            text = f"group {self.group}: no majority responded within {timeout} s"
             if not future.done():
                 future.set_exception(timed_out(text))
 
@@ -368,21 +368,21 @@ class ReplicaRunner:
 
 
 def _error_of(group: GroupId, reason: Reason, leader: ReplicaId | None) -> CacheError:
-    asked = f"group {group}"
+    subject = f"group {group}"
     match reason:
         case Reason.NOT_LEADER:
-            return NotLeaderError(f"{asked}: not the leader; the leader is {leader or 'unknown'}")
+            return NotLeaderError(f"{subject}: not the leader; the leader is {leader or 'unknown'}")
         case Reason.LOST:
-            return IndeterminateError(f"{asked}: leadership was lost during the request")
+            return IndeterminateError(f"{subject}: leadership was lost during the request")
         case Reason.OVERLOADED:
-            return OverloadedError(f"{asked}: too many requests wait (RaftConfig.waiting_max)")
+            return OverloadedError(f"{subject}: too many requests wait (RaftConfig.waiting_max)")
         case Reason.TRANSFERRING:
-            return NotLeaderError(f"{asked}: leadership is being transferred; retry")
+            return NotLeaderError(f"{subject}: leadership is being transferred; retry")
         case Reason.CHANGING:
-            return RejectedError(f"{asked}: another change of members is under way")
+            return RejectedError(f"{subject}: another change of members is under way")
         case Reason.BAD_MEMBERS:
             return RejectedError(
-                f"{asked}: no voters, a replica named twice, or a new voter that is not a learner "
+                f"{subject}: no voters, a replica named twice, or a new voter that is not a learner "
                 "that has caught up; add it as a learner first"
             )
         case _:

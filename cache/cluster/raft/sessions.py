@@ -83,7 +83,7 @@ class Effect(Enum):
     """The command was applied earlier, and the response is the stored one."""
     SESSION_UNKNOWN = "session unknown"
     """Not applied: the session is not, or no longer, open."""
-    FORGOTTEN = "forgotten"
+    DISCARDED = "discarded"
     """The command was applied or abandoned earlier, and its response was discarded."""
     TOO_MANY_SESSIONS = "too many sessions"
     """Not applied: no further session can be opened."""
@@ -102,7 +102,7 @@ class Applied:
 class _Session:
     lifetime: float
     ends_at: float
-    answered: int = 0
+    finished_through: int = 0
     """All commands up to this sequence number are finished."""
     responses: dict[int, bytes] = field(default_factory=dict)
 
@@ -195,7 +195,7 @@ class AppliedState:
 
     def _encode(self, state: bytes) -> bytes:
         sessions = [
-            (number, one.lifetime, one.ends_at, one.answered, sorted(one.responses.items()))
+            (number, one.lifetime, one.ends_at, one.finished_through, sorted(one.responses.items()))
             for number, one in sorted(self._sessions.items())
         ]
         return msgspec.msgpack.encode((self.index, sessions, state))
@@ -205,8 +205,8 @@ class AppliedState:
         self.is_used = True
         self.index, sessions, state = _SNAPSHOTS.decode(data)
         self._sessions = {
-            number: _Session(lifetime, ends_at, answered, dict(responses))
-            for number, lifetime, ends_at, answered, responses in sessions
+            number: _Session(lifetime, ends_at, finished_through, dict(responses))
+            for number, lifetime, ends_at, finished_through, responses in sessions
         }
         self._none_ends_before = self._first_end()
         self._machine.restore(state)
@@ -261,25 +261,26 @@ class AppliedState:
         session.ends_at = entry.time + session.lifetime
         if entry.sequence in session.responses:
             return Applied(Effect.REPEATED, session.responses[entry.sequence])
-        if entry.sequence <= session.answered:
-            return Applied(Effect.FORGOTTEN)
+        if entry.sequence <= session.finished_through:
+            return Applied(Effect.DISCARDED)
         response = self._run(entry)
         session.responses[entry.sequence] = response
-        self._forget(session, entry.answered)
+        self._discard_responses(session, entry.finished_through)
         return Applied(Effect.APPLIED, response)
 
     def _run(self, entry: LogEntry) -> bytes:
         index = self._index_offset + entry.index
         return self._machine.apply(entry.data, index=index, time=entry.time, session=entry.session)
 
-    def _forget(self, session: _Session, answered: int) -> None:
-        """Discard the responses up to `answered`. Commands up to that number never run again."""
+    def _discard_responses(self, session: _Session, finished_through: int) -> None:
+        """Discard the responses up to `finished_through`. Commands up to that number never run again."""
         if len(session.responses) > RESPONSES_MAX:
-            answered = max(answered, min(session.responses))
-        first, session.answered = session.answered + 1, max(session.answered, answered)
-        over: Iterable[int] = range(first, session.answered + 1)
-        if session.answered - first >= len(session.responses):  # A client may send a huge bound.
-            over = [one for one in session.responses if one <= session.answered]
+            finished_through = max(finished_through, min(session.responses))
+        first, last = session.finished_through + 1, max(session.finished_through, finished_through)
+        session.finished_through = last
+        over: Iterable[int] = range(first, last + 1)
+        if last - first >= len(session.responses):  # A client may send a huge bound.
+            over = [one for one in session.responses if one <= last]
         for sequence in over:
             session.responses.pop(sequence, None)
 

@@ -12,7 +12,7 @@ A `Persist` is atomic. The chunks of a snapshot go ahead in separate commits, bu
 final commit marks them as complete. A replica's own snapshot is written beside its entries (`write_ahead`),
 because all outputs of a replica, even heartbeats, wait for a `Persist`.
 
-Loading raises `CorruptStorageError` if a record is damaged or missing. The member must then `forget` the log
+Loading raises `CorruptStorageError` if a record is damaged or missing. The member must then `discard` the log
 and rejoin as a new replica, without the old one's vote.
 """
 
@@ -110,11 +110,11 @@ class StoredLogs:
         """Create a log; return when it is durable.
 
         Raises:
-            ValueError: the group already has a log; call `forget` first.
+            ValueError: the group already has a log; call `discard` first.
         """
         kept = await self._storage.get(NAMESPACE, group.encode())
         if kept is not None or group in self._storage.groups():
-            raise ValueError(f"group {group!r} has a log; forget it first")
+            raise ValueError(f"group {group!r} has a log; discard it first")
         whole = Persist(
             hard_state=persisted.hard_state,
             snapshot=persisted.snapshot if persisted.snapshot.index else None,
@@ -163,7 +163,7 @@ class StoredLogs:
         """
         return (await self._storage.get(SOLE_VOTERS, group.encode()) or b"").decode()
 
-    async def forget(self, group: GroupId) -> None:
+    async def discard(self, group: GroupId) -> None:
         """Remove the log of a group, damaged or not; returns when that is durable."""
         self._known.discard(group)
         self._ahead.pop(group, None)

@@ -51,7 +51,7 @@ Each large value would then cause page faults that cost more than receiving it. 
 effect. Source: mallopt(3), M_MMAP_THRESHOLD.
 """
 
-REFUSALS_MAX: Final = 256
+REJECTIONS_MAX: Final = 256
 """Pairs of host and reason that are remembered, so that each causes only one warning."""
 
 WARNING_INTERVAL: Final = 1.0
@@ -87,17 +87,17 @@ class ConnectionContext:
         self.doubt_ends_at = -math.inf
         """The instant until which this member may have been replaced without knowing it."""
         self._warned_at: float | None = None
-        self._refusals: dict[tuple[str, str], None] = {}
+        self._rejections: dict[tuple[str, str], None] = {}
 
     def warn_once(self, host: str, reason: str, event: str, *arguments: object) -> None:
         """Log a failed handshake. Warn only once per host and reason, because peers keep retrying."""
-        if (host, reason) in self._refusals:
+        if (host, reason) in self._rejections:
             logger.debug(event, *arguments)
             return
-        if len(self._refusals) >= REFUSALS_MAX:
-            del self._refusals[next(iter(self._refusals))]
+        if len(self._rejections) >= REJECTIONS_MAX:
+            del self._rejections[next(iter(self._rejections))]
         if not self._is_quiet():
-            self._refusals[host, reason] = None
+            self._rejections[host, reason] = None
         self.warn(event, *arguments)
 
     def _is_quiet(self) -> bool:
@@ -136,7 +136,7 @@ class Connection(asyncio.Protocol):
         """The running loop, cached because looking it up costs a system call before Python 3.12."""
         self.ended = False
         self.congested = False
-        self.heard = False
+        self.has_received = False
         """Whether data has arrived since this flag was last cleared."""
         self.batch_bytes = 0
         self.looks_at = 0
@@ -163,7 +163,7 @@ class Connection(asyncio.Protocol):
         self._out_of_band_bytes = 0
         self._batch: list[bytes] = []
         self._flush_is_due = False
-        self._was_alone = True
+        self._was_unbatched = True
         """Whether the last batch was a single frame."""
 
     # -- hooks of the two ends ---------------------------------------------------------------------
@@ -220,7 +220,7 @@ class Connection(asyncio.Protocol):
         """Handle every complete frame, then write all replies at once."""
         if self.ended or (self._may_defer and self.defer(data)):
             return
-        self.heard = True
+        self.has_received = True
         # Marked as due, so that `send` does not schedule what happens at the end of this method.
         self._flush_is_due = True
         try:
@@ -249,7 +249,7 @@ class Connection(asyncio.Protocol):
             self._in_place.begin()
 
     def _note_progress(self) -> None:
-        self.heard = True
+        self.has_received = True
 
     def take_out_of_band(self, index: int, value: bytes) -> None:
         """Store an out-of-band value for the next message.
@@ -257,7 +257,7 @@ class Connection(asyncio.Protocol):
         The stored values may total `limits.frame_bytes_max`, not counting the frame being received.
         """
         if len(value) < OUT_OF_BAND_BYTES_MIN:
-            raise RemoteProtocolError(f"a detached value of {len(value)} bytes")
+            raise RemoteProtocolError(f"an out-of-band value of {len(value)} bytes")
         self._out_of_band_bytes += frames.HEADER_BYTES + len(value)
         if self._out_of_band_bytes > self.context.limits.frame_bytes_max:
             raise RemoteProtocolError(
@@ -302,7 +302,7 @@ class Connection(asyncio.Protocol):
         header = frames.HEADER.pack(frames.ENVELOPE_BYTES + size, kind, request_id)
         if size > JOIN_BYTES_MAX:
             self._batch += (header, body)
-        elif self._flush_is_due or not is_lone or not self._was_alone:
+        elif self._flush_is_due or not is_lone or not self._was_unbatched:
             self._batch.append(header + body)
         else:
             if self.stream is not None and not self.stream.is_closing():
@@ -352,13 +352,13 @@ class Connection(asyncio.Protocol):
         if not batch or self.stream is None:
             return
         joined = self.batch_bytes <= JOIN_BYTES_MAX
-        self._was_alone = len(batch) == 1
+        self._was_unbatched = len(batch) == 1
         self._batch = []
         self.batch_bytes = 0
         if self.stream.is_closing():
             return
         sealer = self._sealer
-        if not joined and not self._was_alone:
+        if not joined and not self._was_unbatched:
             write_apart(self.stream, batch if sealer is None else [*seal_large(sealer, batch)])
             return
         whole = b"".join(batch)  # A single piece is not copied.
@@ -370,7 +370,7 @@ class Connection(asyncio.Protocol):
         """Handle frames that arrived without a seal.
 
         Anybody who relays the handshake can add frames behind the last greeting. If the stream needs seals,
-        they must not reach `handle`, which may defer them and cannot tell them from sealed ones.
+        they must not reach `handle`, which may defer them and cannot distinguish them from sealed ones.
         """
         rest = iter(received)
         for kind, _, body in rest:
@@ -394,8 +394,8 @@ class Connection(asyncio.Protocol):
             raise RemoteProtocolError(f"frame of kind {kind} before the handshake was complete")
         for greeting in self._handshake.receive(body):
             self.send(frames.GREETING, 0, greeting)
-        if self._handshake.state is HandshakeState.REFUSED:
-            self._end_refused()
+        if self._handshake.state is HandshakeState.REJECTED:
+            self._end_rejected()
         elif self._handshake.state is HandshakeState.DONE:
             assert self._handshake.peer is not None
             initiator = self._handshake.initiator
@@ -416,7 +416,7 @@ class Connection(asyncio.Protocol):
         self._sealer, self._opener = Sealer(own, outer=self._sealer), Opener(peers)
         self._in_place = None
 
-    def _end_refused(self) -> None:
+    def _end_rejected(self) -> None:
         handshake = self._handshake
         if handshake.is_full:
             self.context.connections_rejected.add()

@@ -120,7 +120,7 @@ class Detours:
 
     def _needs_route(self, to: Address) -> bool:
         link = self._links.get(to)
-        return (link is None or link.is_silent) and to in self.members()
+        return (link is None or link.is_unresponsive) and to in self.members()
 
     def _relays(self, to: Address) -> list[Address]:
         """Choose relays at random. Prefer those that respond directly, and spread them over hosts."""
@@ -133,7 +133,7 @@ class Detours:
 
         def rank(relay: Address) -> tuple[bool, bool]:
             link = self._links.get(relay)
-            is_doubtful = link is not None and (link.is_silent or link.relay is not None)
+            is_doubtful = link is not None and (link.is_unresponsive or link.relay is not None)
             return is_doubtful, one_per_host[parse_address(relay)[0]] != relay
 
         return sorted(others, key=rank)[:RELAYS_AT_ONCE]

@@ -8,8 +8,8 @@ Pure: `connection.py` carries the greetings, and parses nothing else until the h
     Proof            ->          verifies it
     verifies it      <-          Proof
 
-Either side may send `Refusal(reason)` instead of its next greeting, which ends the stream. An acceptor at its
-connection limit responds to a valid proof with `NoPlace(reason)`.
+Either side may send `Rejection(reason)` instead of its next greeting, which ends the stream. An acceptor at
+its connection limit responds to a valid proof with `NoPlace(reason)`.
 
 A proof is a keyed hash of the sender's role and both encoded hellos. The fresh nonce in each hello prevents
 replay, and the role prevents reflection. The initiator proves first, so an unauthenticated caller receives
@@ -29,7 +29,7 @@ from enum import Enum, auto
 from typing import Final, overload
 
 from cache.cluster.ids import parse_address
-from cache.cluster.transport.messages import Hello, NoPlace, Proof, Refusal
+from cache.cluster.transport.messages import Hello, NoPlace, Proof, Rejection
 from cache.cluster.wire.encoding import decode_greeting, encode_message
 from cache.cluster.wire.messages import PROTOCOL_VERSION
 from cache.errors import RemoteProtocolError
@@ -51,12 +51,12 @@ class Side(Enum):
 
 
 class HandshakeState(Enum):
-    """State of a handshake: EXPECT_HELLO -> EXPECT_PROOF -> DONE, or REFUSED from any state but DONE."""
+    """State of a handshake: EXPECT_HELLO -> EXPECT_PROOF -> DONE, or REJECTED from any state but DONE."""
 
     EXPECT_HELLO = auto()
     EXPECT_PROOF = auto()
     DONE = auto()
-    REFUSED = auto()
+    REJECTED = auto()
 
 
 @overload
@@ -88,7 +88,7 @@ class Handshake:
     Args:
         key: the result of `derive_key` for this side's secrets.
 
-    `peer` is the other side's hello, once accepted. In state REFUSED, `reason` says why, `rejected_by_peer`
+    `peer` is the other side's hello, once accepted. In state REJECTED, `reason` says why, `rejected_by_peer`
     which side rejected, and `is_full` whether a connection limit was the cause.
     """
 
@@ -138,7 +138,7 @@ class Handshake:
         """
         greeting = decode_greeting(body)
         match self.state, greeting:
-            case ((HandshakeState.EXPECT_HELLO | HandshakeState.EXPECT_PROOF), Refusal()):
+            case ((HandshakeState.EXPECT_HELLO | HandshakeState.EXPECT_PROOF), Rejection()):
                 self.rejected_by_peer = True
                 self._end(_printable(greeting.reason))
                 return []
@@ -156,7 +156,7 @@ class Handshake:
     def _receive_hello(self, hello: Hello, body: bytes) -> list[bytes]:
         reason = find_mismatch(self._hello, hello)
         if reason is not None:
-            return [self._refuse(reason)]
+            return [self._reject(reason)]
         self.peer = hello
         self._peer_body = body
         self.state = HandshakeState.EXPECT_PROOF
@@ -168,7 +168,7 @@ class Handshake:
         acceptor = self._role is Side.ACCEPTOR
         common = self._common_keys(Side.INITIATOR if acceptor else Side.ACCEPTOR, proof.mac)
         if common is None:
-            return [self._refuse(self._why_unproven(proof.mac))]
+            return [self._reject(self._why_unproven(proof.mac))]
         assert self.peer is not None
         if acceptor and (reason := self.admit(self.peer)) is not None:
             self.is_full = True
@@ -212,12 +212,12 @@ class Handshake:
 
     def _why_unproven(self, proven: bytes) -> str:
         if not self._keys:
-            return "secret differs: given, but the refusing member has none"
+            return "secret differs: given, but the rejecting member has none"
         if not proven:
-            return "secret differs: none given, but the refusing member has one"
+            return "secret differs: none given, but the rejecting member has one"
         ring = "those" if len(self._keys) > 1 else "the one"
         proxy = ", or a proxy terminates TLS" if self.binding else ""
-        return f"secret differs from {ring} that the refusing member has{proxy}"
+        return f"secret differs from {ring} that the rejecting member has{proxy}"
 
     def _proof(self, author: Side, keys: tuple[bytes, ...]) -> bytes:
         """Return one keyed hash of the transcript per key, one after the other."""
@@ -233,12 +233,12 @@ class Handshake:
         binding = bytes([len(self.binding)]) + self.binding
         return b"".join((author.value, binding, len(first).to_bytes(4, "big"), first, second))
 
-    def _refuse(self, reason: str) -> bytes:
+    def _reject(self, reason: str) -> bytes:
         self._end(reason)
-        return encode_message(Refusal(reason))
+        return encode_message(Rejection(reason))
 
     def _end(self, reason: str) -> None:
-        self.state = HandshakeState.REFUSED
+        self.state = HandshakeState.REJECTED
         self.reason = reason
 
 
@@ -285,7 +285,7 @@ def new_hello(
 
 
 def _differs(what: str, theirs: object, ours: object) -> str:
-    return f"{what} differs: {quote(theirs)} there, {quote(ours)} at the refusing member"
+    return f"{what} differs: {quote(theirs)} there, {quote(ours)} at the rejecting member"
 
 
 def _printable(reason: str) -> str:

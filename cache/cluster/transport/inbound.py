@@ -133,7 +133,7 @@ class InboundConnection(Connection):
         self._is_client = False
         self._is_reading = True
         self._deferred: tuple[int, Reply] | None = None
-        """A large reply that waits for room. It is not encoded, so it shares its values with the replicas."""
+        """A large reply that waits for buffer space. It is not encoded, so it shares the stored values."""
         self._pong_timer: asyncio.TimerHandle | None = None
         self._held: list[frames.Frame] = []
         self._handshake_timer: asyncio.TimerHandle | None = None
@@ -356,7 +356,7 @@ class InboundConnection(Connection):
         self._regulate()
 
     def _regulate(self) -> None:
-        """Count a client's bytes, and read only while there is room for requests and replies."""
+        """Count a client's bytes, and read only while there is buffer space for requests and replies."""
         if self.stream is None or self.stream.is_closing():
             return
         wanted = not (self.congested or self._deferred or self._held or self._unparsed)
@@ -369,7 +369,7 @@ class InboundConnection(Connection):
             self._pong_timer = self.loop.call_later(CHECK_INTERVAL, self._pong)
 
     def _pong(self) -> None:
-        """Show a client that waits for room that this member lives, because its pings are not read."""
+        """Show a waiting client that this member is alive, because its pings are not read."""
         self._pong_timer = None
         if not self.ended and not self.is_awaited():
             self.send(frames.PONG, 0, b"")
@@ -482,7 +482,7 @@ class InboundConnection(Connection):
             self._fail(request_id, Failure(CODE_INTERNAL, str(error)[:200]))
             return
         is_counted = self._is_client and size > SMALL_BYTES
-        if is_counted and not self._find_room(request_id, reply, size, may_wait=may_wait):
+        if is_counted and not self._admit_reply(request_id, reply, size, may_wait=may_wait):
             return
         if out_of_band:
             self.send_apart(frames.REPLY, request_id, body, out_of_band)
@@ -492,7 +492,7 @@ class InboundConnection(Connection):
             self._turns.charge(self, size // COPIED_STEP_BYTES)
             self._backlog.count(self)
 
-    def _find_room(self, request_id: int, reply: Reply, size: int, *, may_wait: bool) -> bool:
+    def _admit_reply(self, request_id: int, reply: Reply, size: int, *, may_wait: bool) -> bool:
         """Return whether a client's reply may be sent now. Otherwise defer it, or report it as lost.
 
         An awaited reply cannot wait, because thousands may follow it, each with a value of its own.
@@ -504,7 +504,7 @@ class InboundConnection(Connection):
             self._deferred = request_id, reply
         else:
             self.context.overloads.add()
-            text = "no room for the reply (limits.send_buffer_bytes_max)"
+            text = "no buffer space for the reply (limits.send_buffer_bytes_max)"
             self._fail(request_id, Failure(CODE_INDETERMINATE, text))
         return False
 

@@ -56,7 +56,7 @@ CONNECT_TIMEOUT: Final = 2.0
 new attempt succeeds much sooner than an old one.
 """
 
-ELSEWHERE: Final = "a member that advertises another address answers here"
+ELSEWHERE: Final = "a member that advertises another address listens here"
 
 CONGESTION_BYTES: Final = 1024 * 1024
 """Size below which the transport's write buffer is not measured for each call."""
@@ -66,7 +66,7 @@ class ReroutedError(ConnectionLostError):
     """The route of a link was lost or replaced. This is no evidence against the peer."""
 
 
-class SilentPeerError(UnavailableError):
+class UnresponsivePeerError(UnavailableError):
     """A process listens at the address, but did not complete the handshake in time."""
 
 
@@ -161,14 +161,14 @@ class Link(Connection):
 
     def _on_accepted(self) -> Link:
         if self.relay is None:
-            self._timeout_error = SilentPeerError
+            self._timeout_error = UnresponsivePeerError
         return self
 
     # -- calls -------------------------------------------------------------------------------------
 
     @property
     def is_waiting(self) -> bool:
-        """Whether any call is unanswered."""
+        """Whether any call waits for its response."""
         return bool(self._pending)
 
     def call(
@@ -226,7 +226,7 @@ class Link(Connection):
     def _reject_elsewhere(self) -> NoReturn:
         """Raise `UnavailableError` and end this link, so that a retry dials the address again.
 
-        The right member may listen there by now, while a stranger keeps this stream to another one open.
+        The right member may listen there by now, while an attacker keeps this stream to another one open.
         """
         self.abandon()
         raise self._error(UnavailableError, ELSEWHERE)
@@ -296,7 +296,7 @@ class Link(Connection):
         self._unsent_bytes = 0
 
     def handle(self, received: list[frames.Frame]) -> None:
-        """Settle the calls that these replies answer."""
+        """Settle the calls to which these replies belong."""
         for kind, request_id, body in received:
             if self.ended:
                 return
@@ -338,10 +338,10 @@ class Link(Connection):
                 soonest = deadline
         for request_id in over:
             self._time_out(request_id)
-        is_noticed = self._arrived_count < self._one_way_count
-        if self._open and (self._pending or is_noticed):
+        is_one_way_pending = self._arrived_count < self._one_way_count
+        if self._open and (self._pending or is_one_way_pending):
             self._watch_silence(now)
-        return min(soonest, now + SILENCE_BEFORE_PING) if is_noticed else soonest
+        return min(soonest, now + SILENCE_BEFORE_PING) if is_one_way_pending else soonest
 
     def _time_out(self, request_id: int) -> None:
         future, _ = self._pending.pop(request_id)
@@ -354,12 +354,12 @@ class Link(Connection):
         self.context.timeouts.add()
         if unsent is None:
             self._overdue = True
-            future.set_exception(OperationTimeoutError(f"{self.address}: no answer in time"))
+            future.set_exception(OperationTimeoutError(f"{self.address}: no response in time"))
         else:
             future.set_exception(self._error(self._timeout_error, "not connected in time"))
 
     def keep_alive(self) -> None:
-        """Ping the peer, or end an idle link that reached another address, as a stranger can arrange."""
+        """Ping the peer, or end an idle link that reached another address, as an attacker can arrange."""
         if self._is_elsewhere and not self._pending:
             self.abandon()
         self.ping()
@@ -374,8 +374,8 @@ class Link(Connection):
         # A shrinking buffer is a sign of life too: on a slow line a large request takes long to
         # leave, and the ping waits behind it.
         unwritten = self.buffered_bytes() if self.congested else 0
-        if self.heard or unwritten < self._unwritten_bytes:
-            self.heard = False
+        if self.has_received or unwritten < self._unwritten_bytes:
+            self.has_received = False
             self._overdue = False
             self._last_contact_at = now
             self._pinged_at = None
@@ -397,13 +397,13 @@ class Link(Connection):
     # -- routes ------------------------------------------------------------------------------------
 
     @property
-    def is_silent(self) -> bool:
+    def is_unresponsive(self) -> bool:
         """Whether the peer has yet to respond to the handshake or to a ping."""
-        return not self._open or (self._pinged_at is not None and not self.heard)
+        return not self._open or (self._pinged_at is not None and not self.has_received)
 
     def is_search_due(self, now: float) -> bool:
-        """Return whether to try other routes now. Returns True repeatedly while the peer is silent."""
-        if now < self._search_at or not self.is_silent:
+        """Return whether to try other routes now. Returns True repeatedly until the peer responds."""
+        if now < self._search_at or not self.is_unresponsive:
             return False
         self._search_at = now + SILENCE_BEFORE_PING
         return True

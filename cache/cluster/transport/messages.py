@@ -34,7 +34,7 @@ class Proof(WireMessage, frozen=True, tag=2):
     mac: bytes
 
 
-class Refusal(WireMessage, frozen=True, tag=3):
+class Rejection(WireMessage, frozen=True, tag=3):
     """Rejects the handshake and gives the reason."""
 
     reason: str

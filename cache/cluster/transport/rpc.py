@@ -43,7 +43,7 @@ from cache.metrics import Metrics
 __all__ = ["Handler", "Peer", "RpcEndpoint"]
 
 SWEEP_INTERVAL: Final = 0.05
-"""Seconds between two sweeps while calls are unanswered."""
+"""Seconds between two sweeps while calls are pending."""
 
 SWEEP_DELAY_MIN: Final = 0.001
 SWEEP_LATENESS_MAX: Final = 0.1
@@ -89,7 +89,7 @@ class RpcEndpoint:
         """Called with an address when a connection to it is refused by the operating system."""
         self.on_lost: Callable[[Address], None] | None = None
         """Called with the address when an open link to it broke: a hint, not a proof."""
-        self.on_silent: Callable[[Address], None] = lambda address: None
+        self.on_unresponsive: Callable[[Address], None] = lambda address: None
         """Called repeatedly with an address whose response to a ping or a handshake is overdue."""
         self.serve_traced: (
             Callable[[str, Handler, Request, Peer], Reply | Awaitable[Reply]] | None
@@ -170,7 +170,7 @@ class RpcEndpoint:
             handshake,
             self._handlers,
             self._one_way_handlers,
-            self._forget_inbound,
+            self._remove_inbound,
             self.backlog,
         )
         handshake.admit = partial(self._admit, connection)
@@ -246,7 +246,7 @@ class RpcEndpoint:
             UnavailableError: not sent, because no connection opened in time, the member is dead, or a
                 different member responds at its address.
             JoinRefusedError: one side rejected the other during the handshake. Without `anybody`, this
-                is an `UnavailableError`, because a stranger may have taken the address.
+                is an `UnavailableError`, because another process may have taken the address.
             OverloadedError: not sent, because too many calls or bytes are pending for this peer, or the peer
                 is at its connection limit. For a member, the latter counts as a rejection.
             CodecError: not sent, because the request is over the frame limit.
@@ -357,7 +357,7 @@ class RpcEndpoint:
         side = Side.INITIATOR
         handshake = self._handshake(side, series=self._series + to)
         tunnel = None if via is None else (via, self._handshake(side, tunnel_to=to, relay=via))
-        link = Link(self._context, handshake, to, self._forget_link, tunnel)
+        link = Link(self._context, handshake, to, self._remove_link, tunnel)
         try:
             link.start(self._transport)
         except RuntimeError as error:
@@ -377,11 +377,11 @@ class RpcEndpoint:
         hello = msgspec.structs.replace(hello, frame_bytes_max=limit, **route)
         return Handshake(role, hello, self._key)
 
-    def _forget_inbound(self, connection: InboundConnection) -> None:
+    def _remove_inbound(self, connection: InboundConnection) -> None:
         for held in (self._inbound, self._handshaking, self._clients, self._relayed):
             held.pop(connection, None)
 
-    def _forget_link(self, link: Link) -> None:
+    def _remove_link(self, link: Link) -> None:
         if self._links.get(link.address) is not link:
             return
         del self._links[link.address]
@@ -449,7 +449,7 @@ class RpcEndpoint:
         for link in list(self._links.values()):
             soonest = min(soonest, link.sweep(now))
             if link.is_search_due(now):
-                self.on_silent(link.address)
+                self.on_unresponsive(link.address)
                 self.detours.search(link)
         if soonest < math.inf:
             self._arm_sweep(now, soonest)

@@ -33,7 +33,7 @@ from cache.threads import in_thread, resolve
 
 logger = logging.getLogger(__name__)
 
-CLOSING_TURNS: Final = 5
+CLOSING_ITERATIONS: Final = 5
 """Loop iterations until all sockets are closed. A stream accepted in the iteration of `close` needs three
 more: to create its transport, to notify its protocol, which aborts it, and to close its socket.
 """
@@ -311,7 +311,7 @@ class SocketTransport:
             for stream in list(self._streams):
                 stream.abort()
             self._streams.clear()
-        for _ in range(CLOSING_TURNS):
+        for _ in range(CLOSING_ITERATIONS):
             await asyncio.sleep(0)
         await self._scope.close()
 
@@ -543,8 +543,8 @@ class _Packets(asyncio.DatagramProtocol):
             if len(self._waiting) >= RESOLVING_NAMES_MAX:
                 return
             self._waiting[to] = [payload]
-            ask = partial(socket.getaddrinfo, host, port, self._family, socket.SOCK_DGRAM)
-            in_thread(ask, pool="names").add_done_callback(partial(self._looked_up, to))
+            look_up = partial(socket.getaddrinfo, host, port, self._family, socket.SOCK_DGRAM)
+            in_thread(look_up, pool="names").add_done_callback(partial(self._looked_up, to))
             return
         self._remember(to, found[0][4])
         self._send_resolved(found[0][4], payload)

@@ -84,7 +84,7 @@ def _context(protocol: ssl._SSLMethod, config: TlsConfig) -> ssl.SSLContext:
     # A certificate that can be loaded as an authority is well-formed; what fails below is the key.
     _load_authorities(ssl.SSLContext(protocol), config, "certificate")
     try:
-        # An empty password, so that an encrypted key fails instead of asking at a terminal.
+        # An empty password, so that an encrypted key fails instead of prompting at a terminal.
         context.load_cert_chain(config.certificate, config.key, password="")
     except (ssl.SSLError, ValueError) as error:
         rule = "is not the unencrypted PEM private key of tls.certificate"

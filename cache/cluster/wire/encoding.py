@@ -52,7 +52,7 @@ decode_reply: Final[Callable[[bytes], Reply]] = exact_decoder(
     msgspec.msgpack.Decoder(Reply), "a reply"
 )
 decode_one_way: Final[Callable[[bytes], OneWayMessage]] = exact_decoder(
-    msgspec.msgpack.Decoder(OneWayMessage), "a notice"
+    msgspec.msgpack.Decoder(OneWayMessage), "a one-way message"
 )
 decode_greeting: Final[Callable[[bytes], Greeting]] = exact_decoder(
     msgspec.msgpack.Decoder(Greeting), "a greeting"

@@ -81,16 +81,16 @@ def cut_frames(data: bytes, limit: int, frames: list[Frame], /) -> int:
 class Body:
     """A large body that is being received, in memory that becomes the `bytes` of its frame."""
 
-    __slots__ = ("_size", "_store", "id", "kind", "received", "room")
+    __slots__ = ("_size", "_store", "capacity", "id", "kind", "received")
 
     def __init__(self, kind: int, request_id: int, size: int) -> None:
         self.kind = kind
         self.id = request_id
         self.received = 0
-        self.room = min(size, FIRST_BUFFER_BYTES)
+        self.capacity = min(size, FIRST_BUFFER_BYTES)
         """Bytes allocated so far."""
         self._size = size
-        self._store = BytesIO(bytes(self.room))
+        self._store = BytesIO(bytes(self.capacity))
 
     @property
     def is_complete(self) -> bool:
@@ -107,9 +107,9 @@ class Body:
 
         The buffer is empty only if the body is complete. The next call invalidates it.
         """
-        if self.received == self.room < self._size:
-            self.room = min(2 * self.room, self._size)
-            larger = BytesIO(bytes(self.room))
+        if self.received == self.capacity < self._size:
+            self.capacity = min(2 * self.capacity, self._size)
+            larger = BytesIO(bytes(self.capacity))
             larger.getbuffer()[: self.received] = self._store.getbuffer()
             self._store = larger
         return self._store.getbuffer()[self.received :]
@@ -152,7 +152,7 @@ class FrameParser:
     @property
     def held_bytes(self) -> int:
         """Bytes allocated for the incomplete frame."""
-        return len(self._partial) + (0 if self.body is None else self.body.room)
+        return len(self._partial) + (0 if self.body is None else self.body.capacity)
 
     def feed(self, data: bytes) -> list[Frame]:
         """Take the next bytes of the stream and return the frames that are complete now.

@@ -106,7 +106,7 @@ def attach(message: M, out_of_band: OutOfBand) -> M:
     """
     field = _FIELDS.get(type(message))
     if field is None:
-        raise RemoteProtocolError(f"{type(message).__name__} with a detached value")
+        raise RemoteProtocolError(f"{type(message).__name__} with an out-of-band value")
     held = getattr(message, field)
     column: list[Any] = list(held) if type(held) is list else [held]  # Any: values or records
     for index, value in out_of_band:

@@ -43,7 +43,7 @@ SENDERS_MAX: Final = 8192
 """Senders whose numbers are tracked. The least recently seen non-member is discarded first."""
 
 PINGS_MAX: Final = 3
-"""Pings answered per packet, so that one small packet cannot cause many."""
+"""Pings acknowledged per packet, so that one small packet cannot cause many."""
 
 
 class _Part(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):

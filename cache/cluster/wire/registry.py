@@ -111,7 +111,7 @@ from cache.cluster.topics.messages import (
     ReadTopic,
     TopicSlice,
 )
-from cache.cluster.transport.messages import Hello, NoPlace, Proof, Refusal, Traced
+from cache.cluster.transport.messages import Hello, NoPlace, Proof, Rejection, Traced
 from cache.cluster.wire.messages import Done, Failure
 
 OneWayMessage = RaftEnvelope | ReplicaGone
@@ -252,7 +252,7 @@ Reply = (
 )
 """Messages that respond to a request."""
 
-Greeting = Hello | Proof | Refusal | NoPlace
+Greeting = Hello | Proof | Rejection | NoPlace
 """Messages of the handshake."""
 
 

@@ -8,7 +8,7 @@ from typing import Protocol
 
 from cache.cluster.discovery.etcd import EtcdPeers
 from cache.cluster.discovery.etcd_folder import EtcdFolder
-from cache.cluster.discovery.etcd_gateway import Ask
+from cache.cluster.discovery.etcd_gateway import Post
 from cache.durable.postgres import statements
 from cache.durable.postgres.connection import Database
 from cache.errors import StorageFailedError
@@ -65,7 +65,7 @@ class EtcdRoster:
         self._folder = EtcdFolder(settings.prefix, folder, ttl)
         self._member = member
         self._resources = AsyncExitStack()
-        self._ask: Ask | None = None
+        self._ask: Post | None = None
         """Keeps its connections open, because a member sends several heartbeats in a second."""
 
     async def beat(self, heartbeat: bytes) -> dict[str, bytes]:

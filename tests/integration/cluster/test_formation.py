@@ -74,7 +74,7 @@ def test_a_peer_that_joined_and_left_is_not_reported_as_absent(
 
     run_cluster(scenario, size=0)
 
-    assert "none answered" not in caplog.text
+    assert "none responded" not in caplog.text
 
 
 @pytest.mark.sim

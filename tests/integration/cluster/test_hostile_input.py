@@ -27,7 +27,7 @@ from cache.cluster.transport.handshake import (
     derive_key,
     new_hello,
 )
-from cache.cluster.transport.messages import Refusal
+from cache.cluster.transport.messages import Rejection
 from cache.cluster.transport.seals import Sealer
 from cache.cluster.wire import frames
 from cache.cluster.wire.encoding import decode_greeting, decode_reply, encode_message
@@ -228,7 +228,7 @@ async def test_another_protocol_version_is_refused_with_the_reason(node: Node) -
 
     await eventually(lambda: peer.lost)
     refusal = decode_greeting(peer.frames()[0][2])
-    assert isinstance(refusal, Refusal)
+    assert isinstance(refusal, Rejection)
     assert "99" in refusal.reason
     assert 1 == count(node, "rpc.refused_handshakes")
 

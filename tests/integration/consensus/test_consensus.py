@@ -190,7 +190,7 @@ async def test_without_a_majority_calls_say_so_in_time(cluster: TestCluster) -> 
     for index in others:
         await cluster.kill(index)
     begun = cluster.now()
-    with pytest.raises(NoQuorumError, match="did not answer in time"):
+    with pytest.raises(NoQuorumError, match="did not respond in time"):
         await Counter(cluster, leader).get(timeout=1.5)
     assert 1.4 <= cluster.now() - begun < 3.0
 

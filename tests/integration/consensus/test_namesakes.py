@@ -84,7 +84,7 @@ async def test_clones_that_met_vote_on_neither_side_of_a_split(cluster: TestClus
     await cluster.sleep(20.0)
 
     for index in (1, 2):
-        with pytest.raises(CacheError, match="did not answer in time"):
+        with pytest.raises(CacheError, match="did not respond in time"):
             await Counter(cluster, index).add()
     cluster.heal()
     assert 2 == await Counter(cluster, 1).add(timeout=30.0)

@@ -90,7 +90,7 @@ class Client:
             data=command,
             session=self._session,
             sequence=sequence,
-            answered=max(0, sequence - 1),
+            finished_through=max(0, sequence - 1),
         )
         host.post(event)
         return self._give_up_later(host, request)

@@ -238,7 +238,7 @@ def test_a_record_that_rots_is_noticed_after_a_restart() -> None:
 
         with pytest.raises(CorruptStorageError, match="entry 1 of group"):
             await on(cluster, load_log)
-        await on(cluster, lambda storage: StoredLogs(storage).forget(GROUP))
+        await on(cluster, lambda storage: StoredLogs(storage).discard(GROUP))
         assert await on(cluster, load_log) is None
 
     simulate(scenario)

@@ -518,6 +518,6 @@ def decode_query(data: bytes) -> AnyQuery | None:
 
 
 decode_response: Final[Callable[[bytes], AnyResponse]] = exact_decoder(
-    msgspec.msgpack.Decoder(AnyResponse), "an answer of a consistent structure"
+    msgspec.msgpack.Decoder(AnyResponse), "a response of a consistent structure"
 )
 """Decodes a member's response, or raises `RemoteProtocolError`."""

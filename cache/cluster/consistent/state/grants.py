@@ -1,7 +1,7 @@
 """The replicated state of locks, semaphores and elections. Pure.
 
-A *claim* is one acquire request, queued or granted. A session and an *owner* number, which the caller uses
-once, identify it. Claims are granted in log order, even if a later one needs fewer permits.
+An acquire request is queued or granted. A session and an *owner* number, which the caller uses once,
+identify it. Requests are granted in log order, even if a later one needs fewer permits.
 
 The fencing token is the index of the entry that made the grant, so tokens rise whatever happens to the
 object. If one entry grants a lock twice, it also ends the first grant, whose token no caller can have seen.
@@ -47,7 +47,7 @@ Holder = tuple[int, int]
 Place = tuple[StructureKind, bytes]
 """Kind and name of an object."""
 Saved = tuple[int, int, int, float, bytes, int, float]
-"""A claim in a snapshot: session, owner, permits, lease, value, token, lease expiry (0: none)."""
+"""A request in a snapshot: session, owner, permits, lease, value, token, lease expiry (0: none)."""
 State = tuple[
     float,
     list[tuple[StructureKind, bytes, int, list[Saved], list[Saved]]],
@@ -58,7 +58,7 @@ NOBODY: Final = Seats(0, 0, b"", 0, 0)
 
 
 @dataclass(slots=True)
-class _Claim:
+class _AcquireRequest:
     permits: int
     lease: float
     value: bytes
@@ -71,23 +71,23 @@ class _Object:
     """One lock, semaphore or election: its capacity, and its holders and waiters in order."""
 
     capacity: int
-    holding: dict[Holder, _Claim] = field(default_factory=dict)
-    waiting: dict[Holder, _Claim] = field(default_factory=dict)
+    holding: dict[Holder, _AcquireRequest] = field(default_factory=dict)
+    waiting: dict[Holder, _AcquireRequest] = field(default_factory=dict)
     taken: int = 0
     """Number of permits held."""
 
-    def hold(self, holder: Holder, claim: _Claim) -> None:
-        """Add `claim` to the holders."""
-        self.holding[holder] = claim
-        self.taken += claim.permits
+    def hold(self, holder: Holder, request: _AcquireRequest) -> None:
+        """Add `request` to the holders."""
+        self.holding[holder] = request
+        self.taken += request.permits
 
-    def drop(self, holder: Holder) -> _Claim | None:
-        """Remove and return a holder's or waiter's claim; None if there is none."""
-        claim = self.holding.pop(holder, None)
-        if claim is None:
+    def drop(self, holder: Holder) -> _AcquireRequest | None:
+        """Remove and return a holder's or waiter's request; None if there is none."""
+        request = self.holding.pop(holder, None)
+        if request is None:
             return self.waiting.pop(holder, None)
-        self.taken -= claim.permits
-        return claim
+        self.taken -= request.permits
+        return request
 
 
 class Grants:
@@ -97,7 +97,7 @@ class Grants:
         self._budget = budget
         self._objects: dict[Place, _Object] = {}
         self._sessions: dict[int, dict[tuple[StructureKind, bytes, int], None]] = {}
-        """Index of the claims by session. It is derived from the objects, so snapshots omit it."""
+        """Index of the requests by session. It is derived from the objects, so snapshots omit it."""
         self._leases: SortedDict[tuple[float, StructureKind, bytes, Holder], None] = SortedDict()
         """Index of the leases by expiry. Snapshots omit it."""
         self._withdrawn: dict[int, dict[tuple[StructureKind, bytes, int], None]] = {}
@@ -120,8 +120,8 @@ class Grants:
                 return self._renew(command, session)
 
     def _acquire(self, command: Acquire, session: int, index: int) -> CommandResponse:
-        """Queue a claim. Grant it at once if there are no waiters and enough free permits."""
-        if failure := _refusal(command, session):
+        """Queue a request. Grant it at once if there are no waiters and enough free permits."""
+        if failure := _rejection(command, session):
             return failure
         if self._take_withdrawn(session, (command.kind, command.name, command.owner)):
             return CommandFailure(Code.WITHDRAWN)
@@ -138,9 +138,9 @@ class Grants:
         if not self._budget.has(_size(command.name, command.value)):
             return CommandFailure(Code.FULL, self._budget.limit)
         self._objects[place] = held
-        claim = _Claim(command.permits, command.lease, command.value)
-        self._enter(place, holder, claim)
-        held.waiting[holder] = claim
+        request = _AcquireRequest(command.permits, command.lease, command.value)
+        self._enter(place, holder, request)
+        held.waiting[holder] = request
         self._grant(place, held, index)
         if holder in held.holding:
             return Granted(index, session)
@@ -148,14 +148,14 @@ class Grants:
 
     def _release(self, command: Release, session: int, index: int) -> CommandResponse:
         """Release the grant with the command's token."""
-        claim = self._held(command, session)
-        if claim is None:
+        request = self._held(command, session)
+        if request is None:
             return CommandResult(False)
         self._leave((command.kind, command.name), (session, command.owner), index)
         return CommandResult(True)
 
     def _withdraw(self, command: Withdraw, session: int, index: int) -> CommandResponse:
-        """Remove a claim. If it has not arrived yet, remember to reject it."""
+        """Remove a request. If it has not arrived yet, remember to reject it."""
         if session == 0:
             return CommandFailure(Code.NO_SESSION)
         place, holder = (command.kind, command.name), (session, command.owner)
@@ -169,10 +169,10 @@ class Grants:
 
     def _renew(self, command: Renew, session: int) -> CommandResponse:
         """Restart a lease."""
-        claim = self._held(command, session)
-        if claim is None:
+        request = self._held(command, session)
+        if request is None:
             return CommandResult(False)
-        self._lease((command.kind, command.name), (session, command.owner), claim)
+        self._lease((command.kind, command.name), (session, command.owner), request)
         return CommandResult(True)
 
     # -- expiry ----------------------------------------------------------------------------------
@@ -192,9 +192,9 @@ class Grants:
             self._leave((kind, name), holder, index)
 
     def session_ended(self, session: int, index: int) -> None:
-        """Remove all claims of `session`, and grant their permits to the next waiters.
+        """Remove all requests of `session`, and grant their permits to the next waiters.
 
-        Another claim of the same session may get the permits first; the same entry then removes it too.
+        Another request of the same session may get the permits first; the same entry then removes it too.
         """
         for kind, name, owner in list(self._sessions.get(session, ())):
             self._leave((kind, name), (session, owner), index)
@@ -203,7 +203,7 @@ class Grants:
     # -- queries ---------------------------------------------------------------------------------
 
     def await_grant(self, query: AwaitGrant) -> CommandResponse | None:
-        """Return `Granted` or `Ended` for a claim; None while it is queued."""
+        """Return `Granted` or `Ended` for a request; None while it is queued."""
         held = self._objects.get((query.kind, query.name))
         holder = (query.session, query.owner)
         if held is not None and holder in held.waiting:
@@ -227,74 +227,76 @@ class Grants:
     # -- snapshots -------------------------------------------------------------------------------
 
     def state(self) -> State:
-        """Return the whole state, with objects sorted and claims in queue order."""
+        """Return the whole state, with objects sorted and requests in queue order."""
         objects = [
             (kind, name, held.capacity, _saved(held.holding), _saved(held.waiting))
             for (kind, name), held in sorted(self._objects.items(), key=lambda item: item[0])
         ]
-        withdrawn = [(session, list(claims)) for session, claims in sorted(self._withdrawn.items())]
+        withdrawn = [
+            (session, list(requests)) for session, requests in sorted(self._withdrawn.items())
+        ]
         return self._time, objects, withdrawn
 
     def restore(self, state: State) -> None:
         """Load a result of `state` into this empty instance."""
         self._time, objects, withdrawn = state
-        self._withdrawn = {session: dict.fromkeys(claims) for session, claims in withdrawn}
+        self._withdrawn = {session: dict.fromkeys(requests) for session, requests in withdrawn}
         for kind, name, capacity, holding, waiting in objects:
             held = self._objects[kind, name] = _Object(capacity)
             for session, owner, permits, lease, value, token, ends_at in (*holding, *waiting):
-                holder, claim = (session, owner), _Claim(permits, lease, value, token)
-                self._enter((kind, name), holder, claim)
+                holder, request = (session, owner), _AcquireRequest(permits, lease, value, token)
+                self._enter((kind, name), holder, request)
                 if token == 0:
-                    held.waiting[holder] = claim
+                    held.waiting[holder] = request
                     continue
-                held.hold(holder, claim)
+                held.hold(holder, request)
                 if ends_at:
-                    claim.ends_at = ends_at
+                    request.ends_at = ends_at
                     self._leases[ends_at, kind, name, holder] = None
         self.mark_changed()
 
     def mark_changed(self) -> None:
-        """Report every object and every claim as changed."""
+        """Report every object and every request as changed."""
         for place, held in self._objects.items():
             self._budget.changed(*place)
             for holder in (*held.holding, *held.waiting):
-                self._budget.changed(*place, claim_key(holder))
+                self._budget.changed(*place, request_key(holder))
 
     # -- steps -----------------------------------------------------------------------------------
 
-    def _held(self, command: Release | Renew, session: int) -> _Claim | None:
+    def _held(self, command: Release | Renew, session: int) -> _AcquireRequest | None:
         held = self._objects.get((command.kind, command.name))
-        claim = None if held is None else held.holding.get((session, command.owner))
-        return claim if claim is not None and claim.token == command.token else None
+        request = None if held is None else held.holding.get((session, command.owner))
+        return request if request is not None and request.token == command.token else None
 
-    def _take_withdrawn(self, session: int, claim: tuple[StructureKind, bytes, int]) -> bool:
+    def _take_withdrawn(self, session: int, request: tuple[StructureKind, bytes, int]) -> bool:
         withdrawn = self._withdrawn.get(session)
-        if withdrawn is None or claim not in withdrawn:
+        if withdrawn is None or request not in withdrawn:
             return False
-        del withdrawn[claim]
+        del withdrawn[request]
         if not withdrawn:
             del self._withdrawn[session]
         return True
 
-    def _enter(self, place: Place, holder: Holder, claim: _Claim) -> None:
+    def _enter(self, place: Place, holder: Holder, request: _AcquireRequest) -> None:
         session, owner = holder
-        self._budget.changed(*place, claim_key(holder))
-        self._budget.take(_size(place[1], claim.value))
+        self._budget.changed(*place, request_key(holder))
+        self._budget.take(_size(place[1], request.value))
         self._sessions.setdefault(session, {})[*place, owner] = None
 
     def _leave(self, place: Place, holder: Holder, index: int) -> bool:
-        """Remove a claim and grant the freed permits; return whether the claim existed."""
+        """Remove a request and grant the freed permits; return whether the request existed."""
         held = self._objects.get(place)
-        claim = None if held is None else held.drop(holder)
-        if held is None or claim is None:
+        request = None if held is None else held.drop(holder)
+        if held is None or request is None:
             return False
         session, owner = holder
         del self._sessions[session][*place, owner]
         if not self._sessions[session]:
             del self._sessions[session]
-        self._leases.pop((claim.ends_at, *place, holder), None)
-        self._budget.changed(*place, claim_key(holder))
-        self._budget.give(_size(place[1], claim.value))
+        self._leases.pop((request.ends_at, *place, holder), None)
+        self._budget.changed(*place, request_key(holder))
+        self._budget.give(_size(place[1], request.value))
         self._grant(place, held, index)
         if not held.holding and not held.waiting:
             del self._objects[place]
@@ -304,28 +306,28 @@ class Grants:
         """Grant permits to the waiters in order, until one needs more than are free."""
         self._budget.changed(*place)
         while held.waiting:
-            holder, claim = next(iter(held.waiting.items()))
-            if claim.permits > held.capacity - held.taken:
+            holder, request = next(iter(held.waiting.items()))
+            if request.permits > held.capacity - held.taken:
                 return
-            self._budget.changed(*place, claim_key(holder))
+            self._budget.changed(*place, request_key(holder))
             del held.waiting[holder]
-            claim.token = index
-            held.hold(holder, claim)
-            self._lease(place, holder, claim)
+            request.token = index
+            held.hold(holder, request)
+            self._lease(place, holder, request)
 
-    def _lease(self, place: Place, holder: Holder, claim: _Claim) -> None:
-        if claim.lease > 0:
-            self._leases.pop((claim.ends_at, *place, holder), None)
-            claim.ends_at = self._time + claim.lease
-            self._leases[claim.ends_at, *place, holder] = None
+    def _lease(self, place: Place, holder: Holder, request: _AcquireRequest) -> None:
+        if request.lease > 0:
+            self._leases.pop((request.ends_at, *place, holder), None)
+            request.ends_at = self._time + request.lease
+            self._leases[request.ends_at, *place, holder] = None
 
 
-def claim_key(holder: Holder) -> bytes:
-    """Return the key under which a claim's changes are reported, so that a release wakes one waiter."""
+def request_key(holder: Holder) -> bytes:
+    """Return the key under which a request's changes are reported, so that a release wakes one waiter."""
     return b"%d/%d" % holder
 
 
-def _refusal(command: Acquire, session: int) -> CommandFailure | None:
+def _rejection(command: Acquire, session: int) -> CommandFailure | None:
     if session == 0:
         return CommandFailure(Code.NO_SESSION)
     if command.kind not in GRANTED:
@@ -345,15 +347,15 @@ def _size(name: bytes, value: bytes) -> int:
     return len(name) + len(value)
 
 
-def _saved(claims: dict[Holder, _Claim]) -> list[Saved]:
+def _saved(requests: dict[Holder, _AcquireRequest]) -> list[Saved]:
     return [
         (
             *holder,
-            claim.permits,
-            claim.lease,
-            claim.value,
-            claim.token,
-            0.0 if claim.ends_at == math.inf else claim.ends_at,
+            request.permits,
+            request.lease,
+            request.value,
+            request.token,
+            0.0 if request.ends_at == math.inf else request.ends_at,
         )
-        for holder, claim in claims.items()
+        for holder, request in requests.items()
     ]

@@ -57,7 +57,7 @@ class Logs:
 
     def append(self, command: AppendRecords, index: int) -> CommandResult | CommandFailure:
         """Append records, then trim older records to the command's limits."""
-        if failure := _refusal(command):
+        if failure := _rejection(command):
             return failure
         log = self._logs.get(command.name)
         added = sum(map(len, command.values))
@@ -140,7 +140,7 @@ class Logs:
             self._drop(log)
 
 
-def _refusal(command: AppendRecords) -> CommandFailure | None:
+def _rejection(command: AppendRecords) -> CommandFailure | None:
     if not 1 <= len(command.values) <= BATCH_MAX:
         return CommandFailure(Code.TOO_LARGE, BATCH_MAX)
     if max(map(len, command.values)) > VALUE_BYTES_MAX:

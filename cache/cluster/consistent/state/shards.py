@@ -1,7 +1,7 @@
 """The replicated state of durable work: each application's members, shard owners and records. Pure.
 
 The members decide who should own a shard. This state only judges their claims and writes: of two claims that
-saw one token the first wins, and only the latest token writes. A member lives as long as its session. Its end
+saw one token the first wins, and only the latest token writes. A member is removed with its session. That
 raises the tokens of its shards, so none of its writes counts after that.
 """
 
@@ -101,7 +101,7 @@ _Overlays = dict[tuple[bytes, int], _Overlay]
 class Shards:
     """The durable work of all applications in a group.
 
-    Records do not count against the budget, because a refused write would block the deletes behind it.
+    Records do not count against the budget, because a rejected write would block the deletes behind it.
     Instead, the members stop adding work when `ShardOwners.size_bytes` is too high.
     """
 

@@ -158,4 +158,6 @@ async def _says_lost(cluster: TestCluster, replicas: list[Replica]) -> list[str]
         )
     except AssertionError:
         return [f"a group that lost {logs} of its majority does not say so: {texts}"]
-    return [f"member {n} says: {text}" for n, text in texts.items() if "did not answer" not in text]
+    return [
+        f"member {n} says: {text}" for n, text in texts.items() if "did not respond" not in text
+    ]

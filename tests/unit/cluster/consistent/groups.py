@@ -366,7 +366,7 @@ class RaftClient:
                     kind=kind,
                     session=session,
                     sequence=sequence,
-                    answered=min(self._open, default=self._sequence + 1) - 1,
+                    finished_through=min(self._open, default=self._sequence + 1) - 1,
                 )
             except (RejectedError, ClosedError):
                 pass
@@ -389,7 +389,7 @@ class RaftClient:
             return applied
         if applied.effect is Effect.SESSION_UNKNOWN:
             self._lose(session)
-        if is_unknown or applied.effect is Effect.FORGOTTEN:
+        if is_unknown or applied.effect is Effect.DISCARDED:
             raise IndeterminateError("an earlier attempt may have been applied")
         raise SessionLostError(f"session {session} is over")
 

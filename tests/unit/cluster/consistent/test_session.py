@@ -14,11 +14,11 @@ def test_commands_are_over_up_to_the_first_that_is_not() -> None:
     first, second, third = session.begin(), session.begin(), session.begin()
 
     session.end(second)
-    assert 0 == session.answered
+    assert 0 == session.finished_through
     session.end(first)
-    assert second == session.answered
+    assert second == session.finished_through
     session.end(third)
-    assert third == session.answered
+    assert third == session.finished_through
 
 
 @given(st.lists(st.integers(0, 9)))
@@ -31,7 +31,7 @@ def test_no_command_that_waits_is_said_to_be_over(steps: list[int]) -> None:
             session.end(waiting.pop(step))
         else:
             waiting.append(session.begin())
-        assert session.answered < min(waiting, default=session.sequence + 1)
+        assert session.finished_through < min(waiting, default=session.sequence + 1)
 
 
 def test_a_late_confirmation_shortens_nothing() -> None:

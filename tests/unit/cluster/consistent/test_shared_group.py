@@ -505,12 +505,12 @@ def test_a_long_file_is_rotated_as_soon_as_the_state_fits_on_the_disk(
 
     async def scene(machine: Machine) -> None:
         register = machine.process().register("r")
-        monkeypatch.setattr(SharedLog, "room", lambda _: len(value) // 2)
+        monkeypatch.setattr(SharedLog, "free_bytes", lambda _: len(value) // 2)
         for _ in range(5):
             await register.set(value)
         assert "main.1" == machine.file.name
 
-        monkeypatch.setattr(SharedLog, "room", lambda _: 4 * len(value))
+        monkeypatch.setattr(SharedLog, "free_bytes", lambda _: 4 * len(value))
         await register.set(value)
         assert value == await register.get()
 

@@ -17,8 +17,8 @@ from cache.cluster.consistent.frames import (
     Frames,
     frame,
 )
-from cache.cluster.consistent.lives import Lives
 from cache.cluster.consistent.machine import ConsistentMachine
+from cache.cluster.consistent.session_files import SessionFiles
 from cache.cluster.consistent.shared_log import SharedLog, file_system
 from cache.cluster.consistent.shared_state import Batch, DamagedError, Operation, SharedState
 from cache.cluster.consistent.state.commands import CounterAdd, encode
@@ -181,20 +181,20 @@ def test_the_file_system_of_a_folder_is_found() -> None:
 
 
 def test_a_session_is_dead_when_the_system_closed_its_file(tmp_path: Path) -> None:
-    one, other = Lives(tmp_path, "g"), Lives(tmp_path, "g")
+    one, other = SessionFiles(tmp_path, "g"), SessionFiles(tmp_path, "g")
     one.begin(7)
     assert other.dead() == []
     one.end()
     assert other.dead() == [7]
-    other.bury(7)
+    other.remove(7)
     assert list(tmp_path.iterdir()) == []
 
 
 def test_sessions_of_a_group_whose_name_begins_alike_are_left_alone(tmp_path: Path) -> None:
     """Files of "main-3" stay when an application goes from four groups to one."""
-    Lives(tmp_path, "main-3").begin(17)
+    SessionFiles(tmp_path, "main-3").begin(17)
 
-    assert Lives(tmp_path, "main").dead() == []
+    assert SessionFiles(tmp_path, "main").dead() == []
 
 
 def test_a_log_of_another_user_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

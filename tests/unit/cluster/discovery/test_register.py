@@ -44,7 +44,7 @@ class _Registers:
 
     def close(self) -> None:
         for register in self._made:
-            register.forget()
+            register.close_in_child()
 
 
 @pytest.fixture
@@ -272,7 +272,7 @@ def test_a_forked_child_does_not_keep_its_parent_alive(registers: _Registers) ->
     ending, end = os.pipe()
     child = os.fork()
     if child == 0:
-        register.forget()
+        register.close_in_child()
         os.write(told, b"x")
         os.close(end)
         os.read(ending, 1)  # until the parent has looked

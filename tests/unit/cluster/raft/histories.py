@@ -57,7 +57,7 @@ class History:
                 data=b"%d of %d" % (index, self.term) * (index % 4),
                 session=size,
                 sequence=index,
-                answered=7,
+                finished_through=7,
             )
             for index in range(self.last + 1, self.last + 1 + size)
         )

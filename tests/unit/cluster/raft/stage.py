@@ -18,7 +18,7 @@ One instruction a line, `#` begins a comment. Names of replicas are words, reque
     repeat FILTER                     what matches now arrives, and stays on its way, too
     drop [FILTER]                     what matches is lost
     cut a b / heal                    nobody outside reaches a or b, nor they anybody; heal ends it
-    propose a x=1 [as w] [session=5 sequence=1 answered=0 kind=OPEN_SESSION]
+    propose a x=1 [as w] [session=5 sequence=1 finished_through=0 kind=OPEN_SESSION]
     read a [as r] / lease a [as r]    a read by a round of messages, or by the lease
     members a voters=a,b learners=c [as m]
     transfer a b
@@ -279,7 +279,9 @@ class Stage:
 
     def _do_propose(self, name: str, *words: str) -> None:
         request, values = self._ask(name, words)
-        settings = {key: values.pop(key, "0") for key in ("session", "sequence", "answered")}
+        settings = {
+            key: values.pop(key, "0") for key in ("session", "sequence", "finished_through")
+        }
         kind = Kind[values.pop("kind", "COMMAND")]
         data = " ".join(f"{key}={value}" for key, value in values.items()).encode()
         numbers = {key: int(value) for key, value in settings.items()}

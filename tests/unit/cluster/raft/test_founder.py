@@ -50,7 +50,7 @@ class Willing:
     def live(self) -> dict[str, Member]:
         return {member.id: member for member in MEMBERS}
 
-    async def ask(self, member: Member, question: Any) -> Any:  # Any: messages
+    async def request(self, member: Member, question: Any) -> Any:  # Any: messages
         match question:
             case ReserveMember(seconds=0.0):
                 self.released.append(member.id)
@@ -66,7 +66,7 @@ class Willing:
     async def request_all(
         self, members: Iterable[Member], request: object, kind: type
     ) -> dict[MemberId, object]:
-        answers = {one.id: await self.ask(one, request) for one in members if one.id != self.me}
+        answers = {one.id: await self.request(one, request) for one in members if one.id != self.me}
         if any(isinstance(answer, Enlisted) for answer in answers.values()):
             self._clock.advance(self._seconds)
         return answers

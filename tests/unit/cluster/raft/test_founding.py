@@ -114,11 +114,11 @@ def test_an_unborn_group_is_given_up_when_no_majority_can_accept_it() -> None:
     voters = (ReplicaId("a/1"), ReplicaId("b/1"), ReplicaId("c/1"))
     birth = Birth(voters)
 
-    birth.answered(voters[1], Reply.NEVER)
-    birth.answered(voters[2], Reply.LATER)
-    birth.answered(ReplicaId("d/1"), Reply.NEVER)
+    birth.note_reply(voters[1], Reply.NEVER)
+    birth.note_reply(voters[2], Reply.LATER)
+    birth.note_reply(ReplicaId("d/1"), Reply.NEVER)
     assert not birth.is_hopeless
-    birth.answered(voters[2], Reply.NEVER)
+    birth.note_reply(voters[2], Reply.NEVER)
     assert birth.is_hopeless
 
 

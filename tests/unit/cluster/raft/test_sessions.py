@@ -23,19 +23,23 @@ class Scene:
         self.time = 0.0
 
     def entry(self, kind: Kind = Kind.COMMAND, *, session: int = 0, sequence: int = 0,
-              answered: int = 0, data: bytes = b"x=1") -> LogEntry:  # fmt: skip
+              finished_through: int = 0, data: bytes = b"x=1") -> LogEntry:  # fmt: skip
         """Return the next entry."""
-        return LogEntry(self.state.index + 1, 1, self.time, kind, data, session, sequence, answered)
+        return LogEntry(
+            self.state.index + 1, 1, self.time, kind, data, session, sequence, finished_through
+        )
 
     def open(self, lifetime: float = 10.0) -> int:
         """Return a new session."""
         applied = self.state.apply(self.entry(Kind.OPEN_SESSION, data=str(lifetime).encode()))
         return int(applied.response)
 
-    def command(self, session: int, sequence: int, value: int, answered: int = 0) -> Effect:
+    def command(self, session: int, sequence: int, value: int, finished_through: int = 0) -> Effect:
         """Set x in a session."""
         data = f"x={value}".encode()
-        entry = self.entry(session=session, sequence=sequence, answered=answered, data=data)
+        entry = self.entry(
+            session=session, sequence=sequence, finished_through=finished_through, data=data
+        )
         return self.state.apply(entry).effect
 
 
@@ -68,9 +72,9 @@ def test_an_answered_command_is_not_applied_again() -> None:
     scene = Scene()
     session = scene.open()
     scene.command(session, 1, 1)
-    scene.command(session, 2, 2, answered=1)
+    scene.command(session, 2, 2, finished_through=1)
 
-    assert Effect.FORGOTTEN is scene.command(session, 1, 1)
+    assert Effect.DISCARDED is scene.command(session, 1, 1)
     assert "2" == scene.registers.values["x"]
 
 
@@ -147,7 +151,7 @@ def test_answers_of_one_session_are_bounded() -> None:
     for sequence in range(1, sessions.RESPONSES_MAX + 2):
         scene.command(session, sequence, sequence)
 
-    assert Effect.FORGOTTEN is scene.command(session, 1, 0)
+    assert Effect.DISCARDED is scene.command(session, 1, 0)
     assert Effect.REPEATED is scene.command(session, 2, 0)
 
 
@@ -157,11 +161,11 @@ def test_however_far_a_client_is_its_answers_are_forgotten_at_once() -> None:
     session = scene.open()
     for sequence in (1, 2, 3):
         scene.command(session, sequence, sequence)
-    scene.command(session, 1 << 61, 4, answered=1 << 60)
+    scene.command(session, 1 << 61, 4, finished_through=1 << 60)
 
     _, kept, _ = msgspec.msgpack.decode(scene.state.snapshot())
     assert [1 << 61] == [sequence for sequence, _ in kept[0][4]]
-    assert Effect.FORGOTTEN is scene.command(session, 1 << 60, 5)
+    assert Effect.DISCARDED is scene.command(session, 1 << 60, 5)
 
 
 class SessionsMachine(RuleBasedStateMachine):
@@ -173,7 +177,7 @@ class SessionsMachine(RuleBasedStateMachine):
         self.other = AppliedState(Registers())
         self.ends: dict[int, float] = {}
         self.done: dict[tuple[int, int], int] = {}
-        self.answered: dict[int, int] = {}
+        self.finished_through: dict[int, int] = {}
         self.x = ""
         self.value = 0
 
@@ -188,28 +192,28 @@ class SessionsMachine(RuleBasedStateMachine):
         index = self.scene.state.index + 1
         self.apply(self.scene.entry(Kind.OPEN_SESSION, data=b"5"))
         self.ends[index] = self.scene.time + 5
-        self.answered[index] = 0
+        self.finished_through[index] = 0
 
     @rule(seconds=st.sampled_from((0.5, 2.0, 4.0)))
     def wait(self, seconds: float) -> None:
         self.scene.time += seconds
 
-    @precondition(lambda self: self.answered)
+    @precondition(lambda self: self.finished_through)
     @rule(data=st.data())
     def close(self, data: st.DataObject) -> None:
-        session = data.draw(st.sampled_from(sorted(self.answered)))
+        session = data.draw(st.sampled_from(sorted(self.finished_through)))
         self.apply(self.scene.entry(Kind.CLOSE_SESSION, session=session))
         self.ends.pop(session, None)
 
-    @precondition(lambda self: self.answered)
-    @rule(data=st.data(), sequence=st.integers(1, 6), answered=st.integers(0, 3))
-    def command(self, data: st.DataObject, sequence: int, answered: int) -> None:
-        session = data.draw(st.sampled_from(sorted(self.answered)))
+    @precondition(lambda self: self.finished_through)
+    @rule(data=st.data(), sequence=st.integers(1, 6), finished_through=st.integers(0, 3))
+    def command(self, data: st.DataObject, sequence: int, finished_through: int) -> None:
+        session = data.draw(st.sampled_from(sorted(self.finished_through)))
         self.value += 1
         entry = self.scene.entry(
             session=session,
             sequence=sequence,
-            answered=min(answered, sequence - 1),
+            finished_through=min(finished_through, sequence - 1),
             data=f"x={self.value}".encode(),
         )
         effect = self.apply(entry)
@@ -219,13 +223,15 @@ class SessionsMachine(RuleBasedStateMachine):
         if effect is Effect.APPLIED:
             self.x = str(self.value)
             self.done[session, sequence] = self.value
-            self.answered[session] = max(self.answered[session], entry.answered)
+            self.finished_through[session] = max(
+                self.finished_through[session], entry.finished_through
+            )
 
     def expected(self, session: int, sequence: int) -> Effect:
         if session not in self.ends:
             return Effect.SESSION_UNKNOWN
-        if sequence <= self.answered[session]:
-            return Effect.FORGOTTEN
+        if sequence <= self.finished_through[session]:
+            return Effect.DISCARDED
         return Effect.REPEATED if (session, sequence) in self.done else Effect.APPLIED
 
     @rule()

@@ -148,7 +148,7 @@ async def test_which_log_it_is_comes_back(tmp_path: Path) -> None:
     assert StoredLog(uuid=b"v", log_id="ghi", persisted=Persisted()) == await logs.load(OTHER)
     with pytest.raises(ValueError, match="has a log"):
         await logs.create(MAIN, Persisted(), uuid=UUID, log_id="new")
-    await logs.forget(MAIN)
+    await logs.discard(MAIN)
     assert await logs.load(MAIN) is None
     assert [OTHER] == logs._storage.groups()
     with pytest.raises(ValueError, match="has no log"):
@@ -411,7 +411,7 @@ async def test_each_missing_record_is_noticed(position: bytes) -> None:
 
     with pytest.raises(ValueError, match="has no log"):
         await logs.write(MAIN, Persist(hard_state=HardState(9, "")))
-    await logs.forget(MAIN)
+    await logs.discard(MAIN)
     await logs.create(MAIN, bootstrap(("m1/new",)), uuid=UUID, log_id="new")
     assert bootstrap(("m1/new",)) == await loaded(storage)
 

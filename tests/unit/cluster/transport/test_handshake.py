@@ -16,7 +16,7 @@ from cache.cluster.transport.handshake import (
     derive_key,
     new_hello,
 )
-from cache.cluster.transport.messages import Hello, NoPlace, Proof, Refusal
+from cache.cluster.transport.messages import Hello, NoPlace, Proof, Rejection
 from cache.cluster.wire.encoding import decode_greeting, encode_message
 from cache.cluster.wire.messages import PROTOCOL_VERSION, Done
 from cache.errors import RemoteProtocolError
@@ -88,7 +88,7 @@ def test_mismatch_is_refused_with_both_values(
 
     _run(initiator, acceptor)
 
-    assert initiator.state is acceptor.state is HandshakeState.REFUSED
+    assert initiator.state is acceptor.state is HandshakeState.REJECTED
     assert (initiator.rejected_by_peer, acceptor.rejected_by_peer) == (True, False)
     assert initiator.reason == acceptor.reason
     assert all(word in acceptor.reason for word in words)
@@ -102,7 +102,7 @@ def test_other_protocol_version_is_refused() -> None:
     answers = acceptor.receive(encode_message(hello))
 
     refusal = decode_greeting(answers[0])
-    assert isinstance(refusal, Refusal)
+    assert isinstance(refusal, Rejection)
     assert f"protocol version differs: 99 there, {PROTOCOL_VERSION} at" in refusal.reason
 
 
@@ -112,8 +112,8 @@ def test_initiator_refuses_too() -> None:
 
     answers = initiator.receive(encode_message(_hello(2, cluster_name="other")))
 
-    assert isinstance(decode_greeting(answers[0]), Refusal)
-    assert initiator.state is HandshakeState.REFUSED
+    assert isinstance(decode_greeting(answers[0]), Rejection)
+    assert initiator.state is HandshakeState.REJECTED
     assert not initiator.rejected_by_peer
 
 
@@ -137,7 +137,7 @@ def test_other_secret_is_refused_by_the_acceptor(keys: tuple[bytes | None, bytes
 
     carried = _run(initiator, acceptor)
 
-    assert isinstance(decode_greeting(carried[-1]), Refusal)
+    assert isinstance(decode_greeting(carried[-1]), Rejection)
     assert len(carried) == 4
     assert "secret differs" in initiator.reason
     assert "secret" not in repr(carried[:3])
@@ -153,7 +153,7 @@ def test_a_peer_without_a_place_is_told_so_after_its_proof() -> None:
 
     assert [Hello, Hello, Proof, NoPlace] == [type(decode_greeting(body)) for body in carried]
     assert [_hello(1)] == asked
-    assert initiator.state is acceptor.state is HandshakeState.REFUSED
+    assert initiator.state is acceptor.state is HandshakeState.REJECTED
     assert (True, "2 clients are connected") == (initiator.is_full, initiator.reason)
 
 
@@ -164,8 +164,8 @@ def test_initiator_verifies_the_acceptors_proof() -> None:
 
     answers = initiator.receive(encode_message(Proof(b"\x00" * 32)))
 
-    assert isinstance(decode_greeting(answers[0]), Refusal)
-    assert initiator.state is HandshakeState.REFUSED
+    assert isinstance(decode_greeting(answers[0]), Rejection)
+    assert initiator.state is HandshakeState.REJECTED
 
 
 def test_proof_sent_back_to_its_author_is_refused() -> None:
@@ -175,7 +175,7 @@ def test_proof_sent_back_to_its_author_is_refused() -> None:
 
     initiator.receive(proof)
 
-    assert initiator.state is HandshakeState.REFUSED
+    assert initiator.state is HandshakeState.REJECTED
 
 
 def test_proof_of_another_handshake_is_refused() -> None:
@@ -187,7 +187,7 @@ def test_proof_of_another_handshake_is_refused() -> None:
     later.receive(recorded[0])
     later.receive(recorded[2])
 
-    assert later.state is HandshakeState.REFUSED
+    assert later.state is HandshakeState.REJECTED
 
 
 @pytest.mark.parametrize("greeting", [Proof(b""), Done(), Value(None)], ids=str)
@@ -214,7 +214,7 @@ def test_nothing_follows_the_end() -> None:
     _run(initiator, acceptor)
 
     with pytest.raises(RemoteProtocolError):
-        acceptor.receive(encode_message(Refusal("late")))
+        acceptor.receive(encode_message(Rejection("late")))
 
 
 @pytest.mark.parametrize(
@@ -275,6 +275,6 @@ def test_a_peers_reason_is_escaped() -> None:
     hello = new_hello(cluster_name="c", partition_count=0, member="", address="", nonce=b"n" * 16)
     handshake = Handshake(Side.INITIATOR, hello, None)
 
-    handshake.receive(encode_message(Refusal("x\n\x1b[31m")))
+    handshake.receive(encode_message(Rejection("x\n\x1b[31m")))
 
     assert r"x\n\x1b[31m" == handshake.reason

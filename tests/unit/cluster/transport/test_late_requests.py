@@ -56,9 +56,9 @@ async def test_an_idle_caller_stays_connected_only_while_it_pings(endpoints: End
 
     for _ in range(12):
         server.clock.pushed += KEEPALIVE_INTERVAL
-        kept.heard = False
+        kept.has_received = False
         idle.rpc._keep_alive()
-        await eventually(lambda: kept.heard)
+        await eventually(lambda: kept.has_received)
         server.rpc._keep_alive()
 
     await eventually(lambda: lost.ended)

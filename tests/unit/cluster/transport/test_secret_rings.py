@@ -40,7 +40,7 @@ def _run(caller: Ring, called: Ring) -> tuple[Handshake, Handshake, list[bytes]]
     initiator, acceptor = _side(Side.INITIATOR, caller, 1), _side(Side.ACCEPTOR, called, 2)
     carried = initiator.start()
     for receiver in (acceptor, initiator, acceptor, initiator):
-        if len(carried) and receiver.state is not HandshakeState.REFUSED:
+        if len(carried) and receiver.state is not HandshakeState.REJECTED:
             carried += receiver.receive(carried[-1])
         if initiator.state is acceptor.state is HandshakeState.DONE:
             break
@@ -73,7 +73,7 @@ def test_rings_agree_exactly_if_they_meet(caller: tuple[str, ...], called: tuple
     """The twin is set intersection."""
     initiator, acceptor, _ = _run(caller, called)
 
-    expected = HandshakeState.DONE if set(caller) & set(called) else HandshakeState.REFUSED
+    expected = HandshakeState.DONE if set(caller) & set(called) else HandshakeState.REJECTED
     assert acceptor.state is expected
     assert initiator.state is expected
 
@@ -91,7 +91,7 @@ def test_refusal_names_the_reason(caller: Ring, called: Ring, reason: str) -> No
     """Both sides can say what is wrong, and neither says which secrets there are."""
     initiator, acceptor, _ = _run(caller, called)
 
-    assert acceptor.state is initiator.state is HandshakeState.REFUSED
+    assert acceptor.state is initiator.state is HandshakeState.REJECTED
     assert reason in acceptor.reason == initiator.reason
 
 
@@ -118,7 +118,7 @@ def test_proof_of_one_handshake_is_no_proof_in_another() -> None:
     later.receive(carried[0])
     later.receive(carried[2])
 
-    assert later.state is HandshakeState.REFUSED
+    assert later.state is HandshakeState.REJECTED
 
 
 @pytest.mark.parametrize("extra", [b"x", b"x" * 4 * MAC_BYTES])
@@ -132,5 +132,5 @@ def test_proof_with_bytes_too_many_proves_nothing(extra: bytes) -> None:
 
     acceptor.receive(encode_message(Proof(extra + proof.mac)))
 
-    assert acceptor.state is HandshakeState.REFUSED
+    assert acceptor.state is HandshakeState.REJECTED
     assert initiator.state is HandshakeState.DONE

@@ -1,4 +1,4 @@
-"""`Lives`: finds the sessions of dead processes, so that their locks are released without delay.
+"""`SessionFiles`: finds the sessions of dead processes, so that their locks are released without delay.
 
 While a process depends on its session, it locks a file named after the session. The system releases the lock
 however the process exits. A paused process keeps the lock, and its session expires by its time to live.
@@ -17,7 +17,7 @@ from cache.file_locks import lock_file
 SUFFIX: Final = ".session"
 
 
-class Lives:
+class SessionFiles:
     """The session files of one group. This process locks at most one of them."""
 
     def __init__(self, folder: Path, name: str) -> None:
@@ -53,7 +53,7 @@ class Lives:
         ]
         return sorted(int(match[1]) for path, match in found if match and _is_free(path))
 
-    def bury(self, session: int) -> None:
+    def remove(self, session: int) -> None:
         """Remove the file of a closed session."""
         (self._folder / f"{self._prefix}{session}{SUFFIX}").unlink(missing_ok=True)
 

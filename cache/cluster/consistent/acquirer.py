@@ -1,7 +1,7 @@
 """Acquiring, renewing and releasing: the code that locks, semaphores and elections share.
 
-A *claim* is one acquire request, queued or granted. Each has its own *owner* number. Several tasks can
-therefore share a handle, and a caller that lost a response can withdraw its claim without knowing its state.
+Each acquire request has its own *owner* number. Several tasks can therefore share a handle, and a caller
+that lost a response can withdraw its request without knowing whether it is queued or granted.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ from cache.errors import (
 logger = logging.getLogger(__name__)
 
 WITHDRAW_TIMEOUT: Final = 0.25
-"""Seconds that a caller whose wait timed out spends on withdrawing its claim."""
+"""Seconds that a caller whose wait timed out spends on withdrawing its request."""
 
 
 class Hold:
@@ -78,7 +78,7 @@ class Hold:
         if self.error is None:
             self.error = error
             self.token.lost.set()
-            self._context.forget(self)
+            self._context.stop_notifying(self)
 
     def extend(self, seconds: float) -> None:
         """Let the lease expire in `seconds`, or at once if the response took longer than the lease."""
@@ -102,7 +102,7 @@ class _Attempt:
         self.is_open = True
 
 
-class Claims:
+class Acquirer:
     """The acquire requests and holds of one handle of a lock, semaphore or election.
 
     Args:
@@ -150,10 +150,10 @@ class Claims:
             value,
         )
         with self._context.needing_session():
-            # A claim that waits notices a dead holder meanwhile.
+            # A queued request detects a dead holder while it waits.
             await self._context.group.session(self._context, close_dead=seconds <= 0)
             try:
-                return await self._claim(command, attempt, seconds)
+                return await self._request(command, attempt, seconds)
             except BaseException:
                 if attempt.is_open:
                     self._context.settle(Withdraw(self._access.name, self._kind, attempt.owner))
@@ -177,7 +177,7 @@ class Claims:
         hold.depth += 1
         return hold.token
 
-    async def _claim(self, command: Acquire, attempt: _Attempt, seconds: float) -> LockToken:
+    async def _request(self, command: Acquire, attempt: _Attempt, seconds: float) -> LockToken:
         began_at = self._access.clock.monotonic()
         try:
             response: CommandResponse = await self._access.send(command)
@@ -211,7 +211,7 @@ class Claims:
         self._access.require_session(session, generation)
 
     async def _wait(self, attempt: _Attempt, session: int, deadline: float) -> CommandResponse:
-        """Return the grant of a queued claim, or `Ended`."""
+        """Return the grant of a queued request, or `Ended`."""
         query = AwaitGrant(self._access.name, self._kind, session, attempt.owner)
         left = deadline - self._access.clock.monotonic()
         response = await self._access.await_response(query, CommandResponse, left, session=session)
@@ -284,7 +284,9 @@ class Claims:
             with self._context.needing_session():
                 yield Release(self._access.name, self._kind, hold.owner, int(hold.token))
         finally:
-            self._context.forget(hold)  # Only now, because the command may discover a lost session.
+            self._context.stop_notifying(
+                hold
+            )  # Only now, because the command may discover a lost session.
 
     async def _give_back(self, hold: Hold, command: Release) -> None:
         if isinstance(hold.error, SessionLostError):
