@@ -20,7 +20,7 @@ from typing import Any, Final
 from cache.errors import ConfigError
 from cache.forks import watch
 from cache.gunicorn_workers import Leave, call_before_kill, repeat_missed_sigterm
-from cache.threads import thread_library
+from cache.threads import thread_library, threads_delay_exit
 from cache.uwsgi_workers import call_at_worker_stop, running_uwsgi
 
 HANDLER_TIMEOUT: Final = 2.0
@@ -144,7 +144,7 @@ class _UvicornSignals(list[int]):
 
     def _leave_if_held(self) -> None:
         time.sleep(THREADS_TIMEOUT)
-        if not all(one.daemon or one is threading.main_thread() for one in threading.enumerate()):
+        if threads_delay_exit():
             self._leave()
 
 

@@ -82,6 +82,11 @@ def _pools(_process: int) -> dict[type, WeakValueDictionary[object, Any]]:  # An
     return {}
 
 
+def threads_delay_exit() -> bool:
+    """Return whether a thread runs that Python waits for before `atexit`. Each process pool has one."""
+    return not all(one.daemon or one is threading.main_thread() for one in threading.enumerate())
+
+
 def thread_library() -> str:
     """Return the package that provides threads: "_thread", or "gevent" or "eventlet" after their patch."""
     return threading.get_ident.__module__.partition(".")[0]

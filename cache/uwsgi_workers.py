@@ -24,7 +24,7 @@ from typing import Any, Final
 
 from cache.errors import ConfigError
 from cache.forks import watch
-from cache.threads import wait_readable
+from cache.threads import threads_delay_exit, wait_readable
 
 REQUEST_TIMEOUT: Final = 2.0
 """Seconds for which requests may continue after SIGINT or SIGTERM, before the member leaves."""
@@ -45,7 +45,7 @@ WORKER_BYTES_MAX: Final = 1024
 """An upper bound for the size of that structure."""
 
 RECYCLING_CHECK_INTERVAL: Final = 0.5
-"""Seconds between checks whether a worker with threads has reached a limit such as `max-requests`."""
+"""Seconds between checks whether a worker has reached a limit such as `max-requests`."""
 
 OPTIONS_WITHOUT_ATEXIT: Final = (
     *("skip-atexit", "skip-atexit-teardown"),
@@ -102,6 +102,10 @@ def call_at_worker_stop(uwsgi: ModuleType, leave: Callable[[], None]) -> None:
 def _will_fork(uwsgi: ModuleType) -> bool:
     master = uwsgi.masterpid()
     return bool(master == os.getpid() or not (master or uwsgi.worker_id() or uwsgi.numproc == 1))
+
+
+def _is_python_exiting() -> bool:
+    return bool(threading._SHUTTING_DOWN)  # type: ignore[attr-defined]  # It is private.
 
 
 def _number(uwsgi: ModuleType, option: str, default: int = 0) -> int:
@@ -230,24 +234,29 @@ class _WorkerStop:
             self._leave_and_exit()
         # The other workers hand their entries to a busy one, so its kill would lose them all.
         deadline = time.monotonic() + min(self._seconds_to_kill(), self._mercy) - self._mercy / 2
-        if not threading._SHUTTING_DOWN:  # type: ignore[attr-defined]  # It is private.
+        if not _is_python_exiting():
             self._stop_after_requests(deadline)
         if wait_readable(self._stopped, timeout=max(0, deadline - time.monotonic())):
             time.sleep(REQUEST_TIMEOUT)
         if self._is_busy():
             self._leave_and_exit()
+        if threads_delay_exit():
+            self._leave()
 
     def _wait_for_stop(self) -> None:
         """Wait for a signal, or until the master has set a time for the kill.
 
         That time shows two stops that no signal reports. A reload may have begun before the cache was opened.
         uWSGI also recycles a worker at the end of a request that exceeds a limit, and the master kills that
-        worker if another thread stays busy.
+        worker if another thread or a process pool stays busy.
         """
-        interval = RECYCLING_CHECK_INTERVAL if self._uwsgi.cores > 1 else None
-        while self._seconds_to_kill() == math.inf:
-            if wait_readable(self._reloaded, self._stopped, timeout=interval):
+        is_stopping = self._seconds_to_kill() < math.inf
+        while not is_stopping:
+            if wait_readable(self._reloaded, self._stopped, timeout=RECYCLING_CHECK_INTERVAL):
                 return
+            # A recycled worker without threads exits by itself, and a signal would cut that short.
+            if self._uwsgi.cores > 1 or _is_python_exiting():
+                is_stopping = self._seconds_to_kill() < math.inf
 
     def _stop_after_requests(self, deadline: float) -> None:
         # A spare signal runs uWSGI's handler, so that repeats of the others stay without effect.

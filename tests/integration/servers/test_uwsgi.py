@@ -26,7 +26,9 @@ pytestmark = pytest.mark.processes
 RUN_UWSGI: Final = "import pyuwsgi; pyuwsgi.run()"
 URL: Final = "cluster://siblings/shop?partitions=16"
 APPLICATION: Final = f"""
-import ctypes, multiprocessing, os, pathlib, signal, time, cache, pyuwsgi, uwsgi
+import concurrent.futures, ctypes, multiprocessing, os, pathlib, signal, threading, time
+import cache, pyuwsgi, uwsgi
+from cache.background import loop_thread
 
 if not os.path.exists("no member"):
     shop = cache.SyncCache.open({URL!r}, directory=os.path.abspath("members"))
@@ -63,6 +65,18 @@ def hold_child():
     pathlib.Path("forked").touch()
     time.sleep(90)
 
+def fill_pool():
+    global pool
+    pool = concurrent.futures.ProcessPoolExecutor(1, multiprocessing.get_context("fork"))
+    pool.submit(time.sleep, 900)
+    shop.incr("n")
+    threading.Thread(target=report_leave, args=[loop_thread()._thread], daemon=True).start()
+    return 0
+
+def report_leave(thread):
+    thread.join()
+    os.write(2, b"the member has left")
+
 def block():
     signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
     os.kill(os.getpid(), signal.SIGHUP)
@@ -98,6 +112,7 @@ def application(request, start_response):
     actions["/block"] = block
     actions["/job"] = job
     actions["/late"] = open_late
+    actions["/pool"] = fill_pool
     actions["/submit"] = submit
     answer = actions[request["PATH_INFO"]]()
     start_response("200 OK", [])
@@ -348,6 +363,28 @@ async def test_a_member_leaves_before_the_mercy_of_a_recycled_worker_ends(
 
         server.process.kill()
         assert await server.count_after_exit() == 2
+
+
+@pytest.mark.parametrize("options", ["", "--max-requests 2"], ids=["reload", "recycled"])
+async def test_a_member_leaves_while_its_worker_waits_for_a_process_pool(
+    options: str, folder: Path
+) -> None:
+    """No request is under way. The paused master kills no worker that a loaded machine delays."""
+    options += " --master --min-worker-lifetime 0 --worker-reload-mercy 1"
+    (folder / "released").touch()
+    async with serving(folder, options) as server:
+        assert await server.get("/hold") == 2
+        server.process.send_signal(signal.SIGSTOP)
+        request = asyncio.create_task(server.get("/pool"))  # The child keeps the connection open.
+        await server.until_logged("POST /pool")
+
+        if "max-requests" not in options:
+            os.kill(server.held_workers()[0], signal.SIGHUP)
+        await server.until_logged("the member has left")
+
+        os.killpg(server.process.pid, signal.SIGKILL)
+        await request
+        assert await server.count_after_exit() == 3
 
 
 async def test_sigterm_ends_a_forked_child_and_not_its_worker(folder: Path) -> None:
