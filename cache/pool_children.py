@@ -19,6 +19,7 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from pathlib import Path
 from typing import Final
 
 from cache.forks import watch
@@ -48,7 +49,7 @@ def call_after_parent(leave: Callable[[], None]) -> None:
         except ProcessLookupError:
             return False
         # A dead parent exists until somebody has collected its status.
-        return os.getppid() == forker and not _is_set(LEFT, parent)
+        return os.getppid() == forker and not _is_set(LEFT, parent) and not _is_zombie(parent)
 
     def wait_and_leave() -> None:
         while has_parent():
@@ -100,6 +101,12 @@ class _Flags:
 
 
 _own_flags = functools.cache(_Flags)
+
+
+def _is_zombie(pid: int) -> bool:
+    with suppress(OSError):
+        return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b") ")[2].startswith(b"Z")
+    return False
 
 
 def _is_set(flag: str, pid: int) -> bool:

@@ -268,6 +268,22 @@ shop = open_shop()
 multiprocessing.get_context("fork").Pool(1).apply(count_and_kill)
 """
 
+ORPHANED_BEFORE_FIRST_CALL: Final = """
+import select
+
+def kill_and_count():
+    parent = os.pidfd_open(os.getppid())
+    os.kill(os.getppid(), signal.SIGKILL)
+    select.select([parent], [], [])
+    try:
+        print(open_shop().incr("n"), flush=True)
+    except Exception as error:
+        print(type(error).__name__, flush=True)
+    os._exit(0)
+
+multiprocessing.get_context("fork").Pool(1).apply(kill_and_count)
+"""
+
 TERMINATED_WITH_POOL: Final = """
 pool.submit(exec, count).result()
 
@@ -366,6 +382,11 @@ def test_the_member_in_a_pool_leaves_when_its_parent_is_killed(run: Run) -> None
     assert (-signal.SIGKILL, "") == run(ORPHANED)
 
     assert (0, "2") == run("print(open_shop().incr('n'))")
+
+
+def test_a_pool_starts_no_member_after_its_parent_has_died(run: Run) -> None:
+    """The parent is a zombie here. uWSGI collects the status of a worker only once a second."""
+    assert (-signal.SIGKILL, "ClosedError") == run(ORPHANED_BEFORE_FIRST_CALL)
 
 
 def test_a_first_call_after_the_exit_hook_leaves_the_dump_alone(run: Run) -> None:
