@@ -9,14 +9,25 @@ from __future__ import annotations
 
 import functools
 import os
+import sys
 import threading
+import time
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 from weakref import ref
 
 OwnerT = TypeVar("OwnerT")
 Hook = Callable[[OwnerT], None]
+
+LATE_IMPORTS: Final = ("cache", "ctypes", "encodings", "uvloop")
+"""The packages of which a cache imports modules when it opens or starts."""
+
+IMPORT_TIMEOUT: Final = 5.0
+"""Seconds for which a fork waits for such an import, which may need a lock of the forking thread."""
+
+IMPORT_CHECK_INTERVAL: Final = 0.01
+"""Seconds between checks whether that import has ended."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,6 +60,29 @@ def watch(
     watched[ref(owner, discard)] = _Hooks(in_child, before, in_parent)
 
 
+def delay_forks_during_imports() -> None:
+    """Make each fork wait while another thread imports a module of `LATE_IMPORTS`.
+
+    The child would inherit the lock of that module, and its first call would wait for it without end.
+    """
+    _watched()
+
+
+def _wait_for_imports() -> None:
+    deadline = time.monotonic() + IMPORT_TIMEOUT
+    while _is_other_thread_importing() and time.monotonic() < deadline:
+        time.sleep(IMPORT_CHECK_INTERVAL)
+
+
+def _is_other_thread_importing() -> bool:
+    locks = getattr(sys.modules.get("_frozen_importlib"), "_module_locks", {})  # It is private.
+    return any(
+        getattr(lock(), "owner", None) not in (None, threading.get_ident())
+        for name, lock in locks.copy().items()
+        if name.partition(".")[0] in LATE_IMPORTS
+    )
+
+
 @functools.cache
 def _watched() -> dict[ref[Any], _Hooks]:  # Any: owners of all types
     # The process has one registry, created on first use, because the interpreter's fork hooks cannot be
@@ -58,6 +92,7 @@ def _watched() -> dict[ref[Any], _Hooks]:  # Any: owners of all types
     forking: dict[int, list[tuple[Any, _Hooks]]] = {}
 
     def before() -> None:
+        _wait_for_imports()
         owners = forking[threading.get_ident()] = [
             (owner, hooks)
             for reference, hooks in list(watched.items())  # `list` is atomic; other threads run.

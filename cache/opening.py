@@ -16,6 +16,7 @@ from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 from cache.errors import ConfigError
+from cache.forks import delay_forks_during_imports
 from cache.interface import Cache
 from cache.options import (
     FLAG,
@@ -79,6 +80,7 @@ def open_cache(
     <LocalCache 0 entries>
     """
     # Any: values are whatever the caller stores; options are checked by name and by their receiver.
+    delay_forks_during_imports()
     if value_type is not None:
         from cache.value_types import ValueType  # noqa: PLC0415  # heavy
 

@@ -284,6 +284,32 @@ def kill_and_count():
 multiprocessing.get_context("fork").Pool(1).apply(kill_and_count)
 """
 
+FORKED_DURING_IMPORT: Final = """
+import time
+
+importing, forked = threading.Event(), threading.Event()
+
+def pause_import(event, arguments):
+    if event == "import" and arguments[0] == "cache.cluster.node" and not importing.is_set():
+        importing.set()
+        forked.wait()
+
+def count():
+    signal.alarm(30)
+    open_shop().incr("n")
+
+# The import continues when the fork has happened, or when the fork waits for it.
+time.sleep = lambda seconds, sleep=time.sleep: (forked.set(), sleep(seconds))
+sys.addaudithook(pause_import)
+threading.Thread(target=lambda: open_shop().incr("n")).start()
+importing.wait()
+child = multiprocessing.get_context("fork").Process(target=count)
+child.start()
+forked.set()
+child.join()
+print(child.exitcode)
+"""
+
 TERMINATED_WITH_POOL: Final = """
 pool.submit(exec, count).result()
 
@@ -387,6 +413,11 @@ def test_the_member_in_a_pool_leaves_when_its_parent_is_killed(run: Run) -> None
 def test_a_pool_starts_no_member_after_its_parent_has_died(run: Run) -> None:
     """The parent is a zombie here. uWSGI collects the status of a worker only once a second."""
     assert (-signal.SIGKILL, "ClosedError") == run(ORPHANED_BEFORE_FIRST_CALL)
+
+
+def test_a_child_can_use_the_cache_if_it_is_forked_while_another_thread_opens_it(run: Run) -> None:
+    """The child would inherit the lock of an import that no thread finishes."""
+    assert (0, "0") == run(FORKED_DURING_IMPORT)
 
 
 def test_a_first_call_after_the_exit_hook_leaves_the_dump_alone(run: Run) -> None:
