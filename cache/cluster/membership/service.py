@@ -21,13 +21,7 @@ from cache.cluster.driver import Driver
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.membership.gossip import LEAVE_DIRECT_MAX
 from cache.cluster.membership.lag import to_tenths
-from cache.cluster.membership.members import (
-    SENIORITY_MAX,
-    Member,
-    MemberState,
-    member_from_record,
-    quorum_count,
-)
+from cache.cluster.membership.members import Member, MemberState, member_from_record, quorum_count
 from cache.cluster.membership.messages import (
     CompareMembers,
     Looking,
@@ -321,26 +315,13 @@ class MembershipService:
             if not responses:
                 raise UnavailableError("no member responds, and this one may not form a cluster")
         await self._check_not_clone(responses)
-        records = [record for response in responses for record in response.records]
-        now = self._clock.monotonic()
+        lists = [response.records for response in responses]
         self._joined = True
-        view = self._swim.view
-        highest = max((record.seniority for record in records), default=0)
-        seniority = min(1 + highest, SENIORITY_MAX)
-        view.members.set_local(seniority=seniority)
-        self._swim.start(now)
-        for response in responses[:1]:
-            view.adopt(response.records, now)
-        view.merge(records, now)  # Gossip the records in which the responses differ.
-        view.announce(now)
+        self._swim.join(lists, self._clock.monotonic())
         self._driver.flush()
-        if records:
-            peers = [member.address for member in view.members.others()]
-            for address in peers[:2]:
-                self._start_exchange(address)
         if not self._finder.is_constant:
             self._scope.spawn(self._keep_looking(), name="keep_looking")
-        return not records
+        return not any(lists)
 
     async def meet(self, addresses: Sequence[Address]) -> None:
         """Exchange member lists with the members at these addresses. Those that fail are skipped."""

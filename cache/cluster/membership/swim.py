@@ -19,7 +19,8 @@ from cache.cluster.config import ClusterConfig
 from cache.cluster.ids import GENERATION_SEPARATOR, Address, MemberId
 from cache.cluster.membership.gossip import RETENTION_FACTOR, MemberView
 from cache.cluster.membership.lag import Lag, extra_wait, from_tenths
-from cache.cluster.membership.members import Member, MemberState
+from cache.cluster.membership.members import SENIORITY_MAX, Member, MemberState
+from cache.cluster.membership.messages import MemberRecord
 from cache.cluster.membership.outputs import (
     Event,
     Exchanged,
@@ -35,6 +36,9 @@ from cache.cluster.membership.outputs import (
     StreamProbed,
 )
 from cache.cluster.wire.packets import Ack, MemberUpdate, Nack, PacketCodec, Part, Ping, PingRequest
+
+JOIN_EXCHANGES: Final = 2
+"""Number of members with which a member exchanges its list as soon as it has joined."""
 
 SECOND_EXCHANGE_DELAY: Final = 1.0
 """Minimum seconds from joining to a second push-pull, which makes up for a lost update."""
@@ -201,7 +205,24 @@ class Swim:
         outputs, self.view.outputs = self.view.outputs, []
         return outputs
 
-    # -- leaving -----------------------------------------------------------------------------
+    # -- joining and leaving -----------------------------------------------------------------
+
+    def join(self, lists: Sequence[Sequence[MemberRecord]], now: float) -> None:
+        """Start as the youngest member of the cluster that the peers' member `lists` describe.
+
+        The longest list comes first. Without a list, this member forms a cluster.
+        """
+        view = self.view
+        records = [record for one in lists for record in one]
+        highest = max((record.seniority for record in records), default=0)
+        view.members.set_local(seniority=min(1 + highest, SENIORITY_MAX))
+        self.start(now)
+        if lists:
+            view.adopt(lists[0], now)
+        view.merge(records, now)  # Gossip the records in which the lists differ.
+        view.announce(now)
+        for member in view.members.others()[:JOIN_EXCHANGES]:
+            view.outputs.append(StartExchange(member.address))
 
     def announce_leaving(self, now: float) -> None:
         """Announce that this member is leaving and takes no new replicas."""

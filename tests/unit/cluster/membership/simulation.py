@@ -139,13 +139,8 @@ class World:
         self._at(self.now + self._stream_delay(), partial(self._joined, host, answer))
 
     def _joined(self, host: Host, answer: PushPull) -> None:
-        view = host.swim.view
-        view.members.set_local(seniority=1 + max(r.seniority for r in answer.records))
-        self._start(host, arm=False)
-        view.adopt(answer.records, self.now)
-        view.announce(self.now)
-        for peer in view.members.others()[:2]:
-            view.outputs.append(StartExchange(peer.address))
+        self.hosts[host.member.address] = host
+        host.swim.join([answer.records], self.now)
         self._run(host, ())
 
     def leave(self, host: Host) -> None:
@@ -227,11 +222,10 @@ class World:
         rng = Random(self.rng.getrandbits(64))
         return Host(Swim(member, self._config, self._codec, rng))
 
-    def _start(self, host: Host, *, arm: bool = True) -> None:
+    def _start(self, host: Host) -> None:
         self.hosts[host.member.address] = host
         host.swim.start(self.now)
-        if arm:
-            self._arm(host)
+        self._arm(host)
 
     def _arm(self, host: Host) -> None:
         deadline = host.swim.next_deadline()

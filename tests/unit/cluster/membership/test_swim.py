@@ -101,6 +101,17 @@ def test_first_probe_comes_at_a_random_instant_of_the_interval() -> None:
     assert 50.0 <= min(first) <= max(first) <= 51.0
 
 
+def test_a_joining_member_merges_all_lists_and_is_the_youngest() -> None:
+    """The oldest member coordinates, so a join must not change it."""
+    swim, newest = Swim(A, a_config(), CODEC, Random(7)), replace(D, seniority=9)
+
+    swim.join([[B.to_record(), C.to_record()], [newest.to_record()]], 0.0)
+
+    assert 10 == swim.view.local.seniority
+    assert [B.id, C.id, D.id, A.id] == [member.id for member in swim.view.members.live()]
+    assert 2 == sum(isinstance(output, StartExchange) for output in swim.take_outputs())
+
+
 def test_acknowledged_probe_bothers_nobody_else() -> None:
     """A member that answers in time stays alive (memberlist TestProbeNode)."""
     swim = a_swim(B, C)
