@@ -280,7 +280,7 @@ class Node:
         if services.gate is not None:
             await services.gate.open()
         services.dumps.prepare()
-        services.membership.may_begin = not self._is_beside_port
+        services.membership.may_form_cluster = not self._is_beside_port
         # A sibling, or a member that loads dumps, may stall briefly. Wait for it, because it has the data.
         has_data = self._finder.is_only_host or services.dumps.others_load()
         hand_over_time = self.config.leave_timeout if has_data else 0.0

@@ -34,7 +34,7 @@ HOST_MUTATIONS: Final[tuple[Mutation, ...]] = (
     Mutation(
         "sessions: nobody is told that one may be over",
         "SessionKeeper._keep_alive",
-        condition("living", "self._clock.monotonic() < self._ends_at(session)"),
+        condition("check_session", "self._clock.monotonic() < self._ends_at(session)"),
         _nodes("test_a_member_that_is_cut_off_knows_when_its_session_may_be_over"),
     ),
     Mutation(

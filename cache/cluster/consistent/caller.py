@@ -31,7 +31,7 @@ from cache.cluster.raft.messages import (
     QueryGroup,
     ReplicaId,
 )
-from cache.cluster.raft.reports import why_not
+from cache.cluster.raft.reports import explain_outage
 from cache.cluster.raft.sessions import RESPONSES_MAX
 from cache.cluster.scope import Scope
 from cache.cluster.transport.rpc import RpcEndpoint
@@ -161,7 +161,7 @@ class GroupCaller(SessionKeeper):
     async def session(self, user: object = None, *, close_dead: bool = False) -> int:
         """See `Group`. `close_dead` is ignored, because the leader ends sessions."""
         call = self._begin(None)
-        return self._keep(self._living() or await self._open(call), user)
+        return self._keep(self._check_session() or await self._open(call), user)
 
     async def close(self, timeout: float) -> None:
         """Try to close the session within `timeout` seconds, then stop."""
@@ -237,7 +237,7 @@ class GroupCaller(SessionKeeper):
         while True:
             if self._clock.monotonic() >= call.deadline:
                 raise self._timeout_error(call)
-            if session is not None and self._living() is not session:
+            if session is not None and self._check_session() is not session:
                 return GroupReply(Outcome.SESSION_UNKNOWN)
             group.note_local_leader()
             if group.leader is None or group.witness.known == NO_GROUP:
@@ -302,7 +302,7 @@ class GroupCaller(SessionKeeper):
             return
         group.want()
         me = self._host.directory.me
-        members = [one for one in self._host.directory.stayers() if one.id != me]
+        members = [one for one in self._host.directory.eligible_voters() if one.id != me]
         start = self._queried_count % max(1, len(members))
         self._queried_count += QUERIED_MAX
         queried = [*members[start:], *members[:start]][:QUERIED_MAX]
@@ -342,7 +342,7 @@ class GroupCaller(SessionKeeper):
     # -- errors ----------------------------------------------------------------------------------
 
     def _timeout_error(self, call: GroupCall) -> CacheError:
-        text = f"group {self.name} did not respond in time: {why_not(self._host, self.name)}"
+        text = f"group {self.name} did not respond in time: {explain_outage(self._host, self.name)}"
         return OperationTimeoutError(text) if call.maybe_applied else NoQuorumError(text)
 
     def _closed_error(self, call: GroupCall) -> CacheError:

@@ -45,7 +45,7 @@ class ConsistentCounter:
         Raises:
             WrongTypeError: the sum would overflow 64 bits; the counter is unchanged.
         """
-        command = CounterAdd(self._access.name, _whole("delta", delta))
+        command = CounterAdd(self._access.name, _checked_integer("delta", delta))
         return (await self._access.apply(command, CommandResult)).number
 
     async def get(self, *, lease: bool = False) -> int:
@@ -56,7 +56,7 @@ class ConsistentCounter:
 
     async def compare_and_set(self, expected: int, value: int) -> bool:
         """Set the number if it is `expected`; return whether it was."""
-        numbers = _whole("expected", expected), _whole("value", value)
+        numbers = _checked_integer("expected", expected), _checked_integer("value", value)
         return (
             await self._access.apply(CounterExchange(self._access.name, *numbers), CommandResult)
         ).done
@@ -177,7 +177,7 @@ def _count(access: GroupAccess, name: str, count: int) -> int:
     return count
 
 
-def _whole(name: str, number: int) -> int:
+def _checked_integer(name: str, number: int) -> int:
     if type(number) is not int or not INT64_MIN <= number <= INT64_MAX:
         raise ConfigError(f"{name}={number!r}: must be a whole number of 64 bits")
     return number

@@ -140,7 +140,7 @@ class SessionKeeper(ABC):
 
     async def _command(self, data: bytes, call: GroupCall) -> bytes:
         while True:
-            session = self._living() or await self._open(call)
+            session = self._check_session() or await self._open(call)
             sequence, sent_at = session.begin(), self._clock.monotonic()
             try:
                 response = await self._commit(Kind.COMMAND, data, call, session, sequence)
@@ -164,7 +164,9 @@ class SessionKeeper(ABC):
         """Open a session, unless a concurrent call does."""
         await self._acquire(self._opening.acquire(), call)
         try:
-            self._session = self._living() or await self._open_another(GroupCall(call.deadline))
+            self._session = self._check_session() or await self._open_another(
+                GroupCall(call.deadline)
+            )
             return self._session
         finally:
             self._opening.release()
@@ -194,7 +196,7 @@ class SessionKeeper(ABC):
     def _ends_at(self, session: Session) -> float:
         return session.confirmed_at + self._ttl
 
-    def _living(self) -> Session | None:
+    def _check_session(self) -> Session | None:
         """Return the session if it is certainly alive; otherwise report it as lost."""
         session = self._session
         if session is not None and session.is_over(self._clock.monotonic(), self._ttl):
@@ -222,7 +224,7 @@ class SessionKeeper(ABC):
 
     async def _keep_alive(self, session: Session) -> None:
         """Send keep-alives until the session is lost or closed."""
-        while self._living() is session:
+        while self._check_session() is session:
             now, due_at = self._clock.monotonic(), session.confirmed_at + self._ttl / KEEP_ALIVES
             if now < due_at:
                 await asyncio.sleep(due_at - now)

@@ -156,7 +156,7 @@ class SharedGroup(SessionKeeper):
         if close_dead:
             with suppress(OSError):  # Those sessions still expire.
                 await self._close_dead_sessions()
-        session = self._living() or await self._open(GroupCall(math.inf))
+        session = self._check_session() or await self._open(GroupCall(math.inf))
         if not session.is_kept:
             with suppress(OSError):  # Without its file the session still expires.
                 self._session_files.begin(session.number)

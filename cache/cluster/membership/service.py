@@ -169,7 +169,7 @@ class MembershipService:
         self._subscribers: list[Callable[[], None]] = []
         self.note_listeners: list[Callable[[str, MemberId], None]] = []
         """Called with the name of each logged event, such as "member.suspect", and the member concerned."""
-        self.may_begin = True
+        self.may_form_cluster = True
         """Whether `join` may form a cluster, or join one whose members are all leaving."""
         self.gate: JoinGate | None = None
         """Set if `admit="ask"`."""
@@ -307,7 +307,7 @@ class MembershipService:
         """
         timeout = self._config.join_timeout if timeout is None else timeout
         responses = await self._find_cluster(timeout)
-        if not self.may_begin:
+        if not self.may_form_cluster:
             deadline = self._clock.monotonic() + self._config.leave_timeout
             while _are_all_leaving(responses) and self._clock.monotonic() < deadline:
                 await asyncio.sleep(JOIN_RETRY_INTERVAL)

@@ -67,7 +67,7 @@ class Probe:
     acked: bool = False
     has_used_relays: bool = False
     nacks_missing: int = 0
-    answerers: dict[MemberId, None] = field(default_factory=dict)
+    relays: dict[MemberId, None] = field(default_factory=dict)
     """The relays of this probe. Only their acks and the target's count."""
 
 
@@ -307,7 +307,7 @@ class Swim:
             self.view.outputs.append(SendPacket(relay.source, [Ack(sequence=relay.sequence)]))
         probe = self._probe
         if probe is not None and probe.sequence == ack.sequence and not probe.acked:
-            if sender == probe.target.id or sender in probe.answerers:
+            if sender == probe.target.id or sender in probe.relays:
                 probe.acked = True
                 self.view.awareness.add(-1)
 
@@ -368,7 +368,7 @@ class Swim:
         probe.has_used_relays = True
         relays = self.view.members.sample(self._gossip.indirect_probes, probe.target.id)
         probe.nacks_missing = len(relays)
-        probe.answerers = dict.fromkeys(relay.id for relay in relays)
+        probe.relays = dict.fromkeys(relay.id for relay in relays)
         for relay in relays:
             request = PingRequest(probe.sequence, probe.target.id, probe.target.address)
             self.view.send(relay, request)

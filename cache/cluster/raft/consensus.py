@@ -125,15 +125,15 @@ class Consensus:
         self._now = now
         if self._leadership is not None:
             if now >= self._leadership.heartbeat_at:
-                self._lead_on(self._leadership, now)
-        elif self._campaign.may_stand and now >= self._election.due_at:
+                self._heartbeat_or_step_down(self._leadership, now)
+        elif self._campaign.may_campaign and now >= self._election.due_at:
             self._start_pre_vote(now)
 
     def next_deadline(self) -> float | None:
         """Return the instant of the next heartbeat or election; None if this replica may not start one."""
         if self._leadership is not None:
             return self._leadership.heartbeat_at
-        return self._election.due_at if self._campaign.may_stand else None
+        return self._election.due_at if self._campaign.may_campaign else None
 
     def take_outputs(self) -> list[Output]:
         """Return the pending outputs, in the order in which the shell must perform them."""
@@ -149,7 +149,7 @@ class Consensus:
 
     def _role_now(self) -> RoleChanged:
         election = self._election
-        return RoleChanged(election.role, election.term, election.leader, self._campaign.votes)
+        return RoleChanged(election.role, election.term, election.leader, self._campaign.has_vote)
 
     @property
     def role(self) -> Role:
@@ -319,7 +319,7 @@ class Consensus:
             case VoteReply() | PreVoteReply():
                 self._count(message, now)
             case TimeoutNow():
-                if message.sender == self._election.leader and self._campaign.votes:
+                if message.sender == self._election.leader and self._campaign.has_vote:
                     self._start_election(now, transfer=True)
             case PreVote():
                 raise AssertionError("handled before terms are compared")
@@ -354,7 +354,7 @@ class Consensus:
             self._fail(request, Reason.NOT_LEADER)
         self._proposals, self._reads = {}, {}
 
-    def _lead_on(self, leadership: Leadership, now: float) -> None:
+    def _heartbeat_or_step_down(self, leadership: Leadership, now: float) -> None:
         """Send heartbeats, or step down if no majority responds (dissertation §6.2)."""
         last_contact_at = leadership.last_contact_at(now)
         self._election.note_majority(last_contact_at)

@@ -52,7 +52,7 @@ class MemberDirectory:
         """Return the live members by id, oldest first."""
         return {member.id: member for member in self._membership.members()}
 
-    def stayers(self) -> list[Member]:
+    def eligible_voters(self) -> list[Member]:
         """Return the live members that may vote and do not leave, oldest first."""
         voting = [one for one in self._membership.members() if one.votes and not one.leaving]
         return [one for one in voting if not any(map(one.is_clone_of, self.named(one.name)))]

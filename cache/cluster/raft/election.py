@@ -145,12 +145,12 @@ class Campaign:
         self._election = election
 
     @property
-    def votes(self) -> bool:
+    def has_vote(self) -> bool:
         """Whether this replica has a vote. Learners and removed replicas have none."""
         return is_voter(self._replica.members, self._replica.me)
 
     @property
-    def may_stand(self) -> bool:
+    def may_campaign(self) -> bool:
         """Whether this replica may start an election.
 
         A voter may. A removed voter may, too, until it knows that its removal is committed, because the other

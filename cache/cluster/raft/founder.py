@@ -68,9 +68,9 @@ class Founder:
         self._mistake: Wait | None = None
         """The last misconfiguration that was logged."""
 
-    def is_idle(self, group: HostedGroup) -> bool:
-        """Return whether creating `group` must wait for a membership change, and record the reason."""
-        present = [member.id for member in self._directory.stayers()]
+    def note_obstacle(self, group: HostedGroup) -> bool:
+        """Record why `group` cannot be created now; return whether it must wait for a membership change."""
+        present = [member.id for member in self._directory.eligible_voters()]
         wait = why_not_create(self._directory.me, present, self._config.expected_size)
         known = wait or self._mistake
         group.note_delay("" if known is None else known.reason)
@@ -78,7 +78,7 @@ class Founder:
 
     async def found(self, group: HostedGroup) -> None:
         """Create `group` if all members agree that it does not exist."""
-        present = {member.id: member for member in self._directory.stayers()}
+        present = {member.id: member for member in self._directory.eligible_voters()}
         responses = await self._query_views(group)
         if group.witness.known != NO_GROUP:
             return

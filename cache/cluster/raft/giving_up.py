@@ -80,7 +80,7 @@ class GivingUp:
         if unconfirmed := await self._unconfirmed(everyone, DiscardGroup(name, known, gone, True)):
             raise _rejected(name, f"{unconfirmed} do not confirm that a majority is lost; {advice}")
         logger.warning("raft.give_up group=%s uuid=%s gone=%s", name, uuid, gone)
-        voting = {one.id for one in self._directory.stayers()}
+        voting = {one.id for one in self._directory.eligible_voters()}
         last = max(views, key=lambda one: (bool(views[one].voters), one in voting))
         for members in ({*everyone} - {last}, {last}):
             if unconfirmed := await self._unconfirmed(members, DiscardGroup(name, known, gone)):
@@ -102,7 +102,7 @@ class GivingUp:
         Only replicas know the voters. If none is left, every host that may vote has to respond.
         """
         if not any(view.voters for view in views.values()):
-            hosts = {one.name for one in self._directory.stayers() if one.id in found}
+            hosts = {one.name for one in self._directory.eligible_voters() if one.id in found}
             if self._host_count is None or len(hosts) < self._host_count:
                 raise _rejected(
                     name,

@@ -264,7 +264,7 @@ class RaftHost:
         _require_member(peer)
         group = self._running_group(message.group)
         async with group.changing:
-            is_without_log = group.know(message.uuid) and group.replica is None
+            is_without_log = group.learn_uuid(message.uuid) and group.replica is None
             if is_without_log and message.has_disk and self._logs is not None:
                 await self._logs.remember(group.name, message.uuid)
             return group.view()
@@ -285,7 +285,7 @@ class RaftHost:
         async with group.changing:
             if not self.may_take_part:
                 return Enlisted("")
-            if not group.know(message.uuid):  # Only a leader enlists, so the group exists.
+            if not group.learn_uuid(message.uuid):  # Only a leader enlists, so the group exists.
                 return Enlisted("")
             if group.replica is None:
                 await self._begin(group, Persisted())
@@ -304,7 +304,7 @@ class RaftHost:
     ) -> Reply:
         """Handle the offer to be an initial voter. The first entry is durable before it is accepted."""
         async with group.changing:
-            reply = group.offered(uuid, replica)
+            reply = group.consider_offer(uuid, replica)
             if reply is Reply.ACCEPTED and group.replica is None:
                 await self._begin(group, bootstrap(voters), Birth(voters))
             return reply
@@ -409,7 +409,7 @@ class RaftHost:
         async with group.changing:
             if group.replica is not None or self._closed:
                 return
-            if group.offered(envelope.uuid, envelope.target) is Reply.ACCEPTED:
+            if group.consider_offer(envelope.uuid, envelope.target) is Reply.ACCEPTED:
                 await self._begin(group, Persisted())
 
     def _notify_gone(self, envelope: RaftEnvelope, peer: Peer) -> None:
@@ -523,7 +523,7 @@ class RaftHost:
     async def _without_replica(self, group: HostedGroup, soon: float) -> float:
         if group.witness.known != NO_GROUP or not group.is_wanted:
             return math.inf
-        if self.founder.is_idle(group) or not self.may_take_part:
+        if self.founder.note_obstacle(group) or not self.may_take_part:
             return math.inf
         await self.founder.found(group)
         return soon

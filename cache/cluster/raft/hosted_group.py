@@ -320,13 +320,13 @@ class HostedGroup:
         """Merge another member's view; return whether it describes the known group."""
         if view.uuid == NO_GROUP or not view.born:
             return False
-        if not self.know(view.uuid):
+        if not self.learn_uuid(view.uuid):
             return False
         if view.leader:
             self.note_leader(ReplicaId(view.leader), view.term)
         return True
 
-    def know(self, uuid: bytes) -> bool:
+    def learn_uuid(self, uuid: bytes) -> bool:
         """Record that the group `uuid` exists; return whether it is now the known group."""
         if self.witness.learn(uuid):
             return True
@@ -373,7 +373,7 @@ class HostedGroup:
             wall,
         )
 
-    def offered(self, uuid: bytes, replica: str) -> Reply:
+    def consider_offer(self, uuid: bytes, replica: str) -> Reply:
         """Accept or reject the offer to be the initial voter `replica` of the group `uuid`."""
         if replica != self.me:
             return Reply.NEVER

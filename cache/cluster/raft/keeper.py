@@ -103,7 +103,9 @@ class Keeper:
         ):
             return True
         seated = {(replica_member(one), replica_store(one)) for one in members.voters}
-        has_spare = any((one.name, one.store) not in seated for one in self._directory.stayers())
+        has_spare = any(
+            (one.name, one.store) not in seated for one in self._directory.eligible_voters()
+        )
         return has_spare or (self._group.leads and bool(self._staying(members)))
 
     def _staying(self, members: Members) -> list[ReplicaId]:
@@ -131,7 +133,7 @@ class Keeper:
     async def _announce(self) -> bool:
         """Announce the group so that no member creates another; return whether all members know it."""
         group = self._group
-        live = {member.id: member for member in self._directory.stayers()}
+        live = {member.id: member for member in self._directory.eligible_voters()}
         self._informed = {one: knows for one, knows in self._informed.items() if one in live}
         request = KnowGroup(group.name, group.witness.known, self._has_disk)
         uninformed = {one: member for one, member in live.items() if one not in self._informed}
@@ -172,7 +174,7 @@ class Keeper:
         }
         return [
             VoterCandidate(member.id, member.zone, member.host, member.id in learning)
-            for member in self._directory.stayers()
+            for member in self._directory.eligible_voters()
             if member.id not in self._declined
         ]
 

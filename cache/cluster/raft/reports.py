@@ -10,14 +10,14 @@ from cache.cluster.raft.hosted_group import HostedGroup
 from cache.cluster.raft.status import NOT_CREATED, GroupInfo
 
 
-def why_not(host: RaftHost, name: str) -> str:
+def explain_outage(host: RaftHost, name: str) -> str:
     """Return a text that explains why the group `name` does not respond."""
     group = host.group(name)
     status = group.status()
     if group.witness.known == NO_GROUP:
         if not group.is_wanted:
             return "it is created when it is first used"
-        host.founder.is_idle(group)
+        host.founder.note_obstacle(group)
         return f"{NOT_CREATED}: {group.waits_for or 'the members are being queried'}"
     call = f"call node.consistent.give_up({name!r}, {group.witness.known.hex()!r}"
     remedy = (
@@ -25,7 +25,7 @@ def why_not(host: RaftHost, name: str) -> str:
         f"{call}, assume_dead=True) to create an empty group"
     )
     if status is None:
-        voting = [one.name for one in host.directory.stayers()]
+        voting = [one.name for one in host.directory.eligible_voters()]
         text = f"no leader was found among {voting}; more than half of the voters have to run"
         if group.replica is not None:
             text += f"; this member's replica stopped: {group.replica.halted}"
@@ -78,7 +78,7 @@ def _info(host: RaftHost, group: HostedGroup) -> GroupInfo:
         last_index=0 if status is None else status.last_index,
         snapshot_index=0 if status is None else status.snapshot_index,
         lag={} if status is None else dict(status.lag),
-        waits_for="" if is_created else why_not(host, group.name),
+        waits_for="" if is_created else explain_outage(host, group.name),
         other_groups=[uuid.hex() for uuid in group.foreign],
     )
 

@@ -137,7 +137,7 @@ async def test_clones_do_not_count_towards_the_number_of_voters(cluster: TestClu
     await cluster.wait_for_convergence()
 
     directory = node_of(cluster, 1)._services.consensus.host.directory
-    assert ["m1", "m2", "m3"] == sorted(one.name for one in directory.stayers())
+    assert ["m1", "m2", "m3"] == sorted(one.name for one in directory.eligible_voters())
 
 
 @pytest.mark.slow

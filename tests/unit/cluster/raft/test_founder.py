@@ -44,7 +44,7 @@ class Willing:
         self.offered: list[MemberId] = []
         self.released: list[MemberId] = []
 
-    def stayers(self) -> list[Member]:
+    def eligible_voters(self) -> list[Member]:
         return MEMBERS
 
     def live(self) -> dict[str, Member]:
@@ -92,7 +92,7 @@ async def found(seconds: float) -> Willing:
     async def accept(
         hosted: HostedGroup, uuid: bytes, replica: str, voters: tuple[ReplicaId, ...]
     ) -> Reply:
-        return hosted.offered(uuid, replica)
+        return hosted.consider_offer(uuid, replica)
 
     counter = Metrics().counter("foundings")
     founder = Founder(config, cast(MemberDirectory, directory), clock, Random(2), accept, counter)
