@@ -200,8 +200,7 @@ class Commits:
             RejectedError: this member accepts no writes at the moment.
         """
         replication = self._replication
-        replication.check_current()
-        replication.check_capacity()
+        replication.admit_batch()
         wall, deadline = self._clock.wall(), self._clock.monotonic() + self._timeout
         timestamps = replication.hlc.next_timestamps(wall, len(keys))
         origin, serving, owned = replication.origin, replication.serving, replication.owned

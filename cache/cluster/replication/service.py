@@ -245,6 +245,7 @@ class ReplicationService:
         """Return the ownership of a partition that may be written to now.
 
         A write that `frees` memory, or needs no more of it, is admitted however much is held.
+        Batches do not pass this method, so a new rule also belongs in `admit_batch`.
 
         Raises:
             NotOwnerError: this member does not serve the partition.
@@ -256,6 +257,17 @@ class ReplicationService:
             self.check_write_quorum(ownership)
         self.check_capacity(frees=frees)
         return ownership
+
+    def admit_batch(self) -> None:
+        """Apply the rules of `admit` that concern the whole member, once for a batch of writes.
+
+        `Commits.put_each` applies the other two to each key: `serving`, and `check_write_quorum`.
+
+        Raises:
+            RejectedError: this member accepts no writes at the moment.
+        """
+        self.check_current()
+        self.check_capacity()
 
     def check_size(self, key: bytes, value: bytes) -> None:
         """Raise `RemoteProtocolError` if the key or value is too large. Correct callers check this first."""
