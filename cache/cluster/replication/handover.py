@@ -21,7 +21,7 @@ from cache.cluster.replication.service import ReplicationService
 from cache.cluster.transport.rpc import Peer
 from cache.cluster.wire.messages import Done
 from cache.cluster.wire.registry import Reply
-from cache.errors import RemoteProtocolError, UnavailableError
+from cache.errors import IndeterminateError, RemoteProtocolError, UnavailableError
 
 DRAIN_TIMEOUT: Final = 1.0
 """Seconds beyond the round trip for pending writes to finish. After that, the handover is postponed."""
@@ -128,8 +128,16 @@ class Handover:
             raise UnavailableError(f"{replication.member} still relies on the leaving backup")
         return Done()
 
-    def fenced(self) -> None:
-        """Find the owner or obtain a later epoch, after a replica has rejected this member's epoch."""
+    def fence(self, ownership: Ownership, epoch: int) -> None:
+        """Stop serving a partition and fail its pending writes, because the later `epoch` is in use.
+
+        A task then finds the new owner, or obtains a later epoch for this member.
+        """
+        ownership.fence = max(ownership.fence, epoch)
+        self._replication.refresh_serving(ownership.partition)
+        ownership.abandon(
+            IndeterminateError("another member took over the partition during the write")
+        )
         if not self._reclaiming:
             self._reclaiming = True
             self._replication.scope.spawn_if_open(self._reclaim(), name="reclaim")

@@ -49,7 +49,6 @@ from cache.cluster.wire.messages import Failure
 from cache.cluster.wire.registry import Reply
 from cache.errors import (
     CacheError,
-    IndeterminateError,
     NotOwnerError,
     OverloadedError,
     RemoteProtocolError,
@@ -244,12 +243,7 @@ class Holder:
         self._fences[partition] = epoch
         ownership = self._replication.owned.get(partition)
         if ownership is not None and ownership.epoch < epoch:
-            ownership.fence = epoch
-            self._replication.refresh_serving(partition)
-            ownership.abandon(
-                IndeterminateError("another member took over the partition during the write")
-            )
-            self._handover.fenced()
+            self._handover.fence(ownership, epoch)
 
     def _check_partition(self, partition: int) -> None:
         if not 0 <= partition < self._replication.config.partition_count:

@@ -385,12 +385,7 @@ class Sender:
             self._resend(holder, pending)  # The newer epoch is this member's own.
             return
         self._fenced.add()
-        ownership.fence = max(ownership.fence, ownership.epoch + 1)
-        self._replication.refresh_serving(ownership.partition)
-        ownership.abandon(
-            IndeterminateError("another member took over the partition during the write")
-        )
-        self._handover.fenced()
+        self._handover.fence(ownership, ownership.epoch + 1)
 
     def _missed(
         self, holder: MemberId, pending: PendingWrite, error: BaseException | None = None

@@ -14,6 +14,7 @@ from cache.cluster.hlc import HybridClock
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.partitions.table import Row
 from cache.cluster.replication.entries import Entry, to_record
+from cache.cluster.replication.handover import Handover
 from cache.cluster.replication.messages import Replicate, Replicated, ReplicatedEach, ReplicateEach
 from cache.cluster.replication.operations import Callers
 from cache.cluster.replication.ownership import BATCH_MAX, Ownership, PendingBatch, PendingWrite
@@ -74,13 +75,16 @@ class Scene:
             address_of=lambda member: self.address,
             refresh_serving=lambda partition: None,
             partitions=SimpleNamespace(
-                report_unreachable=lambda holder, partitions: self.struck.append(holder)
+                report_unreachable=lambda holder, partitions: self.struck.append(holder),
+                set_releaser=lambda release: None,
             ),
-            scope=SimpleNamespace(spawn_if_open=lambda coroutine, name: None),
+            scope=SimpleNamespace(spawn_if_open=lambda work, name: work and work.close()),
         )
-        handover: Any = SimpleNamespace(fenced=lambda: None)  # Any: a stub
         replication.config = ClusterConfig.local()
-        self.sender = Sender(replication, handover, Metrics())
+        self.sender = Sender(replication, Handover(replication), Metrics())
+
+    def register(self, kind: type, handler: object) -> None:
+        """Replace `RpcEndpoint.register`; no request arrives here."""
 
     def flush(self, to: Address) -> None:
         self.flushed.append(to)
