@@ -33,7 +33,6 @@ DRAIN_POLL_INTERVAL: Final = 0.02
 SESSIONS_TIMEOUT: Final = 1.0
 """Seconds for closing the consensus sessions. A session that stays open expires by itself."""
 
-
 RESPONSE_TIMEOUT: Final = 1.0
 """Seconds for a remaining member to show that it is alive, before this one relies on its replicas."""
 
@@ -88,7 +87,14 @@ class Leaving:
         """Whether the leave timed out while it waited for a response, so that no other replica counts."""
 
     async def hand_over(self) -> DrainReceipt:
-        """Migrate all replicas within `config.leave_timeout`, then leave the cluster."""
+        """Migrate all replicas within `config.leave_timeout`, then leave the cluster.
+
+        1. Flush the write-behind queues, and wait until the members that stay have enough memory.
+        2. Announce the leave, so that the coordinator moves the partitions. Serve until they have moved.
+        3. Dump the entries that no member took.
+        4. Stop serving, and wait until the backups have all acknowledged writes.
+        5. Withdraw from discovery, and send the leave message.
+        """
         clock, replicas = self._replication.clock, self._replication.replicas
         started_at = clock.monotonic()
         held = [replica for replica in replicas.values() if replica.entry_count]
@@ -105,12 +111,7 @@ class Leaving:
         dumped = await self._dump()
         if dumped is None:  # No member or dump takes the queues.
             await self._behind.flush(deadline, is_last_chance=True)
-        is_safe = is_last and dumped is not None
-        # Deletes matter only to members that stay.
-        now = clock.monotonic()
-        is_safe = is_safe or (
-            is_last and not any(replica.live_total(now) for replica in replicas.values())
-        )
+        is_safe = is_last and (dumped is not None or not self._has_live_entries())
         remaining = 0 if is_safe else self._remaining_with_data()
         queued = 0 if is_safe else self._behind.waiting()
         voting = len(self._consensus.voting(with_state=True))
@@ -274,6 +275,11 @@ class Leaving:
                 await self._replication.rpc.call(address, request, timeout=RESPONSE_TIMEOUT)
                 return not self._is_needed()
         return False
+
+    def _has_live_entries(self) -> bool:
+        """Return whether a replica here has an entry. Tombstones matter only to members that stay."""
+        now = self._replication.clock.monotonic()
+        return any(replica.live_total(now) for replica in self._replication.replicas.values())
 
     def _is_needed(self) -> bool:
         return bool(self._remaining() or self._consensus.voting())
