@@ -314,7 +314,7 @@ def _build_upper_layers(
     shared_reader = SharedReader(replication, membership, memory, rng, metrics)
     router = _router(context, replication, map_owner, shared_reader)
     topics = TopicService(membership=membership, rpc=context.rpc, scope=scope, metrics=metrics)
-    map_owner.serve(TopicOwner(replication, commits, map_owner.changes, metrics).handlers)
+    map_owner.register(TopicOwner(replication, commits, map_owner.changes, metrics).handlers)
     _serve_clients(context, partitions, replication)
     consistent = _consistent(consensus, clock, scope)
     maps = OpenMaps(router, NearReader(router, scope, metrics))

@@ -274,7 +274,7 @@ class Dumps:
         self._opening: asyncio.Task[None] | None = None
         """Continues the start after `open` has returned."""
         self._members_changed = asyncio.Event()
-        self._leaving_since: float = math.inf
+        self._version_at_leave: float = math.inf
         """Version of the table at which this member began to leave."""
         self._held: dict[int, set[str]] = {}
         """Partitions held completely at some time in the leave, with the dumps that may have later writes."""
@@ -753,7 +753,9 @@ class Dumps:
         """Return whether members that left together with this one had all replicas of a partition."""
         live = {member.id for member in self._membership.members()}
         rows = self._replication.partitions.table.rows
-        return any(row.lost > self._leaving_since or live.isdisjoint(row.replicas) for row in rows)
+        return any(
+            row.lost > self._version_at_leave or live.isdisjoint(row.replicas) for row in rows
+        )
 
     def _settled_version(self) -> int:
         table = self._replication.partitions.table
@@ -868,7 +870,7 @@ class Dumps:
         partitions = self._replication.partitions
         if self._opening is not None and self._opening.cancel() and not self._progress().was_last:
             self._await_last_run()
-        self._stage, self._leaving_since = Stage.MIGRATING, partitions.table.id.version
+        self._stage, self._version_at_leave = Stage.MIGRATING, partitions.table.id.version
         if self._folder is not None:
             partitions.expects_dumps = True
             partitions.subscribe(lambda old, new: self._follow(new))
@@ -883,7 +885,7 @@ class Dumps:
         for partition, row in enumerate(table.rows):
             if self._replication.member not in row.replicas:
                 continue
-            if row.lost > self._leaving_since:
+            if row.lost > self._version_at_leave:
                 self._replication.set_awaiting_dumps(awaits=True)
             else:
                 self._held.setdefault(partition, set())

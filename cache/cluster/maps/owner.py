@@ -150,7 +150,7 @@ class MapOwner:
         self.behind.start()
         self.through.start()
 
-    def serve(self, handlers: Mapping[type, Handler]) -> None:
+    def register(self, handlers: Mapping[type, Handler]) -> None:
         """Register handlers that need neither read-through nor read committed, such as those of topics."""
         for message_type, handler in handlers.items():
             self._handlers[message_type] = handler
@@ -199,14 +199,16 @@ class MapOwner:
 
     def _read(self, map_name: str, partition: int, key: bytes, backup: bool) -> bytes | None:
         replication = self._replication
-        is_backup = backup and partition not in replication.owned and self._complete(partition)
+        is_backup = backup and self._is_complete_backup(partition)
         if is_backup and not replication.has_lower_quorum:
             replication.check_member_quorum()
             return replication.replica_of(partition).get(map_name, key, self._clock.monotonic())
         replica = replication.serve(partition, reading=True).replica
         return replica.get(map_name, key, self._clock.monotonic())
 
-    def _complete(self, partition: int) -> bool:
+    def _is_complete_backup(self, partition: int) -> bool:
+        if partition in self._replication.owned:
+            return False
         if self._replication.awaits_dumps or self._replication.has_retired:
             return False
         rows = self._replication.partitions.table.rows

@@ -118,7 +118,7 @@ class Holder:
         # A timestamp too far ahead, or an outdated time to live, rejects a write and not its message.
         is_behind = self._awaited or now > replication.validity.until
         if is_behind or not replication.hlc.observe(max(message.hlcs or (0,)), wall):
-            rejected = self._unfit(message, wall)
+            rejected = self._rejections(message, wall)
         entries = entries_of(
             message.values,
             message.hlcs,
@@ -163,7 +163,7 @@ class Holder:
         replication.unsorted.add(numbers, message.partitions, message.keys)
         return ReplicatedEach(sorted(rejected.items()) if rejected else [], newer)
 
-    def _unfit(self, message: ReplicateEach, wall: float) -> dict[int, Failure]:
+    def _rejections(self, message: ReplicateEach, wall: float) -> dict[int, Failure]:
         """Return failures by index, for writes that are out of order or have a timestamp too far ahead."""
         rejected: dict[int, Failure] = {}
         ttls = for_each(message.ttls, len(message.keys))

@@ -171,7 +171,11 @@ class ReplicationService:
             self._refresh_all()
 
     def set_awaiting_dumps(self, *, awaits: bool) -> None:
-        """Serve nobody while dumps are awaited, because a counter that is missing would restart at 0."""
+        """Reject all operations while entries are in dumps, because a missing counter would restart at 0.
+
+        A starting member waits for those dumps. A leaving one also sets this flag, if it gets a partition
+        whose latest entries another member has dumped.
+        """
         if awaits != self.awaits_dumps:
             self.awaits_dumps = awaits
             self._refresh_all()

@@ -182,7 +182,7 @@ class Reads(_Gatherer[tuple[Address, str]]):
             if not batch.waiters[rows.start].done():
                 self._send(place, batch, rows[:1], large)
 
-    def _leave(self, place: tuple[Address, str], large: _LargeReads) -> None:
+    def _resume_batching(self, place: tuple[Address, str], large: _LargeReads) -> None:
         """Batch the reads of `place` again, unless a newer queue has replaced `large`."""
         if self._large.get(place) is large:
             del self._large[place]
@@ -248,7 +248,7 @@ class Reads(_Gatherer[tuple[Address, str]]):
             _fail(batch.waiters[rows.start : rows.stop], error)
         self._send_large(place, large)
         if size < UNBATCHED_BYTES and (not large.under_way or large.value_bytes < BATCH_BYTES_MAX):
-            self._leave(place, large)
+            self._resume_batching(place, large)
 
 
 class Sets(_Gatherer[tuple[Route, str, float]]):
