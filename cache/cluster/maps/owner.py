@@ -166,9 +166,7 @@ class MapOwner:
                 part = _without_peer(self._uncommitted[kind])
                 self._in_pipelines[kind] = part if wrap is None else wrap(part)
 
-    def dispatch(
-        self, request: Any
-    ) -> ReplyOrAwaitable:  # Any: one of the requests registered above
+    def dispatch(self, request: Any) -> ReplyOrAwaitable:  # Any: a registered request
         """Run a request that was made on this member."""
         return self._handlers[type(request)](request, None)
 
@@ -480,10 +478,8 @@ class MapOwner:
             if asyncio.iscoroutine(response):  # Without a verdict, the next part would overtake it.
                 response = await outcome(response, None)
                 is_overdue = self._now() > deadline
-                if isinstance(
-                    response, IndeterminateError
-                ):  # The store may not have the write yet.
-                    broken[place] = None
+                if isinstance(response, IndeterminateError):
+                    broken[place] = None  # The store may not have the write yet.
             if isinstance(response, RejectedError):
                 broken[place] = None
             elif not isinstance(response, Awaitable | IndeterminateError) and not isinstance(

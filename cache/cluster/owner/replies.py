@@ -24,9 +24,7 @@ ReplyOrFuture = Reply | asyncio.Future[Reply]
 ReplyOrAwaitable = Reply | Awaitable[Reply]
 """A `ReplyOrFuture`, or a coroutine that has yet to do the handler's work. Later requests may overtake it."""
 
-Handler = Callable[
-    [Any, Peer | None], ReplyOrAwaitable
-]  # Any: the request type that it is registered for
+Handler = Callable[[Any, Peer | None], ReplyOrAwaitable]  # Any: the registered request type
 """Handles one type of request on the owner. The peer is None for this member's own requests."""
 
 
