@@ -1,4 +1,4 @@
-"""Parses times to live, such as 90 or "1h30m"."""
+"""Parses times to live and waits, such as 90 or "1h30m"."""
 
 from __future__ import annotations
 
@@ -7,6 +7,8 @@ import math
 import re
 from datetime import timedelta
 from typing import Final
+
+from cache.errors import ConfigError
 
 UNITS: Final = (
     ("ms", 0.001),
@@ -18,6 +20,12 @@ UNITS: Final = (
 )
 TEXT: Final = re.compile(r"(?:\d+(?:\.\d+)?(?:ms|[smhdw]))+", re.ASCII)
 PART: Final = re.compile(r"(\d+(?:\.\d+)?)(ms|[smhdw])", re.ASCII)
+
+Wait = float | timedelta | str
+"""Seconds, a `timedelta` or text such as "30s"; 0: do not wait."""
+
+WAIT_MAX: Final = 31 * 86_400.0
+"""Seconds that one call of a consistent structure may wait."""
 
 
 class Default(enum.Enum):
@@ -50,6 +58,28 @@ def parse_ttl(ttl: float | timedelta | str | None) -> float | None:
         )
     if not 0 < seconds < math.inf:
         raise ValueError(f"ttl={ttl!r}: must be above 0 seconds and finite; None means never")
+    return seconds
+
+
+def seconds_of(wait: Wait, name: str = "wait", *, longest: float = WAIT_MAX) -> float:
+    """Return `wait` in seconds. Errors call it `name`.
+
+    Raises:
+        ConfigError: the duration is negative, malformed, infinite or above `longest`.
+    """
+    if wait in (0, timedelta(0)):
+        return 0.0
+    try:
+        seconds = parse_ttl(wait)
+    except ValueError:
+        seconds = None
+    if seconds is None:
+        raise ConfigError(
+            f"{name}={wait!r}: must be finite and not negative; write seconds, a timedelta or text such as"
+            " '1m30s'"
+        )
+    if seconds > longest:
+        raise ConfigError(f"{name}={wait!r}: must be 0 to {longest:.0f} seconds")
     return seconds
 
 

@@ -25,7 +25,7 @@ from typing import (
 )
 
 from cache.background import IS_INSPECTED
-from cache.durations import DEFAULT
+from cache.durations import DEFAULT, Wait
 from cache.engines import Engine, LoopEngine, Method, SyncFactory, engine_for
 from cache.entries import ABSENT
 from cache.errors import CacheError, ConfigError, LockLostError, SessionLostError
@@ -260,7 +260,7 @@ class SyncCache(Generic[V]):
         value = load(self._cache, key, factory, ttl=ttl, tags=checked_tags, min_ttl=min_ttl)
         return cast(V, value)
 
-    def lock(self, key: Key, *, lease: float = 10.0, wait: float = 5.0) -> SyncLock:
+    def lock(self, key: Key, *, lease: Wait = 10.0, wait: Wait = 5.0) -> SyncLock:
         """Return the cluster-wide lock of `key`. `with` holds it and yields its fencing token.
 
         The lease is renewed in the background. During a network failure both sides may have a holder: use
@@ -274,7 +274,7 @@ class SyncCache(Generic[V]):
         """
         return SyncLock(self._engine, lambda wait: _lock_of(self._cache, key, lease, wait), wait)
 
-    def consistent_lock(self, name: str, *, wait: float = 60.0) -> SyncLock:
+    def consistent_lock(self, name: str, *, wait: Wait = 60.0) -> SyncLock:
         """Return the consistent lock `name`. `with` holds it and yields its fencing token.
 
         At most one process holds the lock, even during a network failure. Among siblings on one host, a
@@ -373,7 +373,7 @@ class SyncLock:
     """
 
     def __init__(
-        self, engine: Engine, make: Method[DistributedLock | _ConsistentHold], wait: float
+        self, engine: Engine, make: Method[DistributedLock | _ConsistentHold], wait: Wait
     ) -> None:
         self._run = engine.run
         self._make = make
@@ -383,7 +383,7 @@ class SyncLock:
         self._blocks: list[int] = []
         """The thread that began each open `with` block. The block ends only that thread's hold."""
 
-    def acquire(self, *, wait: float | None = None) -> LockToken:
+    def acquire(self, *, wait: Wait | None = None) -> LockToken:
         """Wait for the lock, and return its fencing token. The lock is renewed until `release`.
 
         Raises:
@@ -437,10 +437,10 @@ def _is_allowed(blocking: Blocking) -> bool:
 
 @runtime_checkable
 class _HasLocks(Protocol):
-    def lock(self, key: Key, *, lease: float, wait: float) -> DistributedLock: ...
+    def lock(self, key: Key, *, lease: Wait, wait: Wait) -> DistributedLock: ...
 
 
-async def _lock_of(cache: Cache[V], key: Key, lease: float, wait: float) -> DistributedLock:
+async def _lock_of(cache: Cache[V], key: Key, lease: Wait, wait: Wait) -> DistributedLock:
     """Return the lock of `key`, including the prefixes of any namespaces."""
     root, key = cache._locate(key)
     opened: object = await root._open_for_call() if isinstance(root, ConnectedCache) else root
@@ -455,7 +455,7 @@ async def _lock_of(cache: Cache[V], key: Key, lease: float, wait: float) -> Dist
 class _ConsistentHold:
     """Holds a consistent lock. Entry and exit may run in different tasks."""
 
-    def __init__(self, lock: ConsistentLock, wait: float) -> None:
+    def __init__(self, lock: ConsistentLock, wait: Wait) -> None:
         self._lock = lock
         self._wait = wait
 
@@ -480,7 +480,7 @@ class _ConsistentHold:
             pass  # It is released in the background as soon as the group can be reached.
 
 
-async def _consistent_lock_of(cache: Cache[V], name: str, wait: float) -> _ConsistentHold:
+async def _consistent_lock_of(cache: Cache[V], name: str, wait: Wait) -> _ConsistentHold:
     """Return a context manager for a consistent lock of the cache's node."""
     root = cache._root()
     if not (isinstance(root, ConnectedCache) and root.is_member):

@@ -9,10 +9,8 @@ from __future__ import annotations
 import asyncio
 import itertools
 import logging
-import math
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from datetime import timedelta
 from functools import partial
 from typing import Final, Protocol, TypeVar
 
@@ -34,7 +32,6 @@ from cache.cluster.consistent.state.commands import (
     encode,
 )
 from cache.cluster.scope import Scope
-from cache.durations import parse_ttl
 from cache.errors import (
     CacheError,
     ClosedError,
@@ -52,12 +49,6 @@ from cache.serializers import Serializer
 from cache.values import ValueCodec
 
 logger = logging.getLogger(__name__)
-
-Wait = float | timedelta | str
-"""Seconds, a `timedelta` or text such as "30s"; 0: do not wait."""
-
-WAIT_MAX: Final = 31 * 86_400.0
-"""Seconds that one call may wait."""
 
 HOLD_MAX: Final = 10.0
 """Seconds that one long poll lasts. The query is then repeated, perhaps at another leader."""
@@ -320,21 +311,3 @@ def check_name(what: str, name: str) -> bytes:
             "begin with NUL"
         )
     return encoded
-
-
-def seconds_of(wait: Wait, name: str = "wait") -> float:
-    """Return `wait` in seconds.
-
-    Raises:
-        ConfigError: the duration is negative, malformed or above `WAIT_MAX`.
-    """
-    if wait in (0, timedelta(0)):
-        return 0.0
-    try:
-        seconds = parse_ttl(wait)
-    except ValueError as error:
-        text = str(error).removeprefix(f"ttl={wait!r}: ")
-        raise ConfigError(f"{name}={wait!r}: {text}") from error
-    if seconds is None or not seconds <= WAIT_MAX or math.isnan(seconds):
-        raise ConfigError(f"{name}={wait!r}: must be 0 to {WAIT_MAX:.0f} seconds")
-    return seconds

@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import Final
 
-from cache.cluster.consistent.access import GroupAccess, Wait, error_of, seconds_of
+from cache.cluster.consistent.access import GroupAccess, error_of
 from cache.cluster.consistent.state.commands import (
     LEASE_MAX,
     LEASE_MIN,
@@ -30,6 +30,7 @@ from cache.cluster.consistent.state.commands import (
     Withdraw,
 )
 from cache.cluster.locks.caller import LockToken
+from cache.durations import Wait, seconds_of
 from cache.errors import (
     CacheError,
     ConfigError,

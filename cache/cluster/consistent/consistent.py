@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from cache.clock import Clock
-from cache.cluster.consistent.access import GroupAccess, GroupContext, Wait
+from cache.cluster.consistent.access import GroupAccess, GroupContext
 from cache.cluster.consistent.election import ConsistentElection
 from cache.cluster.consistent.group import Group
 from cache.cluster.consistent.lock import ConsistentLock
@@ -16,6 +16,7 @@ from cache.cluster.consistent.numbers import ConsistentCounter, ConsistentIds, C
 from cache.cluster.consistent.semaphore import ConsistentSemaphore
 from cache.cluster.raft.status import GroupInfo
 from cache.cluster.scope import Scope
+from cache.durations import Wait
 from cache.errors import RejectedError
 from cache.serializers import Serializer
 

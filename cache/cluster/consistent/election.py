@@ -7,11 +7,12 @@ from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from typing import Any
 
-from cache.cluster.consistent.access import GroupAccess, Wait
+from cache.cluster.consistent.access import GroupAccess
 from cache.cluster.consistent.acquirer import Acquirer
 from cache.cluster.consistent.state.commands import Look, Seats, StructureKind
 from cache.cluster.consistent.watch import Watch
 from cache.cluster.locks.caller import LockToken
+from cache.durations import Wait
 
 
 @dataclass(frozen=True, slots=True)

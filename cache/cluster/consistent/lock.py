@@ -6,10 +6,11 @@ import asyncio
 from contextlib import AbstractAsyncContextManager
 from types import TracebackType
 
-from cache.cluster.consistent.access import GroupAccess, Wait
+from cache.cluster.consistent.access import GroupAccess
 from cache.cluster.consistent.acquirer import Acquirer
 from cache.cluster.consistent.state.commands import Look, Seats, StructureKind
 from cache.cluster.locks.caller import LockToken
+from cache.durations import Wait
 
 
 class ConsistentLock:

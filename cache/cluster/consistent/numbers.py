@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 
-from cache.cluster.consistent.access import GroupAccess, Wait, seconds_of
+from cache.cluster.consistent.access import GroupAccess
 from cache.cluster.consistent.state.commands import (
     COUNT_MAX,
     CommandResult,
@@ -17,6 +17,7 @@ from cache.cluster.consistent.state.commands import (
     StructureKind,
     TakeIds,
 )
+from cache.durations import Wait, seconds_of
 from cache.errors import ConfigError
 from cache.keys import INT64_MAX, INT64_MIN
 

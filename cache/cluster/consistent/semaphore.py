@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from contextlib import AbstractAsyncContextManager
 
-from cache.cluster.consistent.access import GroupAccess, Wait
+from cache.cluster.consistent.access import GroupAccess
 from cache.cluster.consistent.acquirer import Acquirer
 from cache.cluster.consistent.state.commands import PERMITS_MAX, Look, Seats, StructureKind
 from cache.cluster.locks.caller import LockToken
+from cache.durations import Wait
 from cache.errors import ConfigError
 
 

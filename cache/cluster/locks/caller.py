@@ -27,6 +27,7 @@ from cache.cluster.locks.messages import (
     RenewLock,
 )
 from cache.cluster.routing.access import MapAccess
+from cache.durations import Wait, seconds_of
 from cache.errors import (
     CacheError,
     ConfigError,
@@ -118,17 +119,17 @@ class DistributedLock:
     """
 
     def __init__(
-        self, access: MapAccess, key: Key, *, lease: float, wait: float, renew: bool
+        self, access: MapAccess, key: Key, *, lease: Wait, wait: Wait, renew: bool
     ) -> None:
-        if not LEASE_MIN <= lease <= LEASE_MAX:
+        self._lease = seconds_of(lease, "lease", longest=math.inf)
+        if not LEASE_MIN <= self._lease <= LEASE_MAX:
             raise ConfigError(f"lease={lease!r}: must be {LEASE_MIN} to {LEASE_MAX:.0f} seconds")
-        self._wait = _checked_wait(wait)
+        self._wait = seconds_of(wait, longest=math.inf)
         self._access = access
         self._router = access.router
         self._clock = access.router.clock
         self._key, self._partition = access.locate(key)
         self._name = f"lock of {key!r} in map {access.name!r}"
-        self._lease = float(lease)
         self._renews = renew
         self._hold: _Hold | None = None
         self._acquiring = False
@@ -147,8 +148,8 @@ class DistributedLock:
 
     # -- acquiring ---------------------------------------------------------------------------------
 
-    async def acquire(self, *, wait: float | None = None) -> LockToken:
-        """Wait up to `wait` seconds, by default the handle's, for the lock; return its fencing token.
+    async def acquire(self, *, wait: Wait | None = None) -> LockToken:
+        """Wait up to `wait`, by default the handle's, for the lock; return its fencing token.
 
         Unlike `async with`, this method does not renew the lease in the background. Call `renew`.
 
@@ -160,7 +161,7 @@ class DistributedLock:
             IndeterminateError: the owner did not respond. The caller does not hold the lock, but the owner
                 may have granted it, and may keep other callers waiting until the lease expires.
         """
-        wait = self._wait if wait is None else _checked_wait(wait)
+        wait = self._wait if wait is None else seconds_of(wait, longest=math.inf)
         if self._hold is not None or self._acquiring:
             raise RejectedError(
                 f"{self._name}: this handle holds it, or waits for it, already; locks are not reentrant, "
@@ -306,7 +307,7 @@ class DistributedLock:
         self._router.notify_owner(self._partition, self._release(attempt), retries=True)
 
     @asynccontextmanager
-    async def held(self, *, wait: float | None = None) -> AsyncIterator[LockToken]:
+    async def held(self, *, wait: Wait | None = None) -> AsyncIterator[LockToken]:
         """Return a context manager that acts like `async with lock`, with its own `wait`."""
         token = await self._enter(wait)
         async with AsyncExitStack() as block:
@@ -317,7 +318,7 @@ class DistributedLock:
         """Acquire the lock, and renew it in the background if it was made with `renew=True`."""
         return await self._enter(None)
 
-    async def _enter(self, wait: float | None) -> LockToken:
+    async def _enter(self, wait: Wait | None) -> LockToken:
         token = await self.acquire(wait=wait)
         hold = self._hold
         assert hold is not None, "just acquired"
@@ -354,9 +355,3 @@ class DistributedLock:
             raise LockLostError(
                 f"{self._name}: the lease expired while the body ran; another may have held the lock"
             )
-
-
-def _checked_wait(wait: float) -> float:
-    if not 0 <= wait < math.inf:
-        raise ConfigError(f"wait={wait!r}: must be 0 or more seconds, and finite")
-    return float(wait)

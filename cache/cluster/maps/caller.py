@@ -26,7 +26,7 @@ from cache.cluster.routing.router import READ_TIMEOUT
 from cache.cluster.routing.state import CLOSED, MapState
 from cache.cluster.routing.updates import Updates
 from cache.codec import decode_value
-from cache.durations import DEFAULT
+from cache.durations import DEFAULT, Wait
 from cache.errors import CodecError
 from cache.interface import Cache
 from cache.keys import K, Key, Ttl, check_keys, check_tags
@@ -91,11 +91,12 @@ class DistributedMap(KeyOperations[V], AllKeysOperations[V], Cache[V]):
         return self._access.owner_of(key)
 
     def lock(
-        self, key: Key, *, lease: float = 10.0, wait: float = 5.0, renew: bool = True
+        self, key: Key, *, lease: Wait = 10.0, wait: Wait = 5.0, renew: bool = True
     ) -> DistributedLock:
         """Return the lock of `key`. `async with` acquires it and gives its fencing token.
 
         The lock is independent of the key's entry, which may be absent and stays readable and writable.
+        `lease` and `wait` also take a `timedelta` or text such as "30s".
 
         Args:
             key: the key to lock. Its owner manages the lock.

@@ -115,6 +115,8 @@ async def test_acquire_overrides_the_wait_of_the_handle(cluster: TestCluster) ->
         await run_on(cluster, 0, lambda: lock.acquire(wait=0))
     with pytest.raises(LockTimeoutError, match=r"wait=1\.0"):
         await run_on(cluster, 0, lock.acquire)
+    with pytest.raises(LockTimeoutError, match=r"wait=0\.25"):
+        await run_on(cluster, 0, lambda: lock.acquire(wait="250ms"))
     assert await run_on(cluster, 0, lambda: lock.acquire(wait=10))
 
 
@@ -270,10 +272,10 @@ async def test_one_handle_holds_it_once(cluster: TestCluster) -> None:
 async def test_options_are_checked(cluster: TestCluster) -> None:
     """Before anything is sent."""
     jobs = node_of(cluster, 0).map("jobs")
-    for lease in (0, 0.05, 1e6, float("nan")):
+    for lease in (0, 0.05, 1e6, float("nan"), "2d", "long"):
         with pytest.raises(ConfigError, match="lease="):
             jobs.lock(KEY, lease=lease)
-    for wait in (-1, float("inf"), float("nan")):
+    for wait in (-1, float("inf"), float("nan"), "5"):
         with pytest.raises(ConfigError, match="wait="):
             jobs.lock(KEY, wait=wait)
     with pytest.raises(ConfigError, match="NUL"):
