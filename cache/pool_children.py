@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import functools
 import hashlib
+import logging
 import os
 import socket
 import sys
@@ -23,6 +24,8 @@ from pathlib import Path
 from typing import Final
 
 from cache.forks import watch
+
+logger = logging.getLogger(__name__)
 
 MEMBER: Final = "member"
 """The flag of a child that may hold entries."""
@@ -74,6 +77,11 @@ def wait_for_children(timeout: float) -> None:
     for child in multiprocessing.active_children():
         while _is_set(MEMBER, child.pid) and time.monotonic() < deadline:
             time.sleep(CHECK_INTERVAL)
+        if _is_set(MEMBER, child.pid):
+            logger.warning(
+                "cache.not_closed pid=%d: entries may be lost, this child of a pool has not left in %.0f s",
+                *(child.pid, timeout),
+            )
 
 
 class _Flags:
@@ -84,12 +92,11 @@ class _Flags:
         watch(self, _Flags._in_child)
 
     def set(self, flag: str) -> bool:
-        """Set `flag`; return False if it was set before, or if the process has no socket left."""
-        if flag not in self._sockets:
-            with suppress(OSError):
-                self._sockets[flag] = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
-                self._sockets[flag].bind(_address(flag, os.getpid()))
-                return True
+        """Set `flag`; return False if it is set already, or if the process has no socket left."""
+        with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as bound:
+            bound.bind(_address(flag, os.getpid()))
+            self._sockets[flag] = bound.dup()
+            return True
         return False
 
     def clear(self, flag: str) -> None:

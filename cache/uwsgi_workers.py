@@ -39,13 +39,13 @@ WORKER_HEAD: Final = struct.Struct("2iQl")
 """The first fields of `struct uwsgi_worker`: `id`, `pid`, `status` and `last_spawn`."""
 
 KILL_TIME_OFFSET: Final = struct.calcsize(WORKER_HEAD.format + "4Q2lQi3Q3iPQiQ3iBl")
-"""The position of `no_mercy_at` in that structure, in all versions 2.0."""
+"""The position of `no_mercy_at` in that structure, in all versions 2.0 with 64 bits."""
 
 WORKER_BYTES_MAX: Final = 1024
 """An upper bound for the size of that structure."""
 
 RECYCLING_CHECK_INTERVAL: Final = 0.5
-"""Seconds between checks whether a worker has reached a limit such as `max-requests`."""
+"""Seconds between checks whether uWSGI is recycling this worker, for example at `max-requests`."""
 
 OPTIONS_WITHOUT_ATEXIT: Final = (
     *("skip-atexit", "skip-atexit-teardown"),
@@ -119,11 +119,12 @@ def _find_kill_time(uwsgi: ModuleType) -> int | None:
     """Return the address of the time at which the master kills this worker, or None if it is unknown.
 
     uWSGI has no function for that time. It keeps a record of each worker in anonymous shared memory. This
-    function recognises the record by the figures that `uwsgi.workers()` reports. It needs Linux.
+    function recognises the record by the figures that `uwsgi.workers()` reports. It needs 64-bit Linux.
     """
     import ctypes  # noqa: PLC0415  # Only workers of uWSGI need it.
 
-    if not (uwsgi.masterpid() and uwsgi.worker_id() and uwsgi.version_info[:2] == (2, 0)):
+    is_layout_known = uwsgi.version_info[:2] == (2, 0) and struct.calcsize("l") == 8
+    if not (is_layout_known and uwsgi.masterpid() and uwsgi.worker_id()):
         return None
     own = uwsgi.workers()[uwsgi.worker_id() - 1]
     head = WORKER_HEAD.pack(own["id"], own["pid"], 0, own["last_spawn"])
