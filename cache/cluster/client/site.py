@@ -49,8 +49,8 @@ HOLD: Final = 5.0
 """Seconds a member holds a long-polling request. The client then chooses a member again."""
 
 FOLLOW_INTERVAL: Final = 2.0
-"""Approximate seconds to pause after a member did not respond or had an older table. Jitter keeps clients
-from polling all at once.
+"""Approximate seconds to pause after a member had an older table, or if no other member is left to poll.
+Jitter keeps clients from polling all at once.
 """
 
 REQUEST_TIMEOUT: Final = 1.0
@@ -187,10 +187,22 @@ class ClientSite:
         table = self._table_in(mine, view)
         if table is None or not table.descends_from(mine.id):
             await self.refresh()
-            await self._pause()
+            if table is None and self._has_spare_member():
+                # A rolling deploy could replace every known member during a full pause.
+                await asyncio.sleep(NEWS_INTERVAL)
+            else:
+                await self._pause()
         elif table.id != mine.id:
             self._adopt(table)
             await asyncio.sleep(NEWS_INTERVAL)
+
+    def _has_spare_member(self) -> bool:
+        """Return whether the table has a member that is neither followed nor recently unresponsive."""
+        now = self._clock.monotonic()
+        return any(
+            address not in self._followed and self._unresponsive_until.get(address, 0.0) <= now
+            for address in self.table.addresses.values()
+        )
 
     async def _pause(self) -> None:
         await asyncio.sleep(FOLLOW_INTERVAL * self._rng.uniform(0.75, 1.25))

@@ -33,7 +33,7 @@ from cache.errors import (
     JoinRefusedError,
     UnavailableError,
 )
-from cache.testing import RecordingStore, TestCluster, cluster_test
+from cache.testing import RecordingStore, TestCluster, cluster_test, run_cluster
 from cache.testing.members import ClientHandle
 from tests.integration.inside import forbid_tunnels, node_of, run_on
 
@@ -173,6 +173,22 @@ async def test_members_may_all_be_replaced(cluster: TestCluster) -> None:
     assert "v" == await client.map("m").get("k")
     await client.map("m").set("k", "w")
     assert "w" == await cluster.member(4).map("m").get("k")
+
+
+@pytest.mark.parametrize(("size", "seed"), [(1, 0), (2, 0), (2, 2)])
+def test_an_idle_client_follows_a_quick_replacement_of_all_members(size: int, seed: int) -> None:
+    """A poll of a member that has left moves on to another, before that one is replaced, too."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        client = await cluster.client()
+        for _ in range(6):
+            await cluster.add_member()
+            await cluster.remove_member(cluster.members[0].index)
+            await cluster.sleep(0.3)
+
+        assert 1 == await client.map("m").incr("n")
+
+    run_cluster(scenario, size=size, seed=seed, partition_count=4)
 
 
 @cluster_test("simulated", "sockets", size=2)
