@@ -8,13 +8,18 @@ import tempfile
 from collections.abc import Iterator
 from contextlib import AsyncExitStack
 from pathlib import Path
+from typing import Any, Final
 from unittest import mock
 
 import pytest
 
 from cache.cluster import ClusterConfig, ConsistentConfig, Node, Siblings
+from cache.cluster.client.client import member_at
 from cache.errors import ConfigError, RejectedError, UnavailableError
+from tests.integration.waiting import eventually
 from tests.ports import free_port
+
+SECRET: Final = "a shared secret"
 
 pytestmark = pytest.mark.slow
 
@@ -26,16 +31,16 @@ def folder() -> Iterator[Path]:
         yield Path(made)
 
 
-def worker(folder: Path, host: int, peers: list[str], *, groups: int = 1) -> Node:
+def worker(folder: Path, host: int, peers: list[str], **consistent: Any) -> Node:  # Any: fields
     """Return a sibling on the host with the given number."""
     config = ClusterConfig.local(
         discovery=Siblings("shop", folder / f"{host}"),
         bind=f"127.0.0.{host}:0",
         host=f"host{host}",
         peers=peers,
-        secret="a shared secret",
+        secret=SECRET,
         dump_lifetime=None,
-        consistent=ConsistentConfig.local(groups=groups),
+        consistent=ConsistentConfig.local(**consistent),
     )
     return Node(config)
 
@@ -149,3 +154,41 @@ async def test_a_sole_voter_is_given_up_only_once_it_is_back_without_its_log(fol
 
         async with other.consistent.lock("x").held(wait=30) as after:
             assert int(before) < int(after)
+
+
+async def wait_for_voters(address: str, count: int) -> None:
+    """Wait until `cache raft info` at `address` would list `count` voters."""
+    async with member_at(address, secret=SECRET) as operator:
+
+        async def are_listed() -> bool:
+            groups = await operator.inspect("consensus")
+            return count == len(groups["main"]["voters"])
+
+        await eventually(are_listed, within=30, what=f"{count} voters")
+
+
+@pytest.mark.parametrize(("count", "voters"), [(2, 1), (3, 3)])
+async def test_the_documented_removal_of_hosts_keeps_a_counter(
+    folder: Path, count: int, voters: int
+) -> None:
+    """A host that only stops keeps its vote; see "Removing hosts" in `docs/several_hosts.md`."""
+    port = free_port()
+    peers = [f"127.0.0.{host}:{port}" for host in range(1, count + 1)]
+    async with AsyncExitStack() as stack:
+        nodes = await asyncio.gather(
+            *(stack.enter_async_context(worker(folder, at + 1, peers)) for at in range(count))
+        )
+        await nodes[0].consistent.counter("c").add(5)
+        await wait_for_voters(peers[0], voters)
+        for at in range(count if count > 2 else 0):
+            await nodes[at].close()
+            nodes[at] = await stack.enter_async_context(worker(folder, at + 1, peers, voters=1))
+            await nodes[at].consistent.counter("c").get()
+
+        for address in peers[:-1]:
+            async with member_at(address, secret=SECRET) as operator:
+                await operator.drain(timeout=20)
+        await wait_for_voters(peers[-1], 1)
+
+    async with worker(folder, count, peers[-1:]) as last:
+        assert 6 == await last.consistent.counter("c").add(1)
