@@ -24,8 +24,18 @@ from weakref import WeakSet
 
 from cache.asyncio_cleanup import time_limit
 from cache.errors import ClosedError, ConfigError, IndeterminateError, WrongLoopError
-from cache.exits import call_at_child_exit, call_before_pools_stop, is_child_exiting, is_pool_child
+from cache.exits import (
+    call_after_child_import,
+    call_at_child_exit,
+    call_before_pools_stop,
+    call_before_server_forks,
+    is_child_exiting,
+    is_fork_server,
+    is_from_fork_server,
+    is_pool_child,
+)
 from cache.forks import watch
+from cache.interface import ConnectedCache
 from cache.pool_children import call_after_parent, wait_for_children
 from cache.threads import late_lock, running_loop, thread_library
 from cache.uwsgi_workers import check_thread_can_run, running_uwsgi
@@ -123,6 +133,10 @@ class LoopThread:
         if not self._is_too_late():
             if is_pool_child():
                 call_after_parent(self.exit_early)
+            elif is_fork_server():
+                call_before_server_forks(self._leave_fork_server)
+            else:
+                call_after_child_import(self._begin_child)
             loop = self.loop()
             if not self._is_too_late():  # An exit that begins from now on finds the loop.
                 return loop
@@ -131,6 +145,24 @@ class LoopThread:
             " within half of the server's graceful timeout, join threads that use the cache, and register"
             " exit handlers after opening it"
         )
+
+    def _begin_child(self) -> None:
+        """Arrange the leave of a member that started while this child imported the application."""
+        if is_from_fork_server():  # A spawned child runs `atexit`.
+            call_at_child_exit(self.exit)
+        if is_pool_child():
+            call_after_parent(self.exit_early)
+
+    def _leave_fork_server(self) -> None:
+        """Close the caches that an import has started here, and let the children start them again.
+
+        A fork server outlives its parent, so the end of a container would kill it with all entries.
+        """
+        caches = [one for one in self._adopted if isinstance(one, ConnectedCache) and one.loop]
+        self._finish_work()
+        self.stop()
+        for cache in caches:
+            cache._reopen()
 
     def _run(self, opening: AbstractContextManager[asyncio.Runner], ready: threading.Event) -> None:
         stopped = self._stopped

@@ -12,6 +12,7 @@ import signal
 import sys
 import threading
 import time
+import weakref
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from types import ModuleType
@@ -90,6 +91,37 @@ def is_pool_child() -> bool:
     process = (util := child_utilities()) and util.process.current_process()
     module = getattr(getattr(process, "_target", None), "__module__", None)
     return module in ("multiprocessing.pool", "concurrent.futures.process")
+
+
+def call_after_child_import(begin: Callable[[], None]) -> None:
+    """Call `begin` before the target of this child of `multiprocessing` runs, if the child still imports.
+
+    Until then, a child that is not forked from its parent knows neither that parent nor its target.
+    Python has no hook for this moment, but it discards the provisional process object then.
+    """
+    process = sys.modules.get("multiprocessing.process")
+    if process and hasattr(provisional := process.current_process(), "_inheriting"):
+        weakref.finalize(provisional, begin).atexit = False
+
+
+def call_before_server_forks(leave: Callable[[], None]) -> None:
+    """Call `leave` before each fork of this fork server. It needs locks that other fork hooks acquire."""
+    import concurrent.futures.thread  # noqa: F401, PLC0415  # The hooks run in reverse order.
+
+    os.register_at_fork(before=lambda: leave() if is_fork_server() else None)
+
+
+def is_fork_server() -> bool:
+    """Return whether this is the process from which the start method `forkserver` forks its children."""
+    return (
+        is_from_fork_server()
+        and sys.modules["multiprocessing.forkserver"]._forkserver._forkserver_alive_fd is None
+    )
+
+
+def is_from_fork_server() -> bool:
+    """Return whether this process is a fork server or one of its children."""
+    return any("from multiprocessing.forkserver import main;" in word for word in sys.orig_argv)
 
 
 def call_at_sigterm(leave: Leave, *, is_member: bool = True, is_worker: bool = False) -> bool:

@@ -322,6 +322,31 @@ os.kill(os.getpid(), signal.SIGTERM)
 threading.Event().wait()
 """
 
+WARMED_UP: Final = """
+from concurrent.futures import ProcessPoolExecutor
+
+with open(sys.argv[1] + "/warm.py", "w") as module:
+    print("import cache; shop = cache.SyncCache.shared(%r)" % (URL + sys.argv[1]), file=module)
+    print("shop.incr('n')", "def begin(): pass", sep="\\n", file=module)
+sys.path.append(sys.argv[1])
+os.environ["PYTHONPATH"] = os.pathsep.join(sys.path)
+import warm
+
+multiprocessing.set_forkserver_preload({preload})
+pool = ProcessPoolExecutor(1, multiprocessing.get_context("{method}"), warm.begin)
+child = pool.submit(os.getpid).result()
+count = "import warm; warm.shop.incr('n')"
+"""
+
+POOL_ENDS: Final = """
+from multiprocessing import forkserver
+
+pool.submit(exec, count).result()
+pool.shutdown()
+warm.shop.close()
+os.kill(forkserver._forkserver._forkserver_pid, signal.SIGKILL)
+"""
+
 
 @pytest.fixture
 def run() -> Iterator[Run]:
@@ -401,6 +426,28 @@ def test_a_pool_takes_no_entries_after_its_parent_has_left(
     assert (0, output) == run(POOL.format(method="fork") + LEAVES_EARLY.format(before=before))
 
     assert (0, count) == run("print(open_shop().incr('n'))")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("method", ["spawn", "forkserver"])
+def test_a_member_that_an_import_starts_in_a_pool_leaves_with_the_parent(
+    run: Run, method: str
+) -> None:
+    program = WARMED_UP.format(method=method, preload=[]) + TERMINATED_WITH_POOL
+    assert (-signal.SIGTERM, "") == run(program)
+
+    assert (0, "4") == run("print(open_shop().incr('n'))")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("preload", [[], ["warm"]], ids=["in the child", "in the server"])
+def test_a_member_that_an_import_starts_under_a_fork_server_keeps_no_entries(
+    run: Run, preload: list[str]
+) -> None:
+    """Python 3.14 imports the script in its fork server, which the end of a container kills."""
+    assert (0, "") == run(WARMED_UP.format(method="forkserver", preload=preload) + POOL_ENDS)
+
+    assert (0, "4") == run("print(open_shop().incr('n'))")
 
 
 def test_the_member_in_a_pool_leaves_when_its_parent_is_killed(run: Run) -> None:
