@@ -20,7 +20,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from typing import Any, Final, Protocol, TypeVar
-from weakref import WeakSet
+from weakref import WeakKeyDictionary, WeakSet
 
 from cache.asyncio_cleanup import time_limit
 from cache.errors import ClosedError, ConfigError, IndeterminateError, WrongLoopError
@@ -55,6 +55,12 @@ STOP_MARGIN: Final = 1.0
 
 IMPORT_CHECK_INTERVAL: Final = 0.25
 """Seconds between checks whether the loop waits for an import of a thread that waits for the loop."""
+
+TOO_LATE: Final = (
+    "this process is exiting, or the parent of its pool is, and the member has left. End requests"
+    " within half of the server's graceful timeout, join threads that use the cache, and register"
+    " exit handlers after opening it"
+)
 
 IS_INSPECTED: Final = ContextVar("is_inspected", default=False)
 """True while a command such as `cache check` imports the application, which must not start as a worker."""
@@ -95,6 +101,8 @@ class LoopThread:
         self._adopted: WeakSet[Closable] = WeakSet()
         self._workers: WeakSet[Worker] = WeakSet()
         self._storing: WeakSet[Closable] = WeakSet()
+        self._guests: WeakKeyDictionary[Closable, asyncio.AbstractEventLoop] = WeakKeyDictionary()
+        """The members on the application's own loops, in the child of a pool."""
         self.is_ending = False
         """Whether the exit has begun to close the workers."""
 
@@ -140,11 +148,19 @@ class LoopThread:
             loop = self.loop()
             if not self._is_too_late():  # An exit that begins from now on finds the loop.
                 return loop
-        raise ClosedError(
-            "this process is exiting, or the parent of its pool is, and the member has left. End requests"
-            " within half of the server's graceful timeout, join threads that use the cache, and register"
-            " exit handlers after opening it"
-        )
+        raise ClosedError(TOO_LATE)
+
+    def follow_parent(self, member: Closable) -> None:
+        """Let a member that starts on the running loop leave with the parent of this pool's child.
+
+        Raises:
+            ClosedError: the parent has left already.
+        """
+        if (loop := asyncio.get_running_loop()) is not self._loop:
+            call_after_parent(self.exit_early)
+            self._guests[member] = loop
+            if self.has_exited:  # An exit that begins from now on finds the member.
+                raise ClosedError(TOO_LATE)
 
     def _begin_child(self) -> None:
         """Arrange the leave of a member that started while this child imported the application."""
@@ -214,8 +230,7 @@ class LoopThread:
 
     def _close_now(self, closables: Sequence[Closable]) -> None:
         if self._loop is not None and closables:
-            with contextlib.suppress(ClosedError):
-                delay_exit(submit(self._loop, _close_all, closables), EXIT_TIMEOUT + STOP_MARGIN)
+            _close_on(self._loop, closables)
 
     def check_import(self) -> None:
         """Raise `IndeterminateError` if the loop waits for a module that the calling thread is importing.
@@ -260,6 +275,9 @@ class LoopThread:
                     loop.call_soon_threadsafe(loop.call_later, task_timeout, worker._hurry)
         try:
             self.exit()
+            for member, own_loop in self._guests.copy().items():
+                if own_loop.is_running() and own_loop is not running_loop():
+                    _close_on(own_loop, [member])
         finally:
             wait_for_children(EXIT_TIMEOUT + STOP_MARGIN)
 
@@ -296,6 +314,11 @@ def _runner() -> AbstractContextManager[asyncio.Runner]:
     except ImportError:
         return asyncio.Runner()
     return asyncio.Runner(loop_factory=uvloop.new_event_loop)
+
+
+def _close_on(loop: asyncio.AbstractEventLoop, caches: Sequence[Closable]) -> None:
+    with contextlib.suppress(ClosedError):
+        delay_exit(submit(loop, _close_all, caches), EXIT_TIMEOUT + STOP_MARGIN)
 
 
 async def _close_all(caches: Sequence[Closable]) -> None:

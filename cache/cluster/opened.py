@@ -24,6 +24,7 @@ from weakref import WeakKeyDictionary, WeakSet
 import msgpack
 
 from cache.asyncio_cleanup import mark_retrieved, shielded, time_limit
+from cache.background import loop_thread
 from cache.cluster.client.messages import Inspect, Inspected
 from cache.cluster.config import ClusterConfig
 from cache.cluster.discovery.hosts import settings_of_entry_point
@@ -37,6 +38,7 @@ from cache.cluster.node import Node
 from cache.cluster.scope import Scope
 from cache.durations import DEFAULT
 from cache.errors import CacheError, ClosedError, NoQuorumError, UnavailableError
+from cache.exits import is_pool_child
 from cache.forks import watch
 from cache.gunicorn_workers import repeat_missed_sigterm
 from cache.interface import Cache, CacheStats, ConnectedCache
@@ -453,6 +455,8 @@ class ClusterCache(OpenedCache[V, Node]):
         return self._link()
 
     async def _start(self) -> Node:
+        if self._environment is None and is_pool_child():
+            loop_thread().follow_parent(self)
         config = self._config_here()
         loop = asyncio.get_running_loop()
         self._members.setdefault(loop, WeakSet()).add(self)

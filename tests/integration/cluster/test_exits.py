@@ -322,6 +322,16 @@ os.kill(os.getpid(), signal.SIGTERM)
 threading.Event().wait()
 """
 
+ASYNC_IN_POOL: Final = """
+count = '''
+import asyncio, threading, cache
+if not hasattr(cache, "own"):
+    cache.own = cache.open(%r), asyncio.new_event_loop()
+    threading.Thread(target=cache.own[1].run_forever, daemon=True).start()
+asyncio.run_coroutine_threadsafe(cache.own[0].incr("n"), cache.own[1]).result()
+''' % (URL + sys.argv[1])
+"""
+
 WARMED_UP: Final = """
 from concurrent.futures import ProcessPoolExecutor
 
@@ -420,10 +430,12 @@ def test_sigterm_lets_the_members_in_a_pool_leave_with_their_parent(run: Run, me
     [("count_in_pool()", "NoneType\nClosedError", "3"), ("", "ClosedError", "2")],
     ids=["a member", "its first call"],
 )
+@pytest.mark.parametrize("kind", ["", ASYNC_IN_POOL], ids=["blocking", "async"])
 def test_a_pool_takes_no_entries_after_its_parent_has_left(
-    run: Run, before: str, output: str, count: str
+    run: Run, kind: str, before: str, output: str, count: str
 ) -> None:
-    assert (0, output) == run(POOL.format(method="fork") + LEAVES_EARLY.format(before=before))
+    program = POOL.format(method="fork") + kind + LEAVES_EARLY.format(before=before)
+    assert (0, output) == run(program)
 
     assert (0, count) == run("print(open_shop().incr('n'))")
 
