@@ -7,6 +7,7 @@ but the command line must also work through one forwarded port.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from contextlib import suppress
 from typing import Any, Final
 
 import msgpack
@@ -31,7 +32,13 @@ from cache.cluster.partitions.table import Table, TableVersion
 from cache.cluster.routing.site import Site
 from cache.cluster.transport.rpc import Peer, RpcEndpoint
 from cache.cluster.wire.registry import Reply
-from cache.errors import CacheError, CodecError, RemoteProtocolError, UnavailableError
+from cache.errors import (
+    CacheError,
+    CodecError,
+    NotOwnerError,
+    RemoteProtocolError,
+    UnavailableError,
+)
 
 METHODS: Final = (
     "get",
@@ -100,6 +107,11 @@ class Gateway:
     def _on_fetch_view(self, message: FetchView, peer: Peer) -> Reply | Awaitable[Reply]:
         if message.confirm:
             return self._confirmed_view(message)
+        if message.id.version:
+            # A client stays on the side of a split that sends it tables, so a side without the quorum
+            # sends only the first one. A member that has left still names its successors.
+            with suppress(NotOwnerError):
+                self._site.check_member_quorum()
         view = self._view(message, False)
         if not message.hold or view.table is not None:
             return view

@@ -481,6 +481,16 @@ async def test_a_client_stays_with_its_side_of_a_split(cluster: TestCluster) -> 
     cluster.heal()
 
 
+@cluster_test("simulated", size=3, member_quorum=2, partition_count=4)
+async def test_a_client_leaves_a_side_without_the_member_quorum(cluster: TestCluster) -> None:
+    """That side still responds, but it rejects every call until the split heals."""
+    cluster.isolate(0)
+    await cluster.sleep(8)
+    client = await cluster.client(seeds=[cluster.member(0).address], operation_timeout=1.0)
+
+    await cluster.eventually(lambda: writes_all(client), within=5, what="every key can be written")
+
+
 async def writes_all(client: ClientHandle) -> bool:
     try:
         await client.map("m").set_many(dict.fromkeys(KEYS, "during"))
