@@ -133,7 +133,7 @@ class ClientSite:
     # -- the table -------------------------------------------------------------------------------
 
     async def connect(self, timeout: float) -> ClusterView:
-        """Find a member and adopt its table; return its response.
+        """Adopt the seeds' table with the most members; return the response that has it.
 
         Raises:
             JoinRefusedError: every member that responded rejected this client.
@@ -145,7 +145,8 @@ class ClientSite:
             views = await asyncio.gather(
                 *(self._query(seed, timeout=REQUEST_TIMEOUT) for seed in seeds)
             )
-            for view in views:
+            # A seed that restarted without peers, or is cut off, has a table with fewer members.
+            for view in sorted(views, key=_member_count, reverse=True):
                 if isinstance(view, ClusterView) and view.table is not None:
                     count = len(view.table.rows)
                     self.table = Table.from_record(view.table, count)
@@ -329,3 +330,8 @@ class ClientSite:
                 self._unresponsive_until.pop(address, None)
         for hook in self._hooks:
             hook(old, table)
+
+
+def _member_count(view: ClusterView | CacheError) -> int:
+    """Return the number of members in a response's table, or 0 if it has none."""
+    return 0 if isinstance(view, CacheError) or view.table is None else len(view.table.members)

@@ -491,6 +491,17 @@ async def test_a_client_leaves_a_side_without_the_member_quorum(cluster: TestClu
     await cluster.eventually(lambda: writes_all(client), within=5, what="every key can be written")
 
 
+@cluster_test("simulated", size=2, partition_count=4)
+async def test_a_new_client_prefers_the_cluster_to_a_lone_first_seed(cluster: TestCluster) -> None:
+    """A member without peers is empty and alone until the others find it."""
+    await cluster.member(0).map("m").set("k", "v")
+    alone = await cluster.add_member(peers=())
+
+    client = await cluster.client(seeds=[alone.address, cluster.member(0).address])
+
+    assert "v" == await client.map("m").get("k")
+
+
 async def writes_all(client: ClientHandle) -> bool:
     try:
         await client.map("m").set_many(dict.fromkeys(KEYS, "during"))
