@@ -21,7 +21,7 @@ from typing import Any, Final
 from cache.errors import ConfigError
 from cache.forks import watch
 from cache.gunicorn_workers import Leave, call_before_kill, repeat_missed_sigterm
-from cache.threads import thread_library, threads_delay_exit
+from cache.threads import executor_threads, thread_library, threads_delay_exit
 from cache.uwsgi_workers import call_at_worker_stop, running_uwsgi
 
 HANDLER_TIMEOUT: Final = 2.0
@@ -56,13 +56,13 @@ def call_before_pools_stop(finish: Callable[[], None]) -> None:
     """
 
     def finish_if_last() -> None:
-        ending = {threading.current_thread(), *thread._threads_queues, *process._threads_wakeups}
+        ending = {threading.current_thread(), *executor_threads()}
         if all(one.daemon or one in ending for one in threading.enumerate()):
             finish()
 
     with suppress(RuntimeError):  # The main thread has ended already.
         # The hooks run in reverse order, and these two modules register theirs at import.
-        from concurrent.futures import process, thread  # noqa: PLC0415  # They are slow to import.
+        from concurrent.futures import process, thread  # noqa: F401, PLC0415  # They are slow.
 
         threading._register_atexit(finish_if_last)  # type: ignore[attr-defined]  # It is private.
 

@@ -83,8 +83,29 @@ def _pools(_process: int) -> dict[type, WeakValueDictionary[object, Any]]:  # An
 
 
 def threads_delay_exit() -> bool:
-    """Return whether a thread runs that Python waits for before `atexit`. Each process pool has one."""
-    return not all(one.daemon or one is threading.main_thread() for one in threading.enumerate())
+    """Return whether a thread runs that Python waits for before `atexit`.
+
+    Python also waits for the threads of executors. They are daemons if a daemon has started them, such as a
+    request's thread in uWSGI or FastAPI. Idle ones end when the exit begins, so they count only from then on.
+    """
+    awaited = executor_threads() if is_python_exiting() else set()
+    others = (one for one in threading.enumerate() if one is not threading.main_thread())
+    return any(one in awaited or not one.daemon for one in others)
+
+
+def executor_threads() -> set[threading.Thread]:
+    """Return the threads of all executors. Each process pool has one. Python has no public list of them."""
+    tables = (
+        getattr(sys.modules.get("concurrent.futures.thread"), "_threads_queues", None),
+        getattr(sys.modules.get("concurrent.futures.process"), "_threads_wakeups", None),
+    )
+    # `keyrefs` is atomic; other threads run.
+    return {one for table in tables if table for key in table.keyrefs() if (one := key())}
+
+
+def is_python_exiting() -> bool:
+    """Return whether the main thread has begun the interpreter's shutdown."""
+    return bool(threading._SHUTTING_DOWN)  # type: ignore[attr-defined]  # It is private.
 
 
 def thread_library() -> str:

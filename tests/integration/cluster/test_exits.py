@@ -152,7 +152,26 @@ async def close(node, close=Node.close):
     closed.set()
 
 Node.close = close
-threading.Thread(target=lambda: closed.wait(30) or os._exit(9)).start()
+
+def hold():
+    closed.wait(30) or os._exit(9)
+"""
+
+BY_THREAD: Final = """
+threading.Thread(target=hold).start()
+"""
+
+BY_EXECUTOR: Final = """
+from concurrent.futures import ThreadPoolExecutor
+
+def leave_if_held(self, leave=cache.exits._UvicornSignals._leave_if_held):
+    exiting.wait()
+    leave(self)
+
+exiting, pool = threading.Event(), ThreadPoolExecutor()
+threading._register_atexit(exiting.set)
+cache.exits._UvicornSignals._leave_if_held = leave_if_held
+threading.Thread(target=pool.submit, args=[hold], daemon=True).start()
 """
 
 CHILD: Final = """
@@ -379,7 +398,8 @@ def run() -> Iterator[Run]:
         (TERMINATED, -signal.SIGTERM),
         (HANDLED + TERMINATED, 7),
         (UVICORN, 0),
-        (HELD + UVICORN, 0),
+        (HELD + BY_THREAD + UVICORN, 0),
+        (HELD + BY_EXECUTOR + UVICORN, 0),
         (TWICE + TERMINATED, -signal.SIGTERM),
         (LEAVING + UVICORN, 7),
         (LEAVING + NO_THREADS, 7),
@@ -391,6 +411,7 @@ def run() -> Iterator[Run]:
         "the application's handler",
         "uvicorn",
         "uvicorn with a thread that delays the exit",
+        "uvicorn with an executor that a daemon has started",
         "twice",
         "again after uvicorn has restored the default",
         "during an exit that starts no threads",
