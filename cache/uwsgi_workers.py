@@ -24,7 +24,7 @@ from typing import Any, Final
 
 from cache.errors import ConfigError
 from cache.forks import watch
-from cache.threads import threads_delay_exit, wait_readable
+from cache.threads import is_python_exiting, threads_delay_exit, wait_readable
 
 REQUEST_TIMEOUT: Final = 2.0
 """Seconds for which requests may continue after SIGINT or SIGTERM, before the member leaves."""
@@ -102,10 +102,6 @@ def call_at_worker_stop(uwsgi: ModuleType, leave: Callable[[], None]) -> None:
 def _will_fork(uwsgi: ModuleType) -> bool:
     master = uwsgi.masterpid()
     return bool(master == os.getpid() or not (master or uwsgi.worker_id() or uwsgi.numproc == 1))
-
-
-def _is_python_exiting() -> bool:
-    return bool(threading._SHUTTING_DOWN)  # type: ignore[attr-defined]  # It is private.
 
 
 def _number(uwsgi: ModuleType, option: str, default: int = 0) -> int:
@@ -235,14 +231,21 @@ class _WorkerStop:
             self._leave_and_exit()
         # The other workers hand their entries to a busy one, so its kill would lose them all.
         deadline = time.monotonic() + min(self._seconds_to_kill(), self._mercy) - self._mercy / 2
-        if not _is_python_exiting():
+        if not is_python_exiting():
             self._stop_after_requests(deadline)
         if wait_readable(self._stopped, timeout=max(0, deadline - time.monotonic())):
             time.sleep(REQUEST_TIMEOUT)
         if self._is_busy():
             self._leave_and_exit()
-        if threads_delay_exit():
-            self._leave()
+        if is_python_exiting() and not threads_delay_exit():
+            time.sleep(
+                max(0, deadline - time.monotonic())
+            )  # Exit handlers may still use the cache.
+        self._leave()
+        if self._uwsgi.cores > 1 and not is_python_exiting():
+            # uWSGI wakes idle threads by closing a pipe. A forked child keeps that pipe open.
+            self._set_handler(signal.SIGUSR1, self._exit_at_once)
+            signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGUSR1)
 
     def _wait_for_stop(self) -> None:
         """Wait for a signal, or until the master has set a time for the kill.
@@ -256,7 +259,7 @@ class _WorkerStop:
             if wait_readable(self._reloaded, self._stopped, timeout=RECYCLING_CHECK_INTERVAL):
                 return
             # A recycled worker without threads exits by itself, and a signal would cut that short.
-            if self._uwsgi.cores > 1 or _is_python_exiting():
+            if self._uwsgi.cores > 1 or is_python_exiting():
                 is_stopping = self._seconds_to_kill() < math.inf
 
     def _stop_after_requests(self, deadline: float) -> None:

@@ -26,7 +26,7 @@ pytestmark = pytest.mark.processes
 RUN_UWSGI: Final = "import pyuwsgi; pyuwsgi.run()"
 URL: Final = "cluster://siblings/shop?partitions=16"
 APPLICATION: Final = f"""
-import concurrent.futures, ctypes, multiprocessing, os, pathlib, signal, threading, time
+import atexit, concurrent.futures, ctypes, multiprocessing, os, pathlib, signal, threading, time
 import cache, pyuwsgi, uwsgi
 from cache.background import loop_thread
 
@@ -73,6 +73,17 @@ def fill_pool():
     threading.Thread(target=report_leave, args=[loop_thread()._thread], daemon=True).start()
     return 0
 
+def keep_child():
+    if not os.fork():
+        time.sleep(900)
+        os._exit(0)
+    return shop.incr("n")
+
+def hold_exit():
+    atexit.register(time.sleep, 900)
+    threading.Thread(target=report_leave, args=[loop_thread()._thread], daemon=True).start()
+    return shop.incr("n")
+
 def report_leave(thread):
     thread.join()
     os.write(2, b"the member has left")
@@ -110,6 +121,8 @@ if os.environ["AT_IMPORT"]:
 def application(request, start_response):
     actions = {{"/hold": hold, "/incr": lambda: shop.incr("n"), "/fork": stop_a_child}}
     actions["/block"] = block
+    actions["/child"] = keep_child
+    actions["/exit"] = hold_exit
     actions["/job"] = job
     actions["/late"] = open_late
     actions["/pool"] = fill_pool
@@ -385,6 +398,34 @@ async def test_a_member_leaves_while_its_worker_waits_for_a_process_pool(
         os.killpg(server.process.pid, signal.SIGKILL)
         await request
         assert await server.count_after_exit() == 3
+
+
+async def test_a_member_leaves_while_an_exit_handler_holds_its_worker(folder: Path) -> None:
+    """The handler of `multiprocessing` waits for children in this way. The master is not told."""
+    (folder / "released").touch()
+    async with serving(folder, "--master --worker-reload-mercy 1") as server:
+        assert (await server.get("/hold"), await server.get("/exit")) == (2, 3)
+
+        os.kill(server.held_workers()[0], signal.SIGHUP)
+        await server.until_logged("the member has left")
+
+        os.killpg(server.process.pid, signal.SIGKILL)
+        assert await server.count_after_exit() == 3
+
+
+async def test_a_forked_child_keeps_no_idle_worker_with_threads_alive(folder: Path) -> None:
+    """The child has the pipe whose end should wake those threads. The master is not told."""
+    (folder / "released").touch()
+    async with serving(folder, "--master --threads 2 --worker-reload-mercy 1") as server:
+        assert await server.get("/hold") == 2
+        request = asyncio.create_task(server.get("/child"))  # The child keeps the connection open.
+        await server.until_logged("POST /child")
+
+        os.kill(server.held_workers()[0], signal.SIGHUP)
+        await server.until_logged("Respawned uWSGI worker 1")
+
+        request.cancel()
+        assert await server.get("/incr") == 4
 
 
 async def test_sigterm_ends_a_forked_child_and_not_its_worker(folder: Path) -> None:
