@@ -7,6 +7,7 @@ worker of uvicorn, which raises SIGTERM again after its own shutdown. A member w
 
 from __future__ import annotations
 
+import faulthandler
 import os
 import signal
 import sys
@@ -21,7 +22,13 @@ from typing import Any, Final
 from cache.errors import ConfigError
 from cache.forks import watch
 from cache.gunicorn_workers import Leave, call_before_kill, repeat_missed_sigterm
-from cache.threads import executor_threads, thread_library, threads_delay_exit
+from cache.threads import (
+    executor_threads,
+    is_python_exiting,
+    thread_library,
+    threads_delay_exit,
+    wait_readable,
+)
 from cache.uwsgi_workers import call_at_worker_stop, running_uwsgi
 
 HANDLER_TIMEOUT: Final = 2.0
@@ -150,7 +157,11 @@ def call_at_sigterm(leave: Leave, *, is_member: bool = True, is_worker: bool = F
         server._captured_signals = _UvicornSignals(leave, server._captured_signals)
     elif not (is_member and call_before_kill(leave)):
         if handler is signal.SIG_DFL and threading.current_thread() is threading.main_thread():
-            signal.signal(signal.SIGTERM, _SigtermHandler(leave))
+            signal.signal(signal.SIGTERM, own := _SigtermHandler(leave))
+            if child_utilities():
+                own.watch_main_thread()
+            else:
+                call_after_child_import(own.watch_main_thread)
     if is_member:
         repeat_missed_sigterm()  # Under gevent, the member's greenlet cannot see this stack.
     return signal.getsignal(signal.SIGTERM) is not signal.SIG_DFL
@@ -189,11 +200,47 @@ class _SigtermHandler:
 
     def __init__(self, leave: Callable[[], None]) -> None:
         self._leave = leave
-        self._is_leaving = self._has_left = False
+        self._is_leaving = self._has_left = self._is_watching = False
         self._blocking: set[int] = set()
         """The threads that block SIGTERM for their fork."""
         kind = _SigtermHandler
         watch(self, kind._in_child, before=kind._block, in_parent=kind._unblock)
+
+    def watch_main_thread(self) -> None:
+        """Leave and exit even if the main thread waits in C code, where Python runs no handler.
+
+        A child of `multiprocessing` needs this, because `terminate()` is followed by a wait without a kill.
+        `faulthandler` sets a handler in C, which writes to a pipe and then calls Python's.
+        """
+        if signal.getsignal(signal.SIGTERM) is not self or thread_library() != "_thread":
+            return
+        if sys.platform == "win32" or is_python_exiting():
+            return
+        stopped, stop = os.pipe()
+        os.set_blocking(stop, False)
+        faulthandler.register(signal.SIGTERM, stop, all_threads=False, chain=True)
+        signal.siginterrupt(signal.SIGTERM, True)  # `faulthandler` would restart system calls.
+        self._is_watching = True
+        threading.Thread(
+            target=self._leave_if_stuck, args=[stopped], name="cache.exit", daemon=True
+        ).start()
+
+    def _leave_if_stuck(self, stopped: int) -> None:
+        wait_readable(stopped)
+        time.sleep(HANDLER_TIMEOUT)
+        if not self._is_leaving:
+            self._is_leaving = True
+            try:
+                self._leave()
+            finally:
+                os._exit(128 + signal.SIGTERM)
+
+    def _stop_watching(self) -> None:
+        if self._is_watching:
+            self._is_watching = False
+            faulthandler.unregister(signal.SIGTERM)
+            # The application may have set its own handler meanwhile.
+            signal.signal(signal.SIGTERM, signal.getsignal(signal.SIGTERM))
 
     def _block(self) -> None:
         # Python discards a signal that reaches the child before `_in_child` has removed the handler.
@@ -209,6 +256,7 @@ class _SigtermHandler:
             signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
 
     def _in_child(self) -> None:
+        self._stop_watching()
         if signal.getsignal(signal.SIGTERM) is self:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
         self._unblock()
@@ -219,6 +267,7 @@ class _SigtermHandler:
             signal.raise_signal(signal.SIGTERM)
         elif not self._is_leaving:
             self._is_leaving = True
+            self._stop_watching()
             if thread_library() == "gevent":
                 from cache.greenlets import spawn_from_signal  # noqa: PLC0415  # It imports gevent.
 

@@ -251,6 +251,36 @@ def work(work=work):
     threading.Event().wait()
 """
 
+STUCK_CHILD: Final = """
+with open(sys.argv[1] + "/stuck.py", "w") as module:
+    module.write('''
+import cache.exits, ctypes
+
+cache.exits.HANDLER_TIMEOUT = 0
+shop = cache.SyncCache.open(%r)
+
+def work(parent):
+    shop.incr("n")
+    lock, mutex = ctypes.CDLL(None).pthread_mutex_lock, ctypes.create_string_buffer(64)
+    lock(mutex)
+    parent.send(ctypes.addressof(mutex))
+    lock(mutex)  # No signal ends this call.
+''' % (URL + sys.argv[1]))
+sys.path.append(sys.argv[1])
+import stuck
+
+ours, theirs = multiprocessing.Pipe()
+child = multiprocessing.get_context("{method}").Process(target=stuck.work, args=[theirs])
+child.start()
+mutex = hex(ours.recv())
+while mutex not in open("/proc/%d/syscall" % child.pid).read():
+    child.join(0.01)
+child.terminate()
+child.join(30)
+print(child.exitcode)
+child.kill()
+"""
+
 POOL: Final = """
 from concurrent.futures import ProcessPoolExecutor
 
@@ -528,3 +558,12 @@ def test_sigterm_ends_a_child_that_python_has_not_yet_set_up(run: Run) -> None:
 
 def test_a_forked_child_handles_sigterm_only_once_it_has_joined(run: Run) -> None:
     assert (0, f"True\n{-signal.SIGTERM} 201") == run(CHILD + TERMINATED_CHILD + FORKED)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+@pytest.mark.parametrize("method", ["fork", "spawn"])
+def test_terminate_ends_a_child_that_waits_in_c_code(run: Run, method: str) -> None:
+    """Python runs no handler there, and the end of `with Pool()` waits for its children."""
+    assert (0, f"{128 + signal.SIGTERM}") == run(STUCK_CHILD.format(method=method))
+
+    assert (0, "2") == run("print(open_shop().incr('n'))")
