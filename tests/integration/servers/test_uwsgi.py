@@ -416,7 +416,7 @@ async def test_a_member_leaves_while_an_exit_handler_holds_its_worker(folder: Pa
 async def test_a_forked_child_keeps_no_idle_worker_with_threads_alive(folder: Path) -> None:
     """The child has the pipe whose end should wake those threads. The master is not told."""
     (folder / "released").touch()
-    async with serving(folder, "--master --threads 2 --worker-reload-mercy 1") as server:
+    async with serving(folder, "--master --threads 4 --worker-reload-mercy 1") as server:
         assert await server.get("/hold") == 2
         request = asyncio.create_task(server.get("/child"))  # The child keeps the connection open.
         await server.until_logged("POST /child")
