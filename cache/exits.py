@@ -212,7 +212,8 @@ class _SigtermHandler:
         A child of `multiprocessing` needs this, because `terminate()` is followed by a wait without a kill.
         `faulthandler` sets a handler in C, which writes to a pipe and then calls Python's.
         """
-        if signal.getsignal(signal.SIGTERM) is not self or thread_library() != "_thread":
+        is_installed = signal.getsignal(signal.SIGTERM) == self
+        if not is_installed or thread_library() != "_thread":
             return
         if sys.platform == "win32" or is_python_exiting():
             return
