@@ -201,10 +201,7 @@ class _SigtermHandler:
     def __init__(self, leave: Callable[[], None]) -> None:
         self._leave = leave
         self._is_leaving = self._has_left = self._is_watching = False
-        self._blocking: set[int] = set()
-        """The threads that block SIGTERM for their fork."""
-        kind = _SigtermHandler
-        watch(self, kind._in_child, before=kind._block, in_parent=kind._unblock)
+        watch(self, _SigtermHandler._in_child, signals=[signal.SIGTERM])
 
     def watch_main_thread(self) -> None:
         """Leave and exit even if the main thread waits in C code, where Python runs no handler.
@@ -243,24 +240,10 @@ class _SigtermHandler:
             # The application may have set its own handler meanwhile.
             signal.signal(signal.SIGTERM, signal.getsignal(signal.SIGTERM))
 
-    def _block(self) -> None:
-        # Python discards a signal that reaches the child before `_in_child` has removed the handler.
-        is_installed = signal.getsignal(signal.SIGTERM) == self
-        if is_installed and (
-            signal.SIGTERM not in signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
-        ):
-            self._blocking.add(threading.get_ident())
-
-    def _unblock(self) -> None:
-        if threading.get_ident() in self._blocking:
-            self._blocking.remove(threading.get_ident())
-            signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
-
     def _in_child(self) -> None:
         self._stop_watching()
         if signal.getsignal(signal.SIGTERM) is self:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
-        self._unblock()
 
     def __call__(self, *_: object) -> None:
         if self._has_left:

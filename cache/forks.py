@@ -9,10 +9,11 @@ from __future__ import annotations
 
 import functools
 import os
+import signal
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from typing import Any, Final, TypeVar
 from weakref import ref
@@ -35,6 +36,7 @@ class _Hooks:
     in_child: Callable[[Any], None]  # Any: the owner, as the hook takes it
     before: Callable[[Any], None] | None
     in_parent: Callable[[Any], None] | None
+    signals: Collection[int]
 
 
 def watch(
@@ -43,6 +45,7 @@ def watch(
     *,
     before: Hook[OwnerT] | None = None,
     in_parent: Hook[OwnerT] | None = None,
+    signals: Collection[int] = (),
 ) -> None:
     """Call the hooks at each fork while `owner` is alive. A later call replaces the owner's hooks.
 
@@ -51,13 +54,15 @@ def watch(
         in_child: called in the child before `os.fork` returns there, and in the child's children.
         before: called in the parent before the fork.
         in_parent: called in the parent after the fork.
+        signals: the signals whose handlers `in_child` removes. They wait until then, because a child can get
+            one at once. Python would discard it, and `faulthandler` would report it to the parent's pipe.
     """
     watched = _watched()
 
     def discard(gone: ref[OwnerT]) -> None:
         watched.pop(gone, None)
 
-    watched[ref(owner, discard)] = _Hooks(in_child, before, in_parent)
+    watched[ref(owner, discard)] = _Hooks(in_child, before, in_parent, signals)
 
 
 def delay_forks_during_imports() -> None:
@@ -90,6 +95,7 @@ def _watched() -> dict[ref[Any], _Hooks]:  # Any: owners of all types
     watched: dict[ref[Any], _Hooks] = {}
     # All three hooks run for the same owners. Each thread has its own list, because several may fork at once.
     forking: dict[int, list[tuple[Any, _Hooks]]] = {}
+    blocked: dict[int, set[int]] = {}
 
     def before() -> None:
         _wait_for_imports()
@@ -101,6 +107,12 @@ def _watched() -> dict[ref[Any], _Hooks]:  # Any: owners of all types
         for owner, hooks in owners:
             if hooks.before is not None:
                 hooks.before(owner)
+        signals = {number for _, hooks in owners for number in hooks.signals}
+        blocked[threading.get_ident()] = signals - signal.pthread_sigmask(signal.SIG_BLOCK, [])
+        signal.pthread_sigmask(signal.SIG_BLOCK, signals)
+
+    def unblock() -> None:
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, blocked.pop(threading.get_ident(), ()))
 
     def in_parent() -> None:
         for owner, hooks in forking.pop(threading.get_ident(), ()):
@@ -114,4 +126,6 @@ def _watched() -> dict[ref[Any], _Hooks]:  # Any: owners of all types
 
     if hasattr(os, "register_at_fork"):  # Windows has no fork.
         os.register_at_fork(before=before, after_in_parent=in_parent, after_in_child=in_child)
+        # This hook is separate, so that it also runs if another one raises.
+        os.register_at_fork(after_in_parent=unblock, after_in_child=unblock)
     return watched

@@ -17,6 +17,7 @@ import traceback
 from collections.abc import Hashable
 from typing import Any, Final, NoReturn, Protocol
 
+from cache.forks import watch
 from cache.threads import wait_readable
 
 CHECK_INTERVAL: Final = 0.25
@@ -108,8 +109,13 @@ def _leave_before_kill(
     stopped, stop = os.pipe()
     os.set_blocking(stop, False)
     faulthandler.register(signal.SIGTERM, stop, all_threads=False, chain=True)
-    os.register_at_fork(after_in_child=lambda: faulthandler.unregister(signal.SIGTERM))
+    watch(worker, _ignore_child, signals=[signal.SIGTERM])
     threading.Thread(target=wait_and_leave, name="cache.exit", daemon=True).start()
+
+
+def _ignore_child(_worker: object) -> None:
+    """Keep a signal to this forked child from reaching its parent's pipe."""
+    faulthandler.unregister(signal.SIGTERM)
 
 
 @functools.cache  # Runs once for each process.

@@ -183,7 +183,7 @@ class _WorkerStop:
             # uWSGI skips this function, and so `atexit`, if the import fails. A second call does nothing.
             ctypes.CDLL(None)["__cxa_atexit"](library.uwsgi_python_atexit, None, None)
         self._catch_signals()
-        watch(self, _WorkerStop._in_child)
+        watch(self, _WorkerStop._in_child, signals=list(self._pipes))
         threading.Thread(
             target=self._run, args=[is_serving], name="cache.exit", daemon=True
         ).start()

@@ -406,6 +406,32 @@ warm.shop.close()
 os.kill(forkserver._forkserver._forkserver_pid, signal.SIGKILL)
 """
 
+GUNICORN_CHILD_TERMINATED_AT_BIRTH: Final = """
+import types
+import cache.gunicorn_workers
+from cache.forks import watch
+
+class Worker:
+    max_requests, cfg = 1, types.SimpleNamespace(graceful_timeout=30)
+
+    def handle(self, *_): ...
+
+def wait_readable(pipe, timeout, wait=cache.gunicorn_workers.wait_readable):
+    forked.wait()
+    os._exit(wait(pipe, timeout=0))
+
+forked, cache.gunicorn_workers.wait_readable = threading.Event(), wait_readable
+watch(owner := Worker(), lambda _: signal.raise_signal(signal.SIGTERM))
+for number in signal.SIGTERM, signal.SIGABRT:
+    signal.signal(number, Worker().handle)
+assert cache.gunicorn_workers.call_before_kill(print)
+if not os.fork():
+    os._exit(0)
+os.wait()
+forked.set()
+threading.Event().wait()
+"""
+
 
 @pytest.fixture
 def run() -> Iterator[Run]:
@@ -567,3 +593,8 @@ def test_terminate_ends_a_child_that_waits_in_c_code(run: Run, method: str) -> N
     assert (0, f"{128 + signal.SIGTERM}") == run(STUCK_CHILD.format(method=method))
 
     assert (0, "2") == run("print(open_shop().incr('n'))")
+
+
+def test_sigterm_to_a_new_child_does_not_count_as_the_stop_of_gunicorns_worker(run: Run) -> None:
+    """The member would leave, and the worker would serve `ClosedError` from then on."""
+    assert (0, "") == run(GUNICORN_CHILD_TERMINATED_AT_BIRTH)

@@ -30,6 +30,9 @@ import atexit, concurrent.futures, ctypes, multiprocessing, os, pathlib, signal,
 import cache, pyuwsgi, uwsgi
 from cache.background import loop_thread
 
+if os.path.exists("stop at birth"):
+    cache.forks.watch(cache, lambda _: signal.raise_signal(signal.SIGTERM))
+
 if not os.path.exists("no member"):
     shop = cache.SyncCache.open({URL!r}, directory=os.path.abspath("members"))
 
@@ -60,6 +63,11 @@ def stop_a_child():
     child.terminate()
     child.join()
     return child.exitcode
+
+def stop_a_new_child():
+    if not (pid := os.fork()):
+        os._exit(0)
+    return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
 
 def hold_child():
     pathlib.Path("forked").touch()
@@ -120,6 +128,7 @@ if os.environ["AT_IMPORT"]:
 
 def application(request, start_response):
     actions = {{"/hold": hold, "/incr": lambda: shop.incr("n"), "/fork": stop_a_child}}
+    actions["/birth"] = stop_a_new_child
     actions["/block"] = block
     actions["/child"] = keep_child
     actions["/exit"] = hold_exit
@@ -428,11 +437,14 @@ async def test_a_forked_child_keeps_no_idle_worker_with_threads_alive(folder: Pa
         assert await server.get("/incr") == 4
 
 
-async def test_sigterm_ends_a_forked_child_and_not_its_worker(folder: Path) -> None:
+@pytest.mark.parametrize("path", ["/fork", "/birth"])
+async def test_sigterm_ends_a_forked_child_and_not_its_worker(folder: Path, path: str) -> None:
+    if path == "/birth":
+        (folder / "stop at birth").touch()
     async with serving(folder, "--master") as server:
         await server.get("/incr")
 
-        assert (await server.get("/fork"), await server.get("/incr")) == (-signal.SIGTERM, 2)
+        assert (await server.get(path), await server.get("/incr")) == (-signal.SIGTERM, 2)
         assert "Gracefully killing worker" not in (folder / "log").read_text()
 
 
