@@ -152,9 +152,15 @@ def call_at_sigterm(leave: Leave, *, is_member: bool = True, is_worker: bool = F
         return True
     handler = signal.getsignal(signal.SIGTERM)
     server: Any = getattr(handler, "__self__", None)  # Any: an object of uvicorn
-    if server is not None and hasattr(server, "_captured_signals"):
+    captured = getattr(server, "_captured_signals", None)
+    if isinstance(captured, _UvicornSignals) and captured.is_inherited():
+        handler, captured = (
+            signal.SIG_DFL,
+            None,
+        )  # No server runs here, so that handler has no effect.
+    if captured is not None:
         # uvicorn has no setting for this.
-        server._captured_signals = _UvicornSignals(leave, server._captured_signals)
+        server._captured_signals = _UvicornSignals(leave, captured)
     elif not (is_member and call_before_kill(leave)):
         if handler is signal.SIG_DFL and threading.current_thread() is threading.main_thread():
             signal.signal(signal.SIGTERM, own := _SigtermHandler(leave))
@@ -173,11 +179,18 @@ class _UvicornSignals(list[int]):
     uvicorn reads the list with `reversed`. That yields nothing, so uvicorn returns and `atexit` runs.
     It also sets the handler for SIGTERM, because systemd and uvicorn's master may each send that signal.
     The thread of a cancelled request can delay `atexit` until the kill, so the member then leaves earlier.
+    `multiprocessing` can wait without end for a forked child, which has uvicorn's handler and so ignores
+    `terminate()`. SIGTERM then ends the process, as it would without the library.
     """
 
     def __init__(self, leave: Leave, captured: list[int]) -> None:
         super().__init__(captured)
         self._leave = leave
+        self._pid = os.getpid()
+
+    def is_inherited(self) -> bool:
+        """Return whether this is a child of the server that needs SIGTERM. A pool follows its parent."""
+        return self._pid != os.getpid() and child_utilities() is not None and not is_pool_child()
 
     def __reversed__(self) -> Iterator[int]:
         call_at_sigterm(self._leave)
@@ -187,7 +200,11 @@ class _UvicornSignals(list[int]):
 
     def _leave_if_held(self) -> None:
         time.sleep(THREADS_TIMEOUT)
-        if threads_delay_exit():
+        util = sys.modules.get("multiprocessing.util")
+        awaits_children = util is not None and util.is_exiting() and util.process._children
+        if awaits_children and isinstance(signal.getsignal(signal.SIGTERM), _SigtermHandler):
+            os.kill(os.getpid(), signal.SIGTERM)
+        elif awaits_children or threads_delay_exit():
             self._leave()
 
 

@@ -432,6 +432,41 @@ forked.set()
 threading.Event().wait()
 """
 
+UVICORN_WITH_CHILD: Final = """
+import cache.exits, multiprocessing.util, uvicorn
+
+cache.exits.THREADS_TIMEOUT = 0
+ours, theirs = multiprocessing.Pipe()
+exiting = threading.Event()
+multiprocessing.util.Finalize(None, exiting.set, exitpriority=0)
+
+def leave_if_held(self, leave=cache.exits._UvicornSignals._leave_if_held):
+    exiting.wait()
+    leave(self)
+
+cache.exits._UvicornSignals._leave_if_held = leave_if_held
+
+def work():
+    ours.close()
+    {in_child}
+    theirs.send("ready")
+    theirs.poll(30)
+
+async def app(scope, receive, send):
+    await receive()
+    await asyncio.to_thread(lambda: open_shop().incr("n"))
+    child = multiprocessing.get_context("fork").Process(target=work, daemon=True)
+    await asyncio.to_thread(child.start)
+    ours.recv()
+    {in_parent}
+    await send(dict(type="lifespan.startup.complete"))
+    os.kill(os.getpid(), signal.SIGTERM)
+    await receive()
+    await send(dict(type="lifespan.shutdown.complete"))
+
+uvicorn.run(app, port=0)
+"""
+
 
 @pytest.fixture
 def run() -> Iterator[Run]:
@@ -598,3 +633,17 @@ def test_terminate_ends_a_child_that_waits_in_c_code(run: Run, method: str) -> N
 def test_sigterm_to_a_new_child_does_not_count_as_the_stop_of_gunicorns_worker(run: Run) -> None:
     """The member would leave, and the worker would serve `ClosedError` from then on."""
     assert (0, "") == run(GUNICORN_CHILD_TERMINATED_AT_BIRTH)
+
+
+def test_a_child_that_ignores_terminate_does_not_keep_uvicorn_alive(run: Run) -> None:
+    assert (-signal.SIGTERM, "") == run(UVICORN_WITH_CHILD.format(in_child="", in_parent=""))
+
+    assert (0, "2") == run("print(open_shop().incr('n'))")
+
+
+def test_the_member_in_a_child_of_uvicorn_leaves_at_sigterm(run: Run) -> None:
+    stop = "child.terminate(); child.join(); print(child.exitcode)"
+    program = UVICORN_WITH_CHILD.format(in_child="open_shop().incr('n')", in_parent=stop)
+    assert (0, f"{-signal.SIGTERM}") == run(program)
+
+    assert (0, "3") == run("print(open_shop().incr('n'))")
