@@ -128,7 +128,7 @@ class LoopThread:
                 )
                 self._thread.start()
                 ready.wait()
-                call_at_child_exit(self.exit)
+                call_at_child_exit(self.exit, finish=self._close_pool_users)
             assert self._loop is not None, "the thread said that it was ready"
             return self._loop
 
@@ -165,7 +165,7 @@ class LoopThread:
     def _begin_child(self) -> None:
         """Arrange the leave of a member that started while this child imported the application."""
         if is_from_fork_server():  # A spawned child runs `atexit`.
-            call_at_child_exit(self.exit)
+            call_at_child_exit(self.exit, finish=self._close_pool_users)
         if is_pool_child():
             call_after_parent(self.exit_early)
 

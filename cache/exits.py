@@ -39,11 +39,34 @@ hold a lock that the member needs to leave.
 THREADS_TIMEOUT: Final = 2.0
 """Seconds for which threads may delay the exit after uvicorn's shutdown, before the member leaves."""
 
+LAST_PRIORITY: Final = -1000
+"""The priority of a finalizer that runs after those of `multiprocessing`, which end at -100."""
 
-def call_at_child_exit(leave: Callable[[], None]) -> None:
-    """Call `leave` at the end of this process, if `multiprocessing` or Celery's prefork pool started it."""
+
+def call_at_child_exit(leave: Callable[[], None], *, finish: Callable[[], None]) -> None:
+    """Call `leave` at the end of this process, if `multiprocessing` or Celery's prefork pool started it.
+
+    `multiprocessing` waits for threads only after its finalizers. Those threads may use the cache, so `leave`
+    waits for them, and `finish` runs in its place. A server's worker does not wait, since a kill follows.
+    """
+
+    def leave_unless_held() -> None:
+        if threads_delay_exit() and _has_own_handler() and not _is_uvicorn_worker():
+            finish()
+            sys.modules["multiprocessing.util"].Finalize(
+                None, leave_after_threads, exitpriority=LAST_PRIORITY
+            )
+        else:
+            leave()
+
+    def leave_after_threads() -> None:
+        try:
+            threading._shutdown()  # type: ignore[attr-defined]  # It is private.
+        finally:
+            leave()
+
     if util := child_utilities():
-        util.Finalize(None, leave, exitpriority=0)
+        util.Finalize(None, leave_unless_held, exitpriority=0)
     if signals := sys.modules.get("celery.signals"):
         own_pid = os.getpid()
 
@@ -95,9 +118,16 @@ def is_pool_child() -> bool:
 
     Only its target tells it from the worker of a server such as uvicorn, which is spawned in the same way.
     """
+    return _target_module() in ("multiprocessing.pool", "concurrent.futures.process")
+
+
+def _is_uvicorn_worker() -> bool:
+    return _target_module().startswith("uvicorn.")
+
+
+def _target_module() -> str:
     process = (util := child_utilities()) and util.process.current_process()
-    module = getattr(getattr(process, "_target", None), "__module__", None)
-    return module in ("multiprocessing.pool", "concurrent.futures.process")
+    return getattr(getattr(process, "_target", None), "__module__", None) or ""
 
 
 def call_after_child_import(begin: Callable[[], None]) -> None:
@@ -173,6 +203,10 @@ def call_at_sigterm(leave: Leave, *, is_member: bool = True, is_worker: bool = F
     return signal.getsignal(signal.SIGTERM) is not signal.SIG_DFL
 
 
+def _has_own_handler() -> bool:
+    return isinstance(signal.getsignal(signal.SIGTERM), _SigtermHandler)
+
+
 class _UvicornSignals(list[int]):
     """Replaces the list of signals that uvicorn raises again after it has restored the previous handlers.
 
@@ -202,7 +236,7 @@ class _UvicornSignals(list[int]):
         time.sleep(THREADS_TIMEOUT)
         util = sys.modules.get("multiprocessing.util")
         awaits_children = util is not None and util.is_exiting() and util.process._children
-        if awaits_children and isinstance(signal.getsignal(signal.SIGTERM), _SigtermHandler):
+        if awaits_children and _has_own_handler():
             os.kill(os.getpid(), signal.SIGTERM)
         elif awaits_children or threads_delay_exit():
             self._leave()

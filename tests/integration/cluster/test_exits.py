@@ -467,6 +467,19 @@ async def app(scope, receive, send):
 uvicorn.run(app, port=0)
 """
 
+OUTLIVING_THREAD: Final = """
+def count():
+    threading.main_thread().join()
+    shop.incr("n")
+
+def work():
+    shop.incr("n")
+    threading.Thread(target=count).start()
+
+shop = open_shop()
+multiprocessing.get_context("fork").Process(target=work).start()
+"""
+
 
 @pytest.fixture
 def run() -> Iterator[Run]:
@@ -645,5 +658,11 @@ def test_the_member_in_a_child_of_uvicorn_leaves_at_sigterm(run: Run) -> None:
     stop = "child.terminate(); child.join(); print(child.exitcode)"
     program = UVICORN_WITH_CHILD.format(in_child="open_shop().incr('n')", in_parent=stop)
     assert (0, f"{-signal.SIGTERM}") == run(program)
+
+    assert (0, "3") == run("print(open_shop().incr('n'))")
+
+
+def test_a_thread_that_outlives_the_target_of_a_child_keeps_the_cache(run: Run) -> None:
+    assert (0, "") == run(OUTLIVING_THREAD)
 
     assert (0, "3") == run("print(open_shop().incr('n'))")
