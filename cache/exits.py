@@ -303,6 +303,9 @@ class _SigtermHandler:
         elif not self._is_leaving:
             self._is_leaving = True
             self._stop_watching()
+            with suppress(ValueError):  # This is not the main thread.
+                # A handler of the application may have called this one, and must not run again.
+                signal.signal(signal.SIGTERM, self)
             if thread_library() == "gevent":
                 from cache.greenlets import spawn_from_signal  # noqa: PLC0415  # It imports gevent.
 

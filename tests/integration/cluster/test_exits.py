@@ -480,6 +480,15 @@ shop = open_shop()
 multiprocessing.get_context("fork").Process(target=work).start()
 """
 
+CHAINED: Final = """
+def handle(*arguments):
+    print("handled", flush=True)
+    previous(*arguments)
+
+shop = open_shop()
+previous = signal.signal(signal.SIGTERM, handle)
+"""
+
 
 @pytest.fixture
 def run() -> Iterator[Run]:
@@ -666,3 +675,7 @@ def test_a_thread_that_outlives_the_target_of_a_child_keeps_the_cache(run: Run) 
     assert (0, "") == run(OUTLIVING_THREAD)
 
     assert (0, "3") == run("print(open_shop().incr('n'))")
+
+
+def test_a_handler_that_calls_its_predecessor_runs_once(run: Run) -> None:
+    assert (-signal.SIGTERM, "handled") == run(CHAINED + TERMINATED)
