@@ -214,8 +214,13 @@ class _WorkerStop:
 
     def _in_child(self) -> None:
         for number in self._pipes:  # A signal to the child must not stop its parent.
-            faulthandler.unregister(number)
+            is_pending = number in signal.sigpending()
+            faulthandler.unregister(
+                number
+            )  # This can restore `SIG_IGN`, which discards the signal.
             signal.signal(number, signal.SIG_DFL)
+            if is_pending:
+                signal.raise_signal(number)
         self._pipes.clear()  # The child's own children keep its handlers.
 
     def _run(self, was_serving: bool) -> None:

@@ -441,7 +441,7 @@ async def test_a_forked_child_keeps_no_idle_worker_with_threads_alive(folder: Pa
 async def test_sigterm_ends_a_forked_child_and_not_its_worker(folder: Path, path: str) -> None:
     if path == "/birth":
         (folder / "stop at birth").touch()
-    async with serving(folder, "--master") as server:
+    async with serving(folder, "--master --lazy-apps") as server:
         await server.get("/incr")
 
         assert (await server.get(path), await server.get("/incr")) == (-signal.SIGTERM, 2)
