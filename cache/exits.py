@@ -184,10 +184,8 @@ def call_at_sigterm(leave: Leave, *, is_member: bool = True, is_worker: bool = F
     server: Any = getattr(handler, "__self__", None)  # Any: an object of uvicorn
     captured = getattr(server, "_captured_signals", None)
     if isinstance(captured, _UvicornSignals) and captured.is_inherited():
-        handler, captured = (
-            signal.SIG_DFL,
-            None,
-        )  # No server runs here, so that handler has no effect.
+        # No server runs here, so the inherited handler has no effect.
+        handler, captured = signal.SIG_DFL, None
     if captured is not None:
         # uvicorn has no setting for this.
         server._captured_signals = _UvicornSignals(leave, captured)

@@ -215,9 +215,8 @@ class _WorkerStop:
     def _in_child(self) -> None:
         for number in self._pipes:  # A signal to the child must not stop its parent.
             is_pending = number in signal.sigpending()
-            faulthandler.unregister(
-                number
-            )  # This can restore `SIG_IGN`, which discards the signal.
+            # This can restore `SIG_IGN`, which discards a pending signal.
+            faulthandler.unregister(number)
             signal.signal(number, signal.SIG_DFL)
             if is_pending:
                 signal.raise_signal(number)
@@ -243,9 +242,8 @@ class _WorkerStop:
         if self._is_busy():
             self._leave_and_exit()
         if is_python_exiting() and not threads_delay_exit():
-            time.sleep(
-                max(0, deadline - time.monotonic())
-            )  # Exit handlers may still use the cache.
+            # Exit handlers may still use the cache.
+            time.sleep(max(0, deadline - time.monotonic()))
         self._leave()
         if self._uwsgi.cores > 1 and not is_python_exiting():
             # uWSGI wakes idle threads by closing a pipe. A forked child keeps that pipe open.
