@@ -22,6 +22,7 @@ from typing import Any, Final
 from cache.errors import ConfigError
 from cache.forks import watch
 from cache.gunicorn_workers import Leave, call_before_kill, repeat_missed_sigterm
+from cache.pool_children import terminate_pools
 from cache.threads import (
     executor_threads,
     is_python_exiting,
@@ -279,6 +280,7 @@ class _SigtermHandler:
             self._is_leaving = True
             try:
                 self._leave()
+                terminate_pools()
             finally:
                 os._exit(128 + signal.SIGTERM)
 
@@ -320,6 +322,7 @@ class _SigtermHandler:
     def _leave_and_exit(self) -> None:
         try:
             self._leave()
+            terminate_pools()
         finally:
             self._has_left = True
             os.kill(os.getpid(), signal.SIGTERM)

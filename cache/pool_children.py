@@ -84,6 +84,24 @@ def wait_for_children(timeout: float) -> None:
             )
 
 
+def terminate_pools() -> None:
+    """Terminate the workers of each `multiprocessing.Pool`, as Python does at a normal exit.
+
+    A SIGTERM to all processes kills them while this one still leaves, so the pool replaces them. The new
+    workers would wait without end for a lock of the dead ones. `Pool.terminate` needs that lock, too.
+    """
+    if (pools := sys.modules.get("multiprocessing.pool")) is None:
+        return
+    for thread in threading.enumerate():
+        if getattr(thread, "_target", None) is pools.Pool._handle_workers:
+            thread._state = pools.TERMINATE  # type: ignore[attr-defined]  # It is private.
+            thread.join(CHECK_INTERVAL)  # It may be starting a worker.
+    for child in sys.modules["multiprocessing"].active_children():
+        # A child of `os.fork` inherits its parent's list.
+        if "PoolWorker-" in child.name and child._parent_pid == os.getpid():
+            child.terminate()
+
+
 class _Flags:
     """The flags of this process. A forked child starts without any."""
 

@@ -317,6 +317,40 @@ shop = open_shop()
 multiprocessing.get_context("fork").Pool(1).apply(count_and_kill)
 """
 
+REPLACED_WHILE_LEAVING: Final = """
+from cache.exits import call_at_sigterm
+
+def hold():
+    started.release()
+    threading.Event().wait(60)
+    print("orphan", flush=True)
+    os._exit(0)
+
+def leave():
+    os.kill(first.pid, signal.SIGTERM)
+    started.acquire()
+
+context = multiprocessing.get_context("fork")
+started = context.Semaphore(0)
+pool = context.Pool(1, hold)
+started.acquire()
+[first] = multiprocessing.active_children()
+call_at_sigterm(leave)
+signal.raise_signal(signal.SIGTERM)
+threading.Event().wait()
+"""
+
+INHERITED_POOL: Final = """
+from cache.pool_children import terminate_pools
+
+pool = multiprocessing.get_context("fork").Pool(1)
+if not os.fork():
+    multiprocessing.process.BaseProcess.terminate = lambda _: print("terminated", flush=True)
+    terminate_pools()
+    os._exit(0)
+os.wait()
+"""
+
 ORPHANED_BEFORE_FIRST_CALL: Final = """
 import select
 
@@ -601,6 +635,15 @@ def test_the_member_in_a_pool_leaves_when_its_parent_is_killed(run: Run) -> None
     assert (-signal.SIGKILL, "") == run(ORPHANED)
 
     assert (0, "2") == run("print(open_shop().incr('n'))")
+
+
+def test_a_worker_that_a_pool_replaces_during_the_leave_ends_with_its_parent(run: Run) -> None:
+    """The SIGTERM of systemd reaches all processes, but not that worker."""
+    assert (-signal.SIGTERM, "") == run(REPLACED_WHILE_LEAVING)
+
+
+def test_a_forked_child_leaves_the_pool_of_its_parent_alone(run: Run) -> None:
+    assert (0, "") == run(INHERITED_POOL)
 
 
 def test_a_pool_starts_no_member_after_its_parent_has_died(run: Run) -> None:
