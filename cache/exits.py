@@ -184,12 +184,15 @@ def call_at_sigterm(leave: Leave, *, is_member: bool = True, is_worker: bool = F
     handler = signal.getsignal(signal.SIGTERM)
     server: Any = getattr(handler, "__self__", None)  # Any: an object of uvicorn
     captured = getattr(server, "_captured_signals", None)
+    has_missed_sigterm = False
     if isinstance(captured, _UvicornSignals) and captured.is_inherited():
-        # No server runs here, so the inherited handler has no effect.
+        # No server runs here, so the inherited handler only records the signal.
+        has_missed_sigterm = signal.SIGTERM in captured
         handler, captured = signal.SIG_DFL, None
     if captured is not None:
         # uvicorn has no setting for this.
         server._captured_signals = _UvicornSignals(leave, captured)
+        watch(server, lambda copy: copy._captured_signals.clear(), signals=[signal.SIGTERM])
     elif not (is_member and call_before_kill(leave)):
         if handler is signal.SIG_DFL and threading.current_thread() is threading.main_thread():
             signal.signal(signal.SIGTERM, own := _SigtermHandler(leave))
@@ -197,6 +200,8 @@ def call_at_sigterm(leave: Leave, *, is_member: bool = True, is_worker: bool = F
                 own.watch_main_thread()
             else:
                 call_after_child_import(own.watch_main_thread)
+    if has_missed_sigterm:
+        signal.raise_signal(signal.SIGTERM)
     if is_member:
         repeat_missed_sigterm()  # Under gevent, the member's greenlet cannot see this stack.
     return signal.getsignal(signal.SIGTERM) is not signal.SIG_DFL

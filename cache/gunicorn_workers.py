@@ -100,8 +100,7 @@ def _leave_before_kill(
         while not wait_readable(stopped, timeout=CHECK_INTERVAL):
             # A worker that has served `max_requests` also clears `alive`, but no graceful timeout follows.
             is_used_up = hasattr(worker, "max_requests") and worker.nr >= worker.max_requests
-            # A child may have inherited `alive` from an old worker, and may outlive that reload.
-            if not worker.alive and not is_used_up and worker.pid == pid:
+            if not (worker.alive or is_used_up) and (worker.pid == pid or _was_alive(worker, pid)):
                 break
         time.sleep(timeout / 2)
         leave(task_timeout=timeout / 4)  # The member gets the last quarter.
@@ -109,13 +108,23 @@ def _leave_before_kill(
     stopped, stop = os.pipe()
     os.set_blocking(stop, False)
     faulthandler.register(signal.SIGTERM, stop, all_threads=False, chain=True)
-    watch(worker, _ignore_child, signals=[signal.SIGTERM])
+    watch(worker, _in_child, signals=[signal.SIGTERM])
     threading.Thread(target=wait_and_leave, name="cache.exit", daemon=True).start()
 
 
-def _ignore_child(_worker: object) -> None:
-    """Keep a signal to this forked child from reaching its parent's pipe."""
+def _in_child(worker: object) -> None:
+    """Keep a signal to this forked child from reaching its parent's pipe, and remember `worker.alive`."""
     faulthandler.unregister(signal.SIGTERM)
+    _was_alive(worker, os.getpid())
+
+
+@functools.cache
+def _was_alive(worker: Any, _pid: int) -> bool:  # Any: as above
+    """Return the value that `worker.alive` had at the first call in this child, which comes at the fork.
+
+    Only a later change shows a SIGTERM to the child. The child of an old worker may outlive that reload.
+    """
+    return bool(worker.alive)
 
 
 @functools.cache  # Runs once for each process.

@@ -446,7 +446,7 @@ import cache.gunicorn_workers
 from cache.forks import watch
 
 class Worker:
-    max_requests, cfg = 1, types.SimpleNamespace(graceful_timeout=30)
+    alive, max_requests, cfg = True, 1, types.SimpleNamespace(graceful_timeout=30)
 
     def handle(self, *_): ...
 
@@ -464,6 +464,58 @@ if not os.fork():
 os.wait()
 forked.set()
 threading.Event().wait()
+"""
+
+GUNICORN_CHILD_BEFORE_FIRST_CALL: Final = """
+import types
+import cache.gunicorn_workers
+
+class Worker:
+    pid, alive, nr, max_requests = os.getpid(), {alive}, 0, 1
+    cfg = types.SimpleNamespace(graceful_timeout=0)
+
+    def handle(self, *_):
+        self.alive = False
+
+def wait_readable(pipe, timeout):
+    if os.getpid() == worker.pid:
+        threading.Event().wait()
+    if next(checks):
+        os._exit(0)
+
+def leave(task_timeout):
+    os._exit(7)
+
+worker, checks, cache.gunicorn_workers.wait_readable = Worker(), iter([0, 1]), wait_readable
+for number in signal.SIGTERM, signal.SIGABRT:
+    signal.signal(number, worker.handle)
+cache.gunicorn_workers.call_before_kill(leave)
+if not os.fork():
+    {in_child}
+    cache.gunicorn_workers.call_before_kill(leave)
+    threading.Event().wait()
+print(os.waitstatus_to_exitcode(os.wait()[1]))
+"""
+
+UVICORN_CHILD_BEFORE_FIRST_CALL: Final = """
+import uvicorn
+from cache.exits import call_at_sigterm
+
+def leave():
+    os._exit(7)
+
+def work():
+    {in_child}
+    call_at_sigterm(leave)
+
+server = uvicorn.Server(uvicorn.Config(None))
+signal.signal(signal.SIGTERM, server.handle_exit)
+call_at_sigterm(leave)
+signal.raise_signal(signal.SIGTERM)
+child = multiprocessing.get_context("fork").Process(target=work)
+child.start()
+child.join()
+print(child.exitcode)
 """
 
 UVICORN_WITH_CHILD: Final = """
@@ -712,6 +764,23 @@ def test_the_member_in_a_child_of_uvicorn_leaves_at_sigterm(run: Run) -> None:
     assert (0, f"{-signal.SIGTERM}") == run(program)
 
     assert (0, "3") == run("print(open_shop().incr('n'))")
+
+
+@pytest.mark.parametrize("server", ["gunicorn", "uvicorn"])
+@pytest.mark.parametrize("is_signalled", [True, False])
+def test_the_child_of_a_worker_obeys_a_sigterm_from_before_its_first_call(
+    run: Run, server: str, is_signalled: bool
+) -> None:
+    """Its parent's SIGTERM does not count, because the child may outlive a reload."""
+    program = {
+        "gunicorn": GUNICORN_CHILD_BEFORE_FIRST_CALL,
+        "uvicorn": UVICORN_CHILD_BEFORE_FIRST_CALL,
+    }[server]
+    in_child = "signal.raise_signal(signal.SIGTERM)" if is_signalled else ""
+
+    result = run(program.format(alive=is_signalled, in_child=in_child))
+
+    assert (0, "7" if is_signalled else "0") == result
 
 
 def test_a_thread_that_outlives_the_target_of_a_child_keeps_the_cache(run: Run) -> None:
