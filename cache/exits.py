@@ -198,6 +198,9 @@ def call_at_sigterm(leave: Leave, *, is_member: bool = True, is_worker: bool = F
             signal.signal(signal.SIGTERM, own := _SigtermHandler(leave))
             if child_utilities():
                 own.watch_main_thread()
+                if uwsgi and signal.getsignal(signal.SIGINT) is signal.SIG_DFL:
+                    # uWSGI's children have no `KeyboardInterrupt`, so Ctrl-C would kill the member.
+                    signal.signal(signal.SIGINT, lambda *_: signal.raise_signal(signal.SIGTERM))
             else:
                 call_after_child_import(own.watch_main_thread)
     if has_missed_sigterm:

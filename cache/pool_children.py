@@ -21,7 +21,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from cache.forks import watch
 
@@ -35,6 +35,9 @@ LEFT: Final = "left"
 
 CHECK_INTERVAL: Final = 0.1
 """Seconds between two checks of a flag."""
+
+QUEUE_LOCK_TIMEOUT: Final = 1.0
+"""Seconds after which a pool that terminates at a stop assumes that a dead worker holds its queue's lock."""
 
 
 def call_after_parent(leave: Callable[[], None]) -> None:
@@ -100,6 +103,25 @@ def terminate_pools() -> None:
         # A child of `os.fork` inherits its parent's list.
         if "PoolWorker-" in child.name and child._parent_pid == os.getpid():
             child.terminate()
+
+
+def let_pools_outlive_workers() -> None:
+    """Keep `Pool.terminate`, which Python calls at the exit, from waiting for a dead worker without end.
+
+    A signal to all processes kills the idle worker that holds the lock of the pool's queue. Python has no
+    setting for that wait. Call this only in a process that is about to end.
+    """
+    pool = getattr(sys.modules.get("multiprocessing.pool"), "Pool", None)
+    if pool is None or (drain := getattr(pool, "_help_stuff_finish", None)) is None:
+        return
+
+    def unlock_and_drain(queue: Any, *rest: object) -> None:  # Any: a queue's lock is private
+        queue._rlock.acquire(timeout=QUEUE_LOCK_TIMEOUT)
+        with suppress(ValueError):  # A slow worker has released it after all.
+            queue._rlock.release()
+        drain(queue, *rest)
+
+    pool._help_stuff_finish = staticmethod(unlock_and_drain)
 
 
 class _Flags:

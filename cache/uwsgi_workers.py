@@ -24,6 +24,7 @@ from typing import Any, Final
 
 from cache.errors import ConfigError
 from cache.forks import watch
+from cache.pool_children import let_pools_outlive_workers, terminate_pools
 from cache.threads import is_python_exiting, threads_delay_exit, wait_readable
 
 REQUEST_TIMEOUT: Final = 2.0
@@ -233,6 +234,7 @@ class _WorkerStop:
         self._wait_for_stop()
         if self._uwsgi.mule_id():  # uWSGI's handler would exit amid its script, which can deadlock.
             self._leave_and_exit()
+        let_pools_outlive_workers()
         # The other workers hand their entries to a busy one, so its kill would lose them all.
         deadline = time.monotonic() + min(self._seconds_to_kill(), self._mercy) - self._mercy / 2
         if not is_python_exiting():
@@ -284,6 +286,7 @@ class _WorkerStop:
     def _leave_and_exit(self) -> None:
         try:
             self._leave()
+            terminate_pools()
         finally:
             os._exit(EXIT_CODE)
 

@@ -81,6 +81,30 @@ def fill_pool():
     threading.Thread(target=report_leave, args=[loop_thread()._thread], daemon=True).start()
     return 0
 
+def interrupt_a_member():
+    child = multiprocessing.get_context("fork").Process(target=count_and_interrupt)
+    child.start()
+    child.join()
+    return child.exitcode
+
+def count_and_interrupt():
+    cache.SyncCache.open({URL!r}, directory=os.path.abspath("members")).incr("n")
+    signal.raise_signal(signal.SIGINT)
+    time.sleep(90)
+
+def break_pool():
+    global pool
+    shop.incr("n")
+    pool = multiprocessing.get_context("fork").Pool(1)
+    [child] = pool._pool
+    while pool._inqueue._rlock.acquire(False):
+        pool._inqueue._rlock.release()
+        time.sleep(0.02)
+    child.kill()
+    while not (replacements := set(pool._pool) - {{child}}):
+        time.sleep(0.02)
+    return replacements.pop().pid
+
 def keep_child():
     if not os.fork():
         time.sleep(900)
@@ -130,15 +154,18 @@ def application(request, start_response):
     actions = {{"/hold": hold, "/incr": lambda: shop.incr("n"), "/fork": stop_a_child}}
     actions["/birth"] = stop_a_new_child
     actions["/block"] = block
+    actions["/break"] = break_pool
     actions["/child"] = keep_child
     actions["/exit"] = hold_exit
+    actions["/interrupt"] = interrupt_a_member
     actions["/job"] = job
     actions["/late"] = open_late
     actions["/pool"] = fill_pool
     actions["/submit"] = submit
-    answer = actions[request["PATH_INFO"]]()
-    start_response("200 OK", [])
-    return [str(answer).encode()]
+    answer = str(actions[request["PATH_INFO"]]()).encode()
+    # A forked child keeps the connection open, so the client needs the length.
+    start_response("200 OK", [("Content-Length", str(len(answer)))])
+    return [answer]
 """
 
 
@@ -427,13 +454,12 @@ async def test_a_forked_child_keeps_no_idle_worker_with_threads_alive(folder: Pa
     (folder / "released").touch()
     async with serving(folder, "--master --threads 4 --worker-reload-mercy 1") as server:
         assert await server.get("/hold") == 2
-        request = asyncio.create_task(server.get("/child"))  # The child keeps the connection open.
+        assert await server.get("/child") == 3
         await server.until_logged("POST /child")
 
         os.kill(server.held_workers()[0], signal.SIGHUP)
         await server.until_logged("Respawned uWSGI worker 1")
 
-        request.cancel()
         assert await server.get("/incr") == 4
 
 
@@ -446,6 +472,34 @@ async def test_sigterm_ends_a_forked_child_and_not_its_worker(folder: Path, path
 
         assert (await server.get(path), await server.get("/incr")) == (-signal.SIGTERM, 2)
         assert "Gracefully killing worker" not in (folder / "log").read_text()
+
+
+async def test_sigint_lets_the_member_in_a_child_leave(folder: Path) -> None:
+    """Ctrl-C reaches all processes."""
+    async with serving(folder, "--master --lazy-apps") as server:
+        await server.get("/incr")
+
+        assert (await server.get("/interrupt"), await server.get("/incr")) == (-signal.SIGTERM, 3)
+
+
+@pytest.mark.parametrize("is_busy", [False, True])
+async def test_a_pool_with_a_killed_worker_ends_at_a_stop(folder: Path, is_busy: bool) -> None:
+    """A signal to all processes kills the pool's worker while it holds the lock of the queue."""
+    async with serving(folder, "--master --lazy-apps") as server, asyncio.TaskGroup() as requests:
+        stat = Path(f"/proc/{await server.get('/break')}/stat")
+        if is_busy:
+            requests.create_task(server.get("/hold"))
+            await server.until_held(1)
+
+        server.process.send_signal(signal.SIGINT)
+
+        async def has_replacement_ended() -> bool:
+            with suppress(FileNotFoundError, ProcessLookupError):
+                return ") Z" in await asyncio.to_thread(stat.read_text)
+            return True
+
+        assert await server.count_after_exit() == 1 + is_busy
+        await eventually(has_replacement_ended, within=50, what="the end of the pool's new worker")
 
 
 async def test_only_the_main_thread_ends_a_worker(folder: Path) -> None:
