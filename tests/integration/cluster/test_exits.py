@@ -352,12 +352,10 @@ os.wait()
 """
 
 ORPHANED_BEFORE_FIRST_CALL: Final = """
-import select
-
 def kill_and_count():
-    parent = os.pidfd_open(os.getppid())
-    os.kill(os.getppid(), signal.SIGKILL)
-    select.select([parent], [], [])
+    os.kill(parent := os.getppid(), signal.SIGKILL)
+    while os.getppid() == parent:
+        os.sched_yield()
     try:
         print(open_shop().incr("n"), flush=True)
     except Exception as error:
