@@ -5,6 +5,7 @@ Tests create their own nodes, clocks and networks.
 
 from __future__ import annotations
 
+import gc
 import logging
 import os
 import shutil
@@ -52,3 +53,9 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker(pytest.mark.slow)
         if redis_is_missing and item.get_closest_marker("redis") is not None:
             item.add_marker(no_redis)
+
+
+def pytest_collection_finish() -> None:
+    """Exempt the modules and the collected tests from garbage collection, which would scan them often."""
+    gc.collect()
+    gc.freeze()

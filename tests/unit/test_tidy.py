@@ -13,7 +13,7 @@ import sys
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cache, lru_cache
 from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
 from typing import Final
@@ -217,12 +217,22 @@ class Source:
     text: str
     is_package: bool = False
 
-    @cached_property
+    @property
     def tree(self) -> ast.Module:
-        return ast.parse(self.text, filename=self.name)
+        return _parse(self.text, self.name)[0]
+
+    @property
+    def nodes(self) -> list[ast.AST]:
+        return _parse(self.text, self.name)[1]
 
     def at(self, node: ast.AST, problem: str) -> str:
         return f"{self.name}:{getattr(node, 'lineno', 1)}: {problem}"
+
+
+@lru_cache(maxsize=1)  # The trees of all files would slow every later garbage collection.
+def _parse(text: str, name: str) -> tuple[ast.Module, list[ast.AST]]:
+    tree = ast.parse(text, filename=name)
+    return tree, list(ast.walk(tree))
 
 
 def _load(folder: str) -> dict[str, Source]:
@@ -245,7 +255,7 @@ def _is_in(name: str, package: str) -> bool:
 
 def _imports(source: Source) -> Iterator[tuple[ast.stmt, str, str]]:
     """Yield (statement, module, imported name or ""), those inside functions too."""
-    for node in ast.walk(source.tree):
+    for node in source.nodes:
         if isinstance(node, ast.Import):
             yield from ((node, alias.name, "") for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
@@ -253,7 +263,7 @@ def _imports(source: Source) -> Iterator[tuple[ast.stmt, str, str]]:
 
 
 def _functions(source: Source) -> Iterator[ast.FunctionDef | ast.AsyncFunctionDef]:
-    for node in ast.walk(source.tree):
+    for node in source.nodes:
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
             yield node
 
@@ -264,7 +274,7 @@ def _functions(source: Source) -> Iterator[ast.FunctionDef | ast.AsyncFunctionDe
 def constructors_do_not_receive_their_maker(source: Source) -> Iterator[str]:
     if any(_is_in(source.name, entry) for entry in RECEIVE_THEIR_MAKER):
         return
-    for node in ast.walk(source.tree):
+    for node in source.nodes:
         match node:
             case ast.Call(func=ast.Name(id=name)) if name.lstrip("_")[:1].isupper():
                 given = (*node.args, *(keyword.value for keyword in node.keywords))
@@ -275,7 +285,7 @@ def constructors_do_not_receive_their_maker(source: Source) -> Iterator[str]:
 
 
 def docstrings_name_their_subject(source: Source) -> Iterator[str]:
-    for node in ast.walk(source.tree):
+    for node in source.nodes:
         match node:
             case ast.Expr(value=ast.Constant(value=str(text))) if VAGUE_OPENING.match(text):
                 yield source.at(
@@ -310,7 +320,7 @@ def pure_modules_do_no_io(source: Source) -> Iterator[str]:
     for node, module, name in _imports(source):
         if module.partition(".")[0] in IMPURE_IMPORTS and (module, name) != ("random", "Random"):
             yield source.at(node, f"a pure module imports {module}; take the value as an argument")
-    for walked in ast.walk(source.tree):
+    for walked in source.nodes:
         match walked:
             case ast.AsyncFunctionDef() | ast.Await() | ast.AsyncFor() | ast.AsyncWith():
                 yield source.at(walked, "a pure module has no async; that is its shell's part")
@@ -337,13 +347,13 @@ def tasks_are_owned(source: Source) -> Iterator[str]:
         return
     groups = {
         item.optional_vars.id
-        for node in ast.walk(source.tree)
+        for node in source.nodes
         if isinstance(node, ast.AsyncWith)
         for item in node.items
         if isinstance(item.optional_vars, ast.Name)
         and ast.unparse(item.context_expr).endswith("TaskGroup()")
     }
-    for node in ast.walk(source.tree):
+    for node in source.nodes:
         match node:
             case ast.Call(func=ast.Attribute(value=owner, attr="create_task" | "ensure_future")):
                 if not (isinstance(owner, ast.Name) and owner.id in groups):
@@ -416,7 +426,7 @@ def no_test_sleeps(source: Source) -> Iterator[str]:
     for node, module, name in _imports(source):
         if module in {"time", "asyncio"} and name == "sleep":
             yield source.at(node, "imports sleep; wait for a condition with a deadline")
-    for walked in ast.walk(source.tree):
+    for walked in source.nodes:
         match walked:
             case ast.Call(
                 func=ast.Attribute(value=ast.Name(id="asyncio"), attr="sleep"),
@@ -448,6 +458,17 @@ TEST_RULES: Final[tuple[Rule, ...]] = (
 )
 
 
+@cache
+def _problems(*, in_tests: bool) -> Mapping[Rule, list[str]]:
+    """Apply all rules to one file after the other, so that each file is parsed once."""
+    sources, rules = (TESTS, TEST_RULES) if in_tests else (LIBRARY, LIBRARY_RULES)
+    problems: dict[Rule, list[str]] = {rule: [] for rule in rules}
+    for source in sources.values():
+        for rule in rules:
+            problems[rule] += rule(source)
+    return problems
+
+
 # -- tests ---------------------------------------------------------------------------------------
 
 
@@ -455,7 +476,7 @@ TEST_RULES: Final[tuple[Rule, ...]] = (
 @pytest.mark.parametrize("rule", LIBRARY_RULES, ids=lambda rule: rule.__name__)
 def test_library_keeps_the_rule(rule: Rule) -> None:
     """The rules of the style that a machine can check."""
-    problems = [problem for source in LIBRARY.values() for problem in rule(source)]
+    problems = _problems(in_tests=False)[rule]
 
     assert not problems, "\n" + "\n".join(problems)
 
@@ -464,7 +485,7 @@ def test_library_keeps_the_rule(rule: Rule) -> None:
 @pytest.mark.parametrize("rule", TEST_RULES, ids=lambda rule: rule.__name__)
 def test_tests_keep_the_rule(rule: Rule) -> None:
     """Tests never sleep, their functions are short, and their docstrings name their subject."""
-    problems = [problem for source in TESTS.values() for problem in rule(source)]
+    problems = _problems(in_tests=True)[rule]
 
     assert not problems, "\n" + "\n".join(problems)
 
@@ -527,7 +548,7 @@ def test_the_node_constructs_no_service() -> None:
     ports, handles = "SharedPort Standbys Takeover", "ReliableTopic Topic TopicPattern"
     made = {
         node.func.id
-        for node in ast.walk(LIBRARY["cache.cluster.node"].tree)
+        for node in LIBRARY["cache.cluster.node"].nodes
         if isinstance(node, ast.Call) and isinstance(node.func, ast.Name)
         if node.func.id[0].isupper() and not node.func.id.endswith("Error")
     }
