@@ -1,4 +1,4 @@
-"""Parses times to live and waits, such as 90 or "1h30m"."""
+"""Parses times to live, waits and leases, such as 90 or "1h30m"."""
 
 from __future__ import annotations
 
@@ -26,6 +26,10 @@ Wait = float | timedelta | str
 
 WAIT_MAX: Final = 31 * 86_400.0
 """Seconds that one call of a consistent structure may wait."""
+
+LEASE_MIN: Final = 0.1
+LEASE_MAX: Final = 86_400.0
+"""The range of a lease, in seconds. A shorter lease would expire before it is confirmed."""
 
 
 class Default(enum.Enum):
@@ -80,6 +84,18 @@ def seconds_of(wait: Wait, name: str = "wait", *, longest: float = WAIT_MAX) -> 
         )
     if seconds > longest:
         raise ConfigError(f"{name}={wait!r}: must be 0 to {longest:.0f} seconds")
+    return seconds
+
+
+def lease_of(lease: Wait) -> float:
+    """Return `lease` in seconds.
+
+    Raises:
+        ConfigError: the duration is malformed, or outside `LEASE_MIN` to `LEASE_MAX`.
+    """
+    seconds = seconds_of(lease, "lease", longest=math.inf)
+    if not LEASE_MIN <= seconds <= LEASE_MAX:
+        raise ConfigError(f"lease={lease!r}: must be {LEASE_MIN} to {LEASE_MAX:.0f} seconds")
     return seconds
 
 

@@ -14,8 +14,6 @@ from typing import Final
 
 from cache.cluster.consistent.access import GroupAccess, error_of
 from cache.cluster.consistent.state.commands import (
-    LEASE_MAX,
-    LEASE_MIN,
     Acquire,
     AwaitGrant,
     CommandFailure,
@@ -30,7 +28,7 @@ from cache.cluster.consistent.state.commands import (
     Withdraw,
 )
 from cache.cluster.locks.caller import LockToken
-from cache.durations import Wait, seconds_of
+from cache.durations import Wait, lease_of, seconds_of
 from cache.errors import (
     CacheError,
     ConfigError,
@@ -124,7 +122,7 @@ class Acquirer:
         self._context = access.context
         self._kind = kind
         self._capacity = capacity
-        self._lease = 0.0 if lease is None else _lease_of(lease)
+        self._lease = 0.0 if lease is None else lease_of(lease)
         self._reentrant = reentrant
         self._holds: dict[int, Hold] = {}
         """The holds by owner number, oldest first."""
@@ -359,10 +357,3 @@ class Acquirer:
         if hold is None:
             raise LockLostError(f"{self._access.label}: this handle does not hold it")
         return hold
-
-
-def _lease_of(lease: Wait) -> float:
-    seconds = seconds_of(lease, "lease")
-    if not LEASE_MIN <= seconds <= LEASE_MAX:
-        raise ConfigError(f"lease={lease!r}: must be {LEASE_MIN} to {LEASE_MAX:.0f} seconds")
-    return seconds

@@ -27,10 +27,9 @@ from cache.cluster.locks.messages import (
     RenewLock,
 )
 from cache.cluster.routing.access import MapAccess
-from cache.durations import Wait, seconds_of
+from cache.durations import Wait, lease_of, seconds_of
 from cache.errors import (
     CacheError,
-    ConfigError,
     LockLostError,
     LockTimeoutError,
     OverloadedError,
@@ -39,10 +38,6 @@ from cache.errors import (
 from cache.keys import Key
 
 logger = logging.getLogger(__name__)
-
-LEASE_MIN: Final = 0.1
-LEASE_MAX: Final = 86_400.0
-"""Range of a lease, in seconds. A shorter lease would expire before it is confirmed."""
 
 RENEWALS: Final = 3
 """Renewals per lease, so that a failed one can be repeated."""
@@ -121,9 +116,7 @@ class DistributedLock:
     def __init__(
         self, access: MapAccess, key: Key, *, lease: Wait, wait: Wait, renew: bool
     ) -> None:
-        self._lease = seconds_of(lease, "lease", longest=math.inf)
-        if not LEASE_MIN <= self._lease <= LEASE_MAX:
-            raise ConfigError(f"lease={lease!r}: must be {LEASE_MIN} to {LEASE_MAX:.0f} seconds")
+        self._lease = lease_of(lease)
         self._wait = seconds_of(wait, longest=math.inf)
         self._access = access
         self._router = access.router

@@ -37,10 +37,6 @@ WAITERS_MAX: Final = 1024
 """Limit of waiters for one lock, semaphore or election."""
 
 PERMITS_MAX: Final = 1_000_000
-LEASE_MIN: Final = 0.1
-LEASE_MAX: Final = 86_400.0
-"""Seconds of a lease."""
-
 COUNT_MAX: Final = 1_000_000
 """Limit of a latch's initial count, and of the ids taken at once."""
 

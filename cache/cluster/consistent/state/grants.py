@@ -19,8 +19,6 @@ from sortedcontainers import SortedDict
 from cache.cluster.consistent.state.budget import StateBudget
 from cache.cluster.consistent.state.commands import (
     GRANTED,
-    LEASE_MAX,
-    LEASE_MIN,
     PERMITS_MAX,
     VALUE_BYTES_MAX,
     WAITERS_MAX,
@@ -41,6 +39,7 @@ from cache.cluster.consistent.state.commands import (
     StructureKind,
     Withdraw,
 )
+from cache.durations import LEASE_MAX, LEASE_MIN
 
 Holder = tuple[int, int]
 """Session and owner."""

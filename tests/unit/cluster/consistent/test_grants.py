@@ -6,7 +6,6 @@ import pytest
 
 from cache.cluster.consistent.machine import ConsistentMachine
 from cache.cluster.consistent.state.commands import (
-    LEASE_MAX,
     PERMITS_MAX,
     VALUE_BYTES_MAX,
     WAITERS_MAX,
@@ -27,6 +26,7 @@ from cache.cluster.consistent.state.commands import (
     Withdraw,
     encode,
 )
+from cache.durations import LEASE_MAX
 from tests.unit.cluster.consistent.scene import LOCK, Scene
 
 SEMAPHORE = StructureKind.SEMAPHORE
