@@ -24,21 +24,20 @@ from weakref import WeakKeyDictionary, WeakSet
 
 from cache.asyncio_cleanup import time_limit
 from cache.errors import ClosedError, ConfigError, IndeterminateError, WrongLoopError
-from cache.exits import (
+from cache.exits.children import (
     call_after_child_import,
-    call_at_child_exit,
-    call_before_pools_stop,
     call_before_server_forks,
     is_child_exiting,
     is_fork_server,
     is_from_fork_server,
     is_pool_child,
 )
+from cache.exits.hooks import call_at_child_exit, call_before_pools_stop
+from cache.exits.pools import call_after_parent, wait_for_children
+from cache.exits.uwsgi import check_thread_can_run, running_uwsgi
 from cache.forks import watch
 from cache.interface import ConnectedCache
-from cache.pool_children import call_after_parent, wait_for_children
 from cache.threads import late_lock, running_loop, thread_library
-from cache.uwsgi_workers import check_thread_can_run, running_uwsgi
 
 logger = logging.getLogger(__name__)
 

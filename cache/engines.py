@@ -31,7 +31,7 @@ from cache.coroutines import run_at_once
 from cache.durations import Default
 from cache.entries import ABSENT
 from cache.errors import CacheError, ClosedError, WrongLoopError
-from cache.exits import call_at_sigterm
+from cache.exits.sigterm import call_at_sigterm
 from cache.flights import Flight, Loaded, ThreadFlight, check_factory
 from cache.forks import watch
 from cache.interface import Cache, CacheEntry, CacheStats, ConnectedCache

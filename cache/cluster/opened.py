@@ -38,9 +38,9 @@ from cache.cluster.node import Node
 from cache.cluster.scope import Scope
 from cache.durations import DEFAULT
 from cache.errors import CacheError, ClosedError, NoQuorumError, UnavailableError
-from cache.exits import is_pool_child
+from cache.exits.children import is_pool_child
+from cache.exits.gunicorn import repeat_missed_sigterm
 from cache.forks import watch
-from cache.gunicorn_workers import repeat_missed_sigterm
 from cache.interface import Cache, CacheStats, ConnectedCache
 from cache.keys import Key, Ttl
 from cache.serializers import Serializer

@@ -19,7 +19,7 @@ from cache.decorator.policy import FAULTS, REFRESHES_MAX, Freshness
 from cache.decorator.tasks import Work
 from cache.durations import DEFAULT
 from cache.entries import ABSENT, CacheEntry
-from cache.exits import are_pools_stopping
+from cache.exits.hooks import are_pools_stopping
 from cache.flights import Loaded, SingleFlight
 from cache.forks import watch
 from cache.keys import Key, Ttl

@@ -16,7 +16,8 @@ from cache.durable.locations import InMemory, OnCluster
 from cache.durable.reports import RunStatus
 from cache.durable.tasks import BaseTask, Run
 from cache.errors import ClosedError
-from cache.exits import call_at_sigterm, child_utilities, is_pool_child
+from cache.exits.children import child_utilities, is_pool_child
+from cache.exits.sigterm import call_at_sigterm
 from cache.forks import watch
 from cache.threads import late_lock
 

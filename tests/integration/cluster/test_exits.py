@@ -141,10 +141,10 @@ uvicorn.run(app, port=0)
 """
 
 HELD: Final = """
-import cache.exits
+import cache.exits.sigterm
 from cache.cluster import Node
 
-cache.exits.THREADS_TIMEOUT = 0
+cache.exits.sigterm.THREADS_TIMEOUT = 0
 closed = threading.Event()
 
 async def close(node, close=Node.close):
@@ -164,13 +164,13 @@ threading.Thread(target=hold).start()
 BY_EXECUTOR: Final = """
 from concurrent.futures import ThreadPoolExecutor
 
-def leave_if_held(self, leave=cache.exits._UvicornSignals._leave_if_held):
+def leave_if_held(self, leave=cache.exits.sigterm._UvicornSignals._leave_if_held):
     exiting.wait()
     leave(self)
 
 exiting, pool = threading.Event(), ThreadPoolExecutor()
 threading._register_atexit(exiting.set)
-cache.exits._UvicornSignals._leave_if_held = leave_if_held
+cache.exits.sigterm._UvicornSignals._leave_if_held = leave_if_held
 threading.Thread(target=pool.submit, args=[hold], daemon=True).start()
 """
 
@@ -230,7 +230,7 @@ fork()
 """
 
 TERMINATED_AT_BIRTH: Final = """
-from cache.exits import call_at_sigterm
+from cache.exits.sigterm import call_at_sigterm
 from cache.forks import watch
 
 class Owner: ...
@@ -254,9 +254,9 @@ def work(work=work):
 STUCK_CHILD: Final = """
 with open(sys.argv[1] + "/stuck.py", "w") as module:
     module.write('''
-import cache.exits, ctypes
+import cache.exits.sigterm, ctypes
 
-cache.exits.HANDLER_TIMEOUT = 0
+cache.exits.sigterm.HANDLER_TIMEOUT = 0
 shop = cache.SyncCache.open(%r)
 
 def work(parent):
@@ -318,7 +318,7 @@ multiprocessing.get_context("fork").Pool(1).apply(count_and_kill)
 """
 
 REPLACED_WHILE_LEAVING: Final = """
-from cache.exits import call_at_sigterm
+from cache.exits.sigterm import call_at_sigterm
 
 def hold():
     started.release()
@@ -341,7 +341,7 @@ threading.Event().wait()
 """
 
 INHERITED_POOL: Final = """
-from cache.pool_children import terminate_pools
+from cache.exits.pools import terminate_pools
 
 pool = multiprocessing.get_context("fork").Pool(1)
 if not os.fork():
@@ -440,7 +440,7 @@ os.kill(forkserver._forkserver._forkserver_pid, signal.SIGKILL)
 
 GUNICORN_CHILD_TERMINATED_AT_BIRTH: Final = """
 import types
-import cache.gunicorn_workers
+import cache.exits.gunicorn
 from cache.forks import watch
 
 class Worker:
@@ -448,15 +448,15 @@ class Worker:
 
     def handle(self, *_): ...
 
-def wait_readable(pipe, timeout, wait=cache.gunicorn_workers.wait_readable):
+def wait_readable(pipe, timeout, wait=cache.exits.gunicorn.wait_readable):
     forked.wait()
     os._exit(wait(pipe, timeout=0))
 
-forked, cache.gunicorn_workers.wait_readable = threading.Event(), wait_readable
+forked, cache.exits.gunicorn.wait_readable = threading.Event(), wait_readable
 watch(owner := Worker(), lambda _: signal.raise_signal(signal.SIGTERM))
 for number in signal.SIGTERM, signal.SIGABRT:
     signal.signal(number, Worker().handle)
-assert cache.gunicorn_workers.call_before_kill(print)
+assert cache.exits.gunicorn.call_before_kill(print)
 if not os.fork():
     os._exit(0)
 os.wait()
@@ -466,7 +466,7 @@ threading.Event().wait()
 
 GUNICORN_CHILD_BEFORE_FIRST_CALL: Final = """
 import types
-import cache.gunicorn_workers
+import cache.exits.gunicorn
 
 class Worker:
     pid, alive, nr, max_requests = os.getpid(), {alive}, 0, 1
@@ -484,20 +484,20 @@ def wait_readable(pipe, timeout):
 def leave(task_timeout):
     os._exit(7)
 
-worker, checks, cache.gunicorn_workers.wait_readable = Worker(), iter([0, 1]), wait_readable
+worker, checks, cache.exits.gunicorn.wait_readable = Worker(), iter([0, 1]), wait_readable
 for number in signal.SIGTERM, signal.SIGABRT:
     signal.signal(number, worker.handle)
-cache.gunicorn_workers.call_before_kill(leave)
+cache.exits.gunicorn.call_before_kill(leave)
 if not os.fork():
     {in_child}
-    cache.gunicorn_workers.call_before_kill(leave)
+    cache.exits.gunicorn.call_before_kill(leave)
     threading.Event().wait()
 print(os.waitstatus_to_exitcode(os.wait()[1]))
 """
 
 UVICORN_CHILD_BEFORE_FIRST_CALL: Final = """
 import uvicorn
-from cache.exits import call_at_sigterm
+from cache.exits.sigterm import call_at_sigterm
 
 def leave():
     os._exit(7)
@@ -517,18 +517,18 @@ print(child.exitcode)
 """
 
 UVICORN_WITH_CHILD: Final = """
-import cache.exits, multiprocessing.util, uvicorn
+import cache.exits.sigterm, multiprocessing.util, uvicorn
 
-cache.exits.THREADS_TIMEOUT = 0
+cache.exits.sigterm.THREADS_TIMEOUT = 0
 ours, theirs = multiprocessing.Pipe()
 exiting = threading.Event()
 multiprocessing.util.Finalize(None, exiting.set, exitpriority=0)
 
-def leave_if_held(self, leave=cache.exits._UvicornSignals._leave_if_held):
+def leave_if_held(self, leave=cache.exits.sigterm._UvicornSignals._leave_if_held):
     exiting.wait()
     leave(self)
 
-cache.exits._UvicornSignals._leave_if_held = leave_if_held
+cache.exits.sigterm._UvicornSignals._leave_if_held = leave_if_held
 
 def work():
     ours.close()

@@ -23,8 +23,8 @@ from types import ModuleType
 from typing import Any, Final
 
 from cache.errors import ConfigError
+from cache.exits.pools import let_pools_outlive_workers, terminate_pools
 from cache.forks import watch
-from cache.pool_children import let_pools_outlive_workers, terminate_pools
 from cache.threads import is_python_exiting, threads_delay_exit, wait_readable
 
 REQUEST_TIMEOUT: Final = 2.0

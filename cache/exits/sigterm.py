@@ -1,8 +1,7 @@
-"""Shuts down the member of a blocking application gracefully when Python skips `atexit`.
+"""Lets a member leave before SIGTERM ends its process.
 
-Python skips it in three cases: SIGTERM without a handler, a child of `multiprocessing` or Celery, and a
-worker of uvicorn, which raises SIGTERM again after its own shutdown. A member would then lose its entries.
-`gunicorn_workers.py` and `uwsgi_workers.py` handle the further cases of those servers.
+Python skips `atexit` at a SIGTERM without a handler. A worker of uvicorn raises that signal again after its
+own shutdown, with the same effect. `gunicorn.py` and `uwsgi.py` handle the workers of those servers.
 """
 
 from __future__ import annotations
@@ -13,24 +12,22 @@ import signal
 import sys
 import threading
 import time
-import weakref
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from types import ModuleType
 from typing import Any, Final
 
 from cache.errors import ConfigError
+from cache.exits.children import call_after_child_import, child_utilities, is_pool_child
+from cache.exits.gunicorn import Leave, call_before_kill, repeat_missed_sigterm
+from cache.exits.pools import terminate_pools
+from cache.exits.uwsgi import call_at_worker_stop, running_uwsgi
 from cache.forks import watch
-from cache.gunicorn_workers import Leave, call_before_kill, repeat_missed_sigterm
-from cache.pool_children import terminate_pools
 from cache.threads import (
-    executor_threads,
     is_python_exiting,
     thread_library,
     threads_delay_exit,
     wait_readable,
 )
-from cache.uwsgi_workers import call_at_worker_stop, running_uwsgi
 
 HANDLER_TIMEOUT: Final = 2.0
 """Seconds for which the SIGTERM handler blocks the main thread. The thread then continues, because it may
@@ -39,127 +36,6 @@ hold a lock that the member needs to leave.
 
 THREADS_TIMEOUT: Final = 2.0
 """Seconds for which threads may delay the exit after uvicorn's shutdown, before the member leaves."""
-
-LAST_PRIORITY: Final = -1000
-"""The priority of a finalizer that runs after those of `multiprocessing`, which end at -100."""
-
-
-def call_at_child_exit(leave: Callable[[], None], *, finish: Callable[[], None]) -> None:
-    """Call `leave` at the end of this process, if `multiprocessing` or Celery's prefork pool started it.
-
-    `multiprocessing` waits for threads only after its finalizers. Those threads may use the cache, so `leave`
-    waits for them, and `finish` runs in its place. A server's worker does not wait, since a kill follows.
-    """
-
-    def leave_unless_held() -> None:
-        if threads_delay_exit() and _has_own_handler() and not _is_uvicorn_worker():
-            finish()
-            sys.modules["multiprocessing.util"].Finalize(
-                None, leave_after_threads, exitpriority=LAST_PRIORITY
-            )
-        else:
-            leave()
-
-    def leave_after_threads() -> None:
-        try:
-            threading._shutdown()  # type: ignore[attr-defined]  # It is private.
-        finally:
-            leave()
-
-    if util := child_utilities():
-        util.Finalize(None, leave_unless_held, exitpriority=0)
-    if signals := sys.modules.get("celery.signals"):
-        own_pid = os.getpid()
-
-        def leave_own_process(**_: object) -> None:
-            # An inherited receiver would run before the application's later ones, which may use the cache.
-            if os.getpid() == own_pid:
-                leave()
-
-        signals.worker_process_shutdown.connect(leave_own_process, weak=False)
-
-
-def call_before_pools_stop(finish: Callable[[], None]) -> None:
-    """Call `finish` when the main thread ends, unless other threads keep the process alive.
-
-    `atexit` is too late for the application's code, because Python has stopped `concurrent.futures` by then,
-    and with it `asyncio.to_thread` and the resolution of host names. Python has no public hook for this.
-    """
-
-    def finish_if_last() -> None:
-        ending = {threading.current_thread(), *executor_threads()}
-        if all(one.daemon or one in ending for one in threading.enumerate()):
-            finish()
-
-    with suppress(RuntimeError):  # The main thread has ended already.
-        # The hooks run in reverse order, and these two modules register theirs at import.
-        from concurrent.futures import process, thread  # noqa: F401, PLC0415  # They are slow.
-
-        threading._register_atexit(finish_if_last)  # type: ignore[attr-defined]  # It is private.
-
-
-def are_pools_stopping() -> bool:
-    """Return whether the main thread has ended, and Python waits for the work in its thread pools."""
-    return getattr(sys.modules.get("concurrent.futures.thread"), "_shutdown", False)
-
-
-def is_child_exiting() -> bool:
-    """Return whether this is a child of `multiprocessing` that has run its finalizers."""
-    return (util := child_utilities()) is not None and bool(util.is_exiting())
-
-
-def child_utilities() -> ModuleType | None:
-    """Return `multiprocessing.util` if `multiprocessing` started this process."""
-    util = sys.modules.get("multiprocessing.util")
-    return util if util is not None and util.process.parent_process() is not None else None
-
-
-def is_pool_child() -> bool:
-    """Return whether this process belongs to a `multiprocessing.Pool` or a `ProcessPoolExecutor`.
-
-    Only its target tells it from the worker of a server such as uvicorn, which is spawned in the same way.
-    """
-    return _target_module() in ("multiprocessing.pool", "concurrent.futures.process")
-
-
-def _is_uvicorn_worker() -> bool:
-    return _target_module().startswith("uvicorn.")
-
-
-def _target_module() -> str:
-    process = (util := child_utilities()) and util.process.current_process()
-    return getattr(getattr(process, "_target", None), "__module__", None) or ""
-
-
-def call_after_child_import(begin: Callable[[], None]) -> None:
-    """Call `begin` before the target of this child of `multiprocessing` runs, if the child still imports.
-
-    Until then, a child that is not forked from its parent knows neither that parent nor its target.
-    Python has no hook for this moment, but it discards the provisional process object then.
-    """
-    process = sys.modules.get("multiprocessing.process")
-    if process and hasattr(provisional := process.current_process(), "_inheriting"):
-        weakref.finalize(provisional, begin).atexit = False
-
-
-def call_before_server_forks(leave: Callable[[], None]) -> None:
-    """Call `leave` before each fork of this fork server. It needs locks that other fork hooks acquire."""
-    import concurrent.futures.thread  # noqa: F401, PLC0415  # The hooks run in reverse order.
-
-    os.register_at_fork(before=lambda: leave() if is_fork_server() else None)
-
-
-def is_fork_server() -> bool:
-    """Return whether this is the process from which the start method `forkserver` forks its children."""
-    return (
-        is_from_fork_server()
-        and sys.modules["multiprocessing.forkserver"]._forkserver._forkserver_alive_fd is None
-    )
-
-
-def is_from_fork_server() -> bool:
-    """Return whether this process is a fork server or one of its children."""
-    return any("from multiprocessing.forkserver import main;" in word for word in sys.orig_argv)
 
 
 def call_at_sigterm(leave: Leave, *, is_member: bool = True, is_worker: bool = False) -> bool:
@@ -210,7 +86,8 @@ def call_at_sigterm(leave: Leave, *, is_member: bool = True, is_worker: bool = F
     return signal.getsignal(signal.SIGTERM) is not signal.SIG_DFL
 
 
-def _has_own_handler() -> bool:
+def has_own_handler() -> bool:
+    """Return whether the library handles SIGTERM in this process."""
     return isinstance(signal.getsignal(signal.SIGTERM), _SigtermHandler)
 
 
@@ -243,7 +120,7 @@ class _UvicornSignals(list[int]):
         time.sleep(THREADS_TIMEOUT)
         util = sys.modules.get("multiprocessing.util")
         awaits_children = util is not None and util.is_exiting() and util.process._children
-        if awaits_children and _has_own_handler():
+        if awaits_children and has_own_handler():
             os.kill(os.getpid(), signal.SIGTERM)
         elif awaits_children or threads_delay_exit():
             self._leave()

@@ -1,0 +1,1 @@
+"""Lets a member leave gracefully at each orderly end of its process, so that it loses no entries."""

@@ -1,0 +1,76 @@
+"""Hooks for the end of a process where Python skips `atexit`, or reaches it too late."""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+
+from cache.exits.children import child_utilities, is_uvicorn_worker
+from cache.exits.sigterm import has_own_handler
+from cache.threads import executor_threads, threads_delay_exit
+
+LAST_PRIORITY: Final = -1000
+"""The priority of a finalizer that runs after those of `multiprocessing`, which end at -100."""
+
+
+def call_at_child_exit(leave: Callable[[], None], *, finish: Callable[[], None]) -> None:
+    """Call `leave` at the end of this process, if `multiprocessing` or Celery's prefork pool started it.
+
+    `multiprocessing` waits for threads only after its finalizers. Those threads may use the cache, so `leave`
+    waits for them, and `finish` runs in its place. A server's worker does not wait, since a kill follows.
+    """
+
+    def leave_unless_held() -> None:
+        if threads_delay_exit() and has_own_handler() and not is_uvicorn_worker():
+            finish()
+            sys.modules["multiprocessing.util"].Finalize(
+                None, leave_after_threads, exitpriority=LAST_PRIORITY
+            )
+        else:
+            leave()
+
+    def leave_after_threads() -> None:
+        try:
+            threading._shutdown()  # type: ignore[attr-defined]  # It is private.
+        finally:
+            leave()
+
+    if util := child_utilities():
+        util.Finalize(None, leave_unless_held, exitpriority=0)
+    if signals := sys.modules.get("celery.signals"):
+        own_pid = os.getpid()
+
+        def leave_own_process(**_: object) -> None:
+            # An inherited receiver would run before the application's later ones, which may use the cache.
+            if os.getpid() == own_pid:
+                leave()
+
+        signals.worker_process_shutdown.connect(leave_own_process, weak=False)
+
+
+def call_before_pools_stop(finish: Callable[[], None]) -> None:
+    """Call `finish` when the main thread ends, unless other threads keep the process alive.
+
+    `atexit` is too late for the application's code, because Python has stopped `concurrent.futures` by then,
+    and with it `asyncio.to_thread` and the resolution of host names. Python has no public hook for this.
+    """
+
+    def finish_if_last() -> None:
+        ending = {threading.current_thread(), *executor_threads()}
+        if all(one.daemon or one in ending for one in threading.enumerate()):
+            finish()
+
+    with suppress(RuntimeError):  # The main thread has ended already.
+        # The hooks run in reverse order, and these two modules register theirs at import.
+        from concurrent.futures import process, thread  # noqa: F401, PLC0415  # They are slow.
+
+        threading._register_atexit(finish_if_last)  # type: ignore[attr-defined]  # It is private.
+
+
+def are_pools_stopping() -> bool:
+    """Return whether the main thread has ended, and Python waits for the work in its thread pools."""
+    return getattr(sys.modules.get("concurrent.futures.thread"), "_shutdown", False)
