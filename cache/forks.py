@@ -27,7 +27,7 @@ LATE_IMPORTS: Final = ("cache", "ctypes", "encodings", "uvloop")
 IMPORT_TIMEOUT: Final = 5.0
 """Seconds for which a fork waits for such an import, which may need a lock of the forking thread."""
 
-IMPORT_CHECK_INTERVAL: Final = 0.01
+IMPORT_POLL_INTERVAL: Final = 0.01
 """Seconds between checks whether that import has ended."""
 
 
@@ -76,7 +76,7 @@ def delay_forks_during_imports() -> None:
 def _wait_for_imports() -> None:
     deadline = time.monotonic() + IMPORT_TIMEOUT
     while _is_other_thread_importing() and time.monotonic() < deadline:
-        time.sleep(IMPORT_CHECK_INTERVAL)
+        time.sleep(IMPORT_POLL_INTERVAL)
 
 
 def _is_other_thread_importing() -> bool:

@@ -8,10 +8,12 @@ function has its own, too, because the threads of any other pool may be waiting 
 from __future__ import annotations
 
 import asyncio
+import faulthandler
 import functools
 import ipaddress
 import os
 import select
+import signal
 import socket
 import sys
 import threading
@@ -151,6 +153,18 @@ async def resolve(host: str) -> list[str]:
         raise socket.gaierror(socket.EAI_NONAME, f"{host!r} is not a valid host name") from error
     found.sort(key=lambda entry: entry[0] != socket.AF_INET)
     return [str(entry[4][0]) for entry in found]
+
+
+def pipe_for_sigterm() -> int:
+    """Return a pipe that becomes readable at SIGTERM. The current handler still runs.
+
+    A handler in Python does not run while the main thread waits in C code. `faulthandler` sets one in C,
+    which writes a traceback to the pipe. A forked child must call `faulthandler.unregister`.
+    """
+    readable, writable = os.pipe()
+    os.set_blocking(writable, False)
+    faulthandler.register(signal.SIGTERM, writable, all_threads=False, chain=True)
+    return readable
 
 
 def wait_readable(*pipes: int, timeout: float | None = None) -> bool:

@@ -18,10 +18,15 @@ from collections.abc import Hashable
 from typing import Any, Final, NoReturn, Protocol
 
 from cache.forks import watch
-from cache.threads import wait_readable
+from cache.threads import pipe_for_sigterm, wait_readable
 
 CHECK_INTERVAL: Final = 0.25
 """Seconds between checks whether a worker of gunicorn has been told to stop."""
+
+STOPPED_BEFORE_FORK: Final = "_cachegrid_stopped_before_fork"
+"""An attribute of a child's copy of the worker. If it is true, `worker.alive` shows a SIGTERM to the parent,
+which does not count: the child of an old worker may outlive a reload.
+"""
 
 
 class Leave(Hashable, Protocol):
@@ -91,40 +96,28 @@ def _leave_before_kill(
     """Call `leave` if this worker of gunicorn, or its forked child, still runs `timeout / 2` after SIGTERM.
 
     One open connection keeps a worker until gunicorn kills it. The other workers have handed their entries to
-    it by then. A handler in Python would not run while the worker waits for a socket, so `faulthandler`
-    sets one in C. That writes a traceback to a pipe, and then calls gunicorn's. The pipe misses a signal
-    that came earlier, or that went to a later handler of the application. Only `worker.alive` shows those.
+    it by then. The pipe misses a signal that came earlier, or that went to a later handler of the
+    application. Only `worker.alive` shows those.
     """
 
     def wait_and_leave() -> None:
         while not wait_readable(stopped, timeout=CHECK_INTERVAL):
             # A worker that has served `max_requests` also clears `alive`, but no graceful timeout follows.
             is_used_up = hasattr(worker, "max_requests") and worker.nr >= worker.max_requests
-            if not (worker.alive or is_used_up) and (worker.pid == pid or _was_alive(worker, pid)):
+            if not (worker.alive or is_used_up or getattr(worker, STOPPED_BEFORE_FORK, False)):
                 break
         time.sleep(timeout / 2)
         leave(task_timeout=timeout / 4)  # The member gets the last quarter.
 
-    stopped, stop = os.pipe()
-    os.set_blocking(stop, False)
-    faulthandler.register(signal.SIGTERM, stop, all_threads=False, chain=True)
+    stopped = pipe_for_sigterm()
     watch(worker, _in_child, signals=[signal.SIGTERM])
     threading.Thread(target=wait_and_leave, name="cache.exit", daemon=True).start()
 
 
-def _in_child(worker: object) -> None:
-    """Keep a signal to this forked child from reaching its parent's pipe, and remember `worker.alive`."""
+def _in_child(worker: Any) -> None:  # Any: as above
+    """Keep a signal to this forked child from counting as its parent's, and the reverse."""
     faulthandler.unregister(signal.SIGTERM)
-    _was_alive(worker, os.getpid())
-
-
-@functools.cache
-def _was_alive(worker: Any, _pid: int) -> bool:  # Any: as above
-    """Return the value that `worker.alive` had at the first call in this child, which comes at the fork.
-
-    Only a later change shows a SIGTERM to the child. The child of an old worker may outlive that reload.
-    """
-    return bool(worker.alive)
+    setattr(worker, STOPPED_BEFORE_FORK, not worker.alive)
 
 
 @functools.cache  # Runs once for each process.

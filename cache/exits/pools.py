@@ -46,16 +46,9 @@ def call_after_parent(leave: Callable[[], None]) -> None:
     if sys.platform != "linux" or not flags.set(MEMBER):
         return
     parent = sys.modules["multiprocessing"].parent_process().pid
-    forker = os.getppid()  # It is the parent or its fork server.
 
     def has_parent() -> bool:
-        try:
-            with suppress(PermissionError):  # The child may run as another user.
-                os.kill(parent, 0)
-        except ProcessLookupError:
-            return False
-        # A dead parent exists until somebody has collected its status.
-        return os.getppid() == forker and not _is_set(LEFT, parent) and not _is_zombie(parent)
+        return _is_running(parent) and not _is_set(LEFT, parent)
 
     def wait_and_leave() -> None:
         while has_parent():
@@ -105,7 +98,7 @@ def terminate_pools() -> None:
             child.terminate()
 
 
-def let_pools_outlive_workers() -> None:
+def limit_wait_for_pool_lock() -> None:
     """Keep `Pool.terminate`, which Python calls at the exit, from waiting for a dead worker without end.
 
     A signal to all processes kills the idle worker that holds the lock of the pool's queue. Python has no
@@ -150,10 +143,16 @@ class _Flags:
 _own_flags = functools.cache(_Flags)
 
 
-def _is_zombie(pid: int) -> bool:
+def _is_running(pid: int) -> bool:
+    """Return whether a process exists and is no zombie."""
+    try:
+        with suppress(PermissionError):  # It may belong to another user.
+            os.kill(pid, 0)
+    except ProcessLookupError:
+        return False
     with suppress(OSError):
-        return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b") ")[2].startswith(b"Z")
-    return False
+        return not Path(f"/proc/{pid}/stat").read_bytes().rpartition(b") ")[2].startswith(b"Z")
+    return True
 
 
 def _is_set(flag: str, pid: int) -> bool:

@@ -24,6 +24,7 @@ from cache.exits.uwsgi import call_at_worker_stop, running_uwsgi
 from cache.forks import watch
 from cache.threads import (
     is_python_exiting,
+    pipe_for_sigterm,
     thread_library,
     threads_delay_exit,
     wait_readable,
@@ -142,16 +143,13 @@ class _SigtermHandler:
         """Leave and exit even if the main thread waits in C code, where Python runs no handler.
 
         A child of `multiprocessing` needs this, because `terminate()` is followed by a wait without a kill.
-        `faulthandler` sets a handler in C, which writes to a pipe and then calls Python's.
         """
         is_installed = signal.getsignal(signal.SIGTERM) == self
         if not is_installed or thread_library() != "_thread":
             return
         if sys.platform == "win32" or is_python_exiting():
             return
-        stopped, stop = os.pipe()
-        os.set_blocking(stop, False)
-        faulthandler.register(signal.SIGTERM, stop, all_threads=False, chain=True)
+        stopped = pipe_for_sigterm()
         signal.siginterrupt(signal.SIGTERM, True)  # `faulthandler` would restart system calls.
         self._is_watching = True
         threading.Thread(

@@ -23,7 +23,7 @@ from types import ModuleType
 from typing import Any, Final
 
 from cache.errors import ConfigError
-from cache.exits.pools import let_pools_outlive_workers, terminate_pools
+from cache.exits.pools import limit_wait_for_pool_lock, terminate_pools
 from cache.forks import watch
 from cache.threads import is_python_exiting, threads_delay_exit, wait_readable
 
@@ -234,7 +234,7 @@ class _WorkerStop:
         self._wait_for_stop()
         if self._uwsgi.mule_id():  # uWSGI's handler would exit amid its script, which can deadlock.
             self._leave_and_exit()
-        let_pools_outlive_workers()
+        limit_wait_for_pool_lock()
         # The other workers hand their entries to a busy one, so its kill would lose them all.
         deadline = time.monotonic() + min(self._seconds_to_kill(), self._mercy) - self._mercy / 2
         if not is_python_exiting():
