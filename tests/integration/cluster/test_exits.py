@@ -564,6 +564,21 @@ shop = open_shop()
 multiprocessing.get_context("fork").Process(target=work).start()
 """
 
+CHILD_WITHOUT_DATA: Final = """
+def count():
+    SyncCache.open(URL + sys.argv[1] + "&data=false").incr("n")
+    theirs.send("counted")
+    theirs.recv()
+
+ours, theirs = multiprocessing.Pipe()
+child = multiprocessing.get_context("fork").Process(target=count)
+with open_shop() as shop:
+    shop.incr("n")
+    child.start()
+    ours.recv()
+child.kill()
+"""
+
 CHAINED: Final = """
 def handle(*arguments):
     print("handled", flush=True)
@@ -783,6 +798,13 @@ def test_the_child_of_a_worker_obeys_a_sigterm_from_before_its_first_call(
 
 def test_a_thread_that_outlives_the_target_of_a_child_keeps_the_cache(run: Run) -> None:
     assert (0, "") == run(OUTLIVING_THREAD)
+
+    assert (0, "3") == run("print(open_shop().incr('n'))")
+
+
+def test_the_kill_of_a_child_without_data_loses_nothing(run: Run) -> None:
+    """The parent leaves first, and writes a dump although that member stays."""
+    assert (0, "") == run(CHILD_WITHOUT_DATA)
 
     assert (0, "3") == run("print(open_shop().incr('n'))")
 
