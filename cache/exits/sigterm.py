@@ -36,7 +36,7 @@ hold a lock that the member needs to leave.
 """
 
 THREADS_TIMEOUT: Final = 2.0
-"""Seconds for which threads may delay the exit after uvicorn's shutdown, before the member leaves."""
+"""Seconds for which a process may continue after uvicorn's shutdown, before the member leaves."""
 
 
 def call_at_sigterm(leave: Leave, *, is_member: bool = True, is_worker: bool = False) -> bool:
@@ -95,11 +95,14 @@ def has_own_handler() -> bool:
 class _UvicornSignals(list[int]):
     """Replaces the list of signals that uvicorn raises again after it has restored the previous handlers.
 
-    uvicorn reads the list with `reversed`. That yields nothing, so uvicorn returns and `atexit` runs.
-    It also sets the handler for SIGTERM, because systemd and uvicorn's master may each send that signal.
-    The thread of a cancelled request can delay `atexit` until the kill, so the member then leaves earlier.
-    `multiprocessing` can wait without end for a forked child, which has uvicorn's handler and so ignores
-    `terminate()`. SIGTERM then ends the process, as it would without the library.
+    uvicorn reads the list with `reversed`. That omits the signals that would end the process at once, so
+    uvicorn returns and `atexit` runs. It also sets the handler for SIGTERM, because systemd and uvicorn's
+    master may each send that signal. Three things can then delay `atexit` until the kill:
+
+    * The main thread continues with other work. SIGTERM then ends the process, as without the library.
+    * `multiprocessing` waits for a forked child, which has uvicorn's handler and so ignores `terminate()`.
+      SIGTERM ends the process in that case, too.
+    * Python waits for the thread of a cancelled request. The member then leaves, and the process stays.
     """
 
     def __init__(self, leave: Leave, captured: list[int]) -> None:
@@ -115,13 +118,17 @@ class _UvicornSignals(list[int]):
         call_at_sigterm(self._leave)
         if signal.SIGTERM in self:
             threading.Thread(target=self._leave_if_held, name="cache.exit", daemon=True).start()
-        return iter(())
+        for number in super().__reversed__():
+            handler = signal.getsignal(number)
+            if callable(handler) and not isinstance(handler, _SigtermHandler):
+                yield number
 
     def _leave_if_held(self) -> None:
         time.sleep(THREADS_TIMEOUT)
         util = sys.modules.get("multiprocessing.util")
+        has_begun_exit = is_python_exiting() or (util is not None and util.is_exiting())
         awaits_children = util is not None and util.is_exiting() and util.process._children
-        if awaits_children and has_own_handler():
+        if (awaits_children or not has_begun_exit) and has_own_handler():
             os.kill(os.getpid(), signal.SIGTERM)
         elif awaits_children or threads_delay_exit():
             self._leave()

@@ -140,6 +140,17 @@ async def app(scope, receive, send):
 uvicorn.run(app, port=0)
 """
 
+OUTLIVES_UVICORN: Final = """
+import cache.exits.sigterm, uvicorn
+
+async def serve_beside_other_work(server, *, sockets=None, serve=uvicorn.Server.serve):
+    await asyncio.gather(serve(server), asyncio.wait_for(asyncio.Event().wait(), 30))
+
+cache.exits.sigterm.THREADS_TIMEOUT = 0
+uvicorn.Server.serve = serve_beside_other_work
+signal.signal(signal.SIGINT, signal.default_int_handler)
+"""
+
 HELD: Final = """
 import cache.exits.sigterm
 from cache.cluster import Node
@@ -155,6 +166,14 @@ Node.close = close
 
 def hold():
     closed.wait(30) or os._exit(9)
+
+def leave_if_held(self, leave=cache.exits.sigterm._UvicornSignals._leave_if_held):
+    exiting.wait()
+    leave(self)
+
+exiting = threading.Event()
+threading._register_atexit(exiting.set)
+cache.exits.sigterm._UvicornSignals._leave_if_held = leave_if_held
 """
 
 BY_THREAD: Final = """
@@ -164,13 +183,7 @@ threading.Thread(target=hold).start()
 BY_EXECUTOR: Final = """
 from concurrent.futures import ThreadPoolExecutor
 
-def leave_if_held(self, leave=cache.exits.sigterm._UvicornSignals._leave_if_held):
-    exiting.wait()
-    leave(self)
-
-exiting, pool = threading.Event(), ThreadPoolExecutor()
-threading._register_atexit(exiting.set)
-cache.exits.sigterm._UvicornSignals._leave_if_held = leave_if_held
+pool = ThreadPoolExecutor()
 threading.Thread(target=pool.submit, args=[hold], daemon=True).start()
 """
 
@@ -610,6 +623,8 @@ def run() -> Iterator[Run]:
         (TERMINATED, -signal.SIGTERM),
         (HANDLED + TERMINATED, 7),
         (UVICORN, 0),
+        (HANDLED + UVICORN, 7),
+        (OUTLIVES_UVICORN + UVICORN, -signal.SIGTERM),
         (HELD + BY_THREAD + UVICORN, 0),
         (HELD + BY_EXECUTOR + UVICORN, 0),
         (TWICE + TERMINATED, -signal.SIGTERM),
@@ -622,6 +637,8 @@ def run() -> Iterator[Run]:
         "no handler",
         "the application's handler",
         "uvicorn",
+        "uvicorn and the application's handler",
+        "uvicorn beside other work",
         "uvicorn with a thread that delays the exit",
         "uvicorn with an executor that a daemon has started",
         "twice",
@@ -634,6 +651,13 @@ def run() -> Iterator[Run]:
 def test_sigterm_keeps_the_entries(run: Run, program: str, status: int) -> None:
     """The next process counts on."""
     assert (status, "") == run(program)
+
+    assert (0, "2") == run("print(open_shop().incr('n'))")
+
+
+def test_ctrl_c_ends_a_program_that_runs_uvicorn_beside_other_work(run: Run) -> None:
+    """`uvicorn.run` catches the `KeyboardInterrupt`."""
+    assert (0, "") == run(OUTLIVES_UVICORN + UVICORN.replace("SIGTERM", "SIGINT"))
 
     assert (0, "2") == run("print(open_shop().incr('n'))")
 
