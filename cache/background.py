@@ -77,7 +77,7 @@ class Worker(Closable, Protocol):
     """An app whose `close` waits for its running tasks."""
 
     def _hurry(self) -> None:
-        """End that wait."""
+        """Make `close` stop waiting for the running tasks."""
         ...
 
 
@@ -127,12 +127,12 @@ class LoopThread:
                 )
                 self._thread.start()
                 ready.wait()
-                call_at_child_exit(self.exit, finish=self._close_pool_users)
+                call_at_child_exit(self.exit, finish=self._close_thread_users)
             assert self._loop is not None, "the thread said that it was ready"
             return self._loop
 
     def loop_for_member(self) -> asyncio.AbstractEventLoop:
-        """Like `loop`, for a member that is about to start.
+        """Return the loop for a member that is about to start, and arrange its leave in a child process.
 
         Raises:
             ClosedError: nothing would close the member. It would load the dump and never write a new one.
@@ -164,7 +164,7 @@ class LoopThread:
     def _begin_child(self) -> None:
         """Arrange the leave of a member that started while this child imported the application."""
         if is_from_fork_server():  # A spawned child runs `atexit`.
-            call_at_child_exit(self.exit, finish=self._close_pool_users)
+            call_at_child_exit(self.exit, finish=self._close_thread_users)
         if is_pool_child():
             call_after_parent(self.exit_early)
 
@@ -202,11 +202,11 @@ class LoopThread:
         self._adopted.add(cache)
 
     def adopt_worker(self, worker: Worker) -> None:
-        """Like `adopt`, for an app whose tasks need the caches and thread pools until it has closed."""
+        """Register an app to be closed first at exit, because its tasks need the caches and thread pools."""
         self._adopt_early(worker, self._workers)
 
     def adopt_storing(self, cache: Closable) -> None:
-        """Like `adopt`, for a member whose stores may need thread pools until it has left."""
+        """Register a member to be closed before the thread pools stop, because its stores may need them."""
         self._adopt_early(cache, self._storing)
 
     def _adopt_early(self, closable: C, group: WeakSet[C]) -> None:
@@ -214,9 +214,10 @@ class LoopThread:
         group.add(closable)
         if not self._has_pool_hook:
             self._has_pool_hook = True
-            call_before_pools_stop(self._close_pool_users)
+            call_before_pools_stop(self._close_thread_users)
 
-    def _close_pool_users(self) -> None:
+    def _close_thread_users(self) -> None:
+        """Close the apps and members that need thread pools."""
         try:
             self._finish_work()
         finally:  # A signal handler may have called `sys.exit`.
@@ -263,7 +264,7 @@ class LoopThread:
         self.stop()
 
     def exit_early(self, task_timeout: float | None = None) -> None:
-        """Like `exit`, while the application still runs. The members in its process pools leave, too.
+        """Close all apps and caches while the application still runs. The members in its pools leave, too.
 
         Args:
             task_timeout: the longest wait for running tasks, if a kill would otherwise precede the dump.

@@ -10,7 +10,7 @@ from types import ModuleType
 
 
 def is_child_exiting() -> bool:
-    """Return whether this is a child of `multiprocessing` that has run its finalizers."""
+    """Return whether this is a child of `multiprocessing` that has begun to run its finalizers."""
     return (util := child_utilities()) is not None and bool(util.is_exiting())
 
 

@@ -92,7 +92,7 @@ def _find_gunicorn() -> tuple[Any, Any]:  # Any: objects of gunicorn
 @functools.cache  # Runs once for each process, however many caches start in it.
 def _leave_before_kill(
     leave: Leave, worker: Any, *, pid: int, timeout: float
-) -> None:  # Any: as above
+) -> None:  # Any: an object of gunicorn
     """Call `leave` if this worker of gunicorn, or its forked child, still runs `timeout / 2` after SIGTERM.
 
     One open connection keeps a worker until gunicorn kills it. The other workers have handed their entries to
@@ -114,7 +114,7 @@ def _leave_before_kill(
     threading.Thread(target=wait_and_leave, name="cache.exit", daemon=True).start()
 
 
-def _in_child(worker: Any) -> None:  # Any: as above
+def _in_child(worker: Any) -> None:  # Any: an object of gunicorn
     """Keep a signal to this forked child from counting as its parent's, and the reverse."""
     faulthandler.unregister(signal.SIGTERM)
     setattr(worker, STOPPED_BEFORE_FORK, not worker.alive)

@@ -10,7 +10,7 @@ from contextlib import suppress
 from typing import Final
 
 from cache.exits.children import child_utilities, is_uvicorn_worker
-from cache.exits.sigterm import has_own_handler
+from cache.exits.sigterm import library_handles_sigterm
 from cache.threads import executor_threads, threads_delay_exit
 
 LAST_PRIORITY: Final = -1000
@@ -25,7 +25,7 @@ def call_at_child_exit(leave: Callable[[], None], *, finish: Callable[[], None])
     """
 
     def leave_unless_held() -> None:
-        if threads_delay_exit() and has_own_handler() and not is_uvicorn_worker():
+        if threads_delay_exit() and library_handles_sigterm() and not is_uvicorn_worker():
             finish()
             sys.modules["multiprocessing.util"].Finalize(
                 None, leave_after_threads, exitpriority=LAST_PRIORITY

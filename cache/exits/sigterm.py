@@ -87,7 +87,7 @@ def call_at_sigterm(leave: Leave, *, is_member: bool = True, is_worker: bool = F
     return signal.getsignal(signal.SIGTERM) is not signal.SIG_DFL
 
 
-def has_own_handler() -> bool:
+def library_handles_sigterm() -> bool:
     """Return whether the library handles SIGTERM in this process."""
     return isinstance(signal.getsignal(signal.SIGTERM), _SigtermHandler)
 
@@ -128,7 +128,7 @@ class _UvicornSignals(list[int]):
         util = sys.modules.get("multiprocessing.util")
         has_begun_exit = is_python_exiting() or (util is not None and util.is_exiting())
         awaits_children = util is not None and util.is_exiting() and util.process._children
-        if (awaits_children or not has_begun_exit) and has_own_handler():
+        if (awaits_children or not has_begun_exit) and library_handles_sigterm():
             os.kill(os.getpid(), signal.SIGTERM)
         elif awaits_children or threads_delay_exit():
             self._leave()
