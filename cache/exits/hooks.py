@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import os
 import sys
 import threading
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
+from cache.exits.celery import call_at_celery_exit
 from cache.exits.children import child_utilities, is_uvicorn_worker
 from cache.exits.sigterm import library_handles_sigterm
 from cache.threads import executor_threads, threads_delay_exit
@@ -18,7 +18,7 @@ LAST_PRIORITY: Final = -1000
 
 
 def call_at_child_exit(leave: Callable[[], None], *, finish: Callable[[], None]) -> None:
-    """Call `leave` at the end of this process, if `multiprocessing` or Celery's prefork pool started it.
+    """Call `leave` at the end of this process, if `multiprocessing` or Celery runs it.
 
     `multiprocessing` waits for threads only after its finalizers. Those threads may use the cache, so `leave`
     waits for them, and `finish` runs in its place. A server's worker does not wait, since a kill follows.
@@ -41,15 +41,7 @@ def call_at_child_exit(leave: Callable[[], None], *, finish: Callable[[], None])
 
     if util := child_utilities():
         util.Finalize(None, leave_unless_held, exitpriority=0)
-    if signals := sys.modules.get("celery.signals"):
-        own_pid = os.getpid()
-
-        def leave_own_process(**_: object) -> None:
-            # An inherited receiver would run before the application's later ones, which may use the cache.
-            if os.getpid() == own_pid:
-                leave()
-
-        signals.worker_process_shutdown.connect(leave_own_process, weak=False)
+    call_at_celery_exit(leave)
 
 
 def call_before_pools_stop(finish: Callable[[], None]) -> None:

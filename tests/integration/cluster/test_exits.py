@@ -222,6 +222,32 @@ pool.join()
 print(shop.get("n"), shop.size())
 """
 
+CELERY_CHILD_TERMINATED: Final = """
+from celery.signals import worker_process_shutdown
+
+open_shop().incr("n")
+worker_process_shutdown.send(None)
+other = threading.Thread(target=lambda: (blocked.wait(), signal.raise_signal(signal.SIGTERM)))
+blocked = threading.Event()
+other.start()
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+blocked.set()
+other.join()
+print("unlocked", flush=True)
+signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
+threading.Event().wait(30)
+"""
+
+CELERY_RESTARTS: Final = """
+from celery import Celery, signals
+
+app, shop = Celery(broker="memory://"), open_shop()
+signals.worker_ready.connect(lambda **_: ({in_worker}, signal.raise_signal(signal.SIGHUP)), weak=False)
+os.execv = lambda *_: os._exit(7)
+{in_import}
+app.worker_main(["--quiet", "worker", "--pool=solo"])
+"""
+
 FORKING_TWICE: Final = """
 from cache.forks import watch
 
@@ -672,6 +698,19 @@ def test_a_process_of_celery_hands_its_entries_back_after_the_applications_handl
 ) -> None:
     """Celery's pool runs neither `atexit` nor the finalizers of `multiprocessing`."""
     assert (0, "1 202") == run("import celery.signals" + CHILD + CELERY)
+
+
+def test_sigterm_waits_while_a_child_of_celery_blocks_it(run: Run) -> None:
+    """The child holds the lock of the pool's queue at that time, and another thread gets the signal."""
+    assert (-signal.SIGTERM, "unlocked") == run(CELERY_CHILD_TERMINATED)
+
+
+@pytest.mark.parametrize("place", ["in_import", "in_worker"])
+def test_a_restart_of_celery_keeps_the_entries(run: Run, place: str) -> None:
+    calls = {"in_import": "None", "in_worker": "None", place: "shop.incr('n')"}
+    assert 7 == run(CELERY_RESTARTS.format(**calls))[0]
+
+    assert (0, "2") == run("print(open_shop().incr('n'))")
 
 
 @pytest.mark.parametrize("method", ["fork", "forkserver"])

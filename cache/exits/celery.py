@@ -1,0 +1,56 @@
+"""Lets a member leave where Celery skips `atexit`: at the end of a pool's child, and at a restart."""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+from collections.abc import Callable
+from typing import Any
+
+
+def call_at_celery_exit(leave: Callable[[], None]) -> None:
+    """Call `leave` before Celery ends or replaces this process. Do nothing if Celery is not imported."""
+    if (signals := sys.modules.get("celery.signals")) is None:
+        return
+    own_pid = os.getpid()
+
+    def leave_own_process(**_: object) -> None:
+        # An inherited receiver would run before the application's later ones, which may use the cache.
+        if os.getpid() == own_pid:
+            signal.signal(signal.SIGTERM, lambda *_: None)  # This child is ending anyway.
+            try:
+                leave()
+            finally:
+                signal.signal(signal.SIGTERM, _terminate_main_thread)
+
+    signals.worker_process_shutdown.connect(leave_own_process, weak=False)
+    if "celery.apps.worker" in sys.modules:
+        _leave_before_restart(leave)
+    else:
+        signals.worker_init.connect(lambda **_: _leave_before_restart(leave), weak=False)
+
+
+def _terminate_main_thread(*_: object) -> None:
+    """End the process as soon as the main thread accepts SIGTERM.
+
+    Celery blocks that signal while an ending child holds the lock of the pool's queue. It blocks it only in
+    the main thread, and the event loop leaves native threads behind, in which the signal would end the child.
+    """
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    signal.raise_signal(signal.SIGTERM)
+
+
+def _leave_before_restart(leave: Callable[[], None]) -> None:
+    """Call `leave` before the `os.execv` with which a worker restarts at SIGHUP. Celery has no hook there."""
+    worker: Any = sys.modules.get("celery.apps.worker")  # Any: the function is private
+    if (restart := getattr(worker, "_reload_current_worker", None)) is None:
+        return
+
+    def leave_and_restart() -> None:
+        try:
+            leave()
+        finally:
+            restart()
+
+    worker._reload_current_worker = leave_and_restart
