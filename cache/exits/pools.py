@@ -89,7 +89,7 @@ def terminate_pools() -> None:
     if (pools := sys.modules.get("multiprocessing.pool")) is None:
         return
     for thread in threading.enumerate():
-        if getattr(thread, "_target", None) is pools.Pool._handle_workers:
+        if getattr(thread, "_target", None) == pools.Pool._handle_workers:
             thread._state = pools.TERMINATE  # type: ignore[attr-defined]  # It is private.
             thread.join(CHECK_INTERVAL)  # It may be starting a worker.
     for child in sys.modules["multiprocessing"].active_children():

@@ -379,6 +379,16 @@ signal.raise_signal(signal.SIGTERM)
 threading.Event().wait()
 """
 
+TERMINATED_POOL: Final = """
+from cache.exits.pools import terminate_pools
+
+pool = multiprocessing.get_context("fork").Pool(1)
+terminate_pools()
+pool._worker_handler.join(30)
+print(pool._worker_handler.is_alive(), flush=True)
+os._exit(0)
+"""
+
 INHERITED_POOL: Final = """
 from cache.exits.pools import terminate_pools
 
@@ -768,6 +778,10 @@ def test_the_member_in_a_pool_leaves_when_its_parent_is_killed(run: Run) -> None
 def test_a_worker_that_a_pool_replaces_during_the_leave_ends_with_its_parent(run: Run) -> None:
     """The SIGTERM of systemd reaches all processes, but not that worker."""
     assert (-signal.SIGTERM, "") == run(REPLACED_WHILE_LEAVING)
+
+
+def test_a_terminated_pool_replaces_no_worker(run: Run) -> None:
+    assert (0, "False") == run(TERMINATED_POOL)
 
 
 def test_a_forked_child_leaves_the_pool_of_its_parent_alone(run: Run) -> None:
