@@ -315,10 +315,12 @@ class LoopEngine:
         self._has_warned = False
         watch(self, LoopEngine._in_child)
         if loop is None:  # The first call may come from a thread that cannot set a handler.
-            self._leave_at_sigterm()
+            self._leave_at_sigterm(is_starting=False)
 
-    def _leave_at_sigterm(self) -> bool:
-        return not self._is_member or call_at_sigterm(loop_thread().exit_early)
+    def _leave_at_sigterm(self, *, is_starting: bool) -> bool:
+        return not self._is_member or call_at_sigterm(
+            loop_thread().exit_early, is_starting=is_starting
+        )
 
     def _in_child(self) -> None:
         self._given_loop = None  # That loop belongs to the parent.
@@ -335,7 +337,7 @@ class LoopEngine:
         has_stores = self._connected is not None and self._connected._has_stores
         (thread.adopt_storing if has_stores else thread.adopt)(self.root)
         loop = thread.loop_for_member() if self._is_member else thread.loop()
-        if not self._leave_at_sigterm() and not self._has_warned:
+        if not self._leave_at_sigterm(is_starting=True) and not self._has_warned:
             self._has_warned = True
             logger.warning(
                 "cache.no_sigterm_handler: SIGTERM will end this member like a crash; open the cache in the"

@@ -39,11 +39,16 @@ THREADS_TIMEOUT: Final = 2.0
 """Seconds for which a process may continue after uvicorn's shutdown, before the member leaves."""
 
 
-def call_at_sigterm(leave: Leave, *, is_member: bool = True, is_worker: bool = False) -> bool:
+def call_at_sigterm(
+    leave: Leave, *, is_member: bool = True, is_worker: bool = False, is_starting: bool = True
+) -> bool:
     """Call `leave` before SIGTERM ends this process. A handler of the application stays in place.
 
     Only a member interferes with the stop of gunicorn, because only its kill loses entries. uWSGI would
     also end the tasks of an app's worker at once, so that worker interferes if uWSGI's settings allow it.
+
+    A cache that is only opened passes `is_starting=False`. Its process may still fork or become a daemon, so
+    the handler gets no thread yet, except in a child of `multiprocessing`.
 
     Returns:
         False if SIGTERM will kill the process at once, because only the main thread can set a handler.
@@ -72,19 +77,25 @@ def call_at_sigterm(leave: Leave, *, is_member: bool = True, is_worker: bool = F
         watch(server, lambda copy: copy._captured_signals.clear(), signals=[signal.SIGTERM])
     elif not (is_member and call_before_kill(leave)):
         if handler is signal.SIG_DFL and threading.current_thread() is threading.main_thread():
-            signal.signal(signal.SIGTERM, own := _SigtermHandler(leave))
-            if child_utilities():
-                own.watch_main_thread()
-                if uwsgi and signal.getsignal(signal.SIGINT) is signal.SIG_DFL:
-                    # uWSGI's children have no `KeyboardInterrupt`, so Ctrl-C would kill the member.
-                    signal.signal(signal.SIGINT, lambda *_: signal.raise_signal(signal.SIGTERM))
-            else:
-                call_after_child_import(own.watch_main_thread)
+            _set_handler(leave)
+        if is_starting and isinstance(own := signal.getsignal(signal.SIGTERM), _SigtermHandler):
+            own.watch_main_thread()
     if has_missed_sigterm:
         signal.raise_signal(signal.SIGTERM)
     if is_member:
         repeat_missed_sigterm()  # Under gevent, the member's greenlet cannot see this stack.
     return signal.getsignal(signal.SIGTERM) is not signal.SIG_DFL
+
+
+def _set_handler(leave: Leave) -> None:
+    signal.signal(signal.SIGTERM, own := _SigtermHandler(leave))
+    if not child_utilities():
+        call_after_child_import(own.watch_main_thread)
+        return
+    own.watch_main_thread()  # `terminate()` is followed by a wait without a kill.
+    if running_uwsgi() and signal.getsignal(signal.SIGINT) is signal.SIG_DFL:
+        # uWSGI's children have no `KeyboardInterrupt`, so Ctrl-C would kill the member.
+        signal.signal(signal.SIGINT, lambda *_: signal.raise_signal(signal.SIGTERM))
 
 
 def library_handles_sigterm() -> bool:
@@ -147,12 +158,18 @@ class _SigtermHandler:
         watch(self, _SigtermHandler._in_child, signals=[signal.SIGTERM])
 
     def watch_main_thread(self) -> None:
-        """Leave and exit even if the main thread waits in C code, where Python runs no handler.
+        """Leave and exit at SIGTERM even if the main thread does not run this handler.
 
-        A child of `multiprocessing` needs this, because `terminate()` is followed by a wait without a kill.
+        Python runs no handler while that thread waits in C code. It also keeps sleeping if the kernel gives
+        the signal to another thread, as can happen when a pool's children die at the same instant.
         """
         is_installed = signal.getsignal(signal.SIGTERM) == self
-        if not is_installed or thread_library() != "_thread":
+        if (
+            self._is_watching
+            or self._is_leaving
+            or not is_installed
+            or thread_library() != "_thread"
+        ):
             return
         if sys.platform == "win32" or is_python_exiting():
             return

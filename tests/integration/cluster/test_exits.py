@@ -31,6 +31,22 @@ os.kill(os.getpid(), signal.SIGTERM)
 threading.Event().wait()
 """
 
+IN_ANOTHER_THREAD: Final = """
+import cache.exits.sigterm, ctypes
+
+def terminate():
+    while hex(ctypes.addressof(mutex)) not in open("/proc/self/syscall").read():
+        os.sched_yield()
+    signal.raise_signal(signal.SIGTERM)
+
+cache.exits.sigterm.HANDLER_TIMEOUT = 0
+open_shop().incr("n")
+lock, mutex = ctypes.CDLL(None).pthread_mutex_lock, ctypes.create_string_buffer(64)
+lock(mutex)
+threading.Thread(target=terminate).start()
+lock(mutex)
+"""
+
 HANDLED: Final = """
 signal.signal(signal.SIGTERM, lambda *_: sys.exit(7))
 """
@@ -833,6 +849,14 @@ def test_a_forked_child_handles_sigterm_only_once_it_has_joined(run: Run) -> Non
 def test_terminate_ends_a_child_that_waits_in_c_code(run: Run, method: str) -> None:
     """Python runs no handler there, and the end of `with Pool()` waits for its children."""
     assert (0, f"{128 + signal.SIGTERM}") == run(STUCK_CHILD.format(method=method))
+
+    assert (0, "2") == run("print(open_shop().incr('n'))")
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+def test_sigterm_ends_a_script_whose_main_thread_does_not_wake(run: Run) -> None:
+    """The kernel may give the signal to any thread."""
+    assert (128 + signal.SIGTERM, "") == run(IN_ANOTHER_THREAD)
 
     assert (0, "2") == run("print(open_shop().incr('n'))")
 
