@@ -83,9 +83,8 @@ async def takeover_seconds(folder: Path, urls: Sequence[str]) -> float:
             run = await shop.order.submit([])
             while (await run.status()).why != "signal":  # noqa: ASYNC110
                 await asyncio.sleep(0.05)
-            owner = int(
-                (folder / "ledger").read_text().split()[-2]
-            )  # The process of the last step.
+            # The ledger ends with the process of the last step.
+            owner = int((folder / "ledger").read_text().split()[-2])
             started = time.perf_counter()
             await workers.kill([one for one in workers.processes if one.pid == owner])
             await run.send("approved", value=True)

@@ -91,8 +91,12 @@ class SyncCache(Generic[V]):
 
     @classmethod
     def open(
-        cls, target: Any, *, blocking: Blocking = "raise", **options: Any
-    ) -> Self:  # Any: as `cache.open`
+        cls,
+        target: Any,
+        *,
+        blocking: Blocking = "raise",
+        **options: Any,  # Any: as `cache.open`
+    ) -> Self:
         """Open a cache like `cache.open` and return it as a `SyncCache` that uses the background loop."""
         opened = cls.__new__(cls)
         opened._serve(open_cache(target, **options), blocking=blocking)

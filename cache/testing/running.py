@@ -82,8 +82,12 @@ def _make(world: Literal["sockets", "processes", "namespaces"], *, faults: bool)
 
 
 def _run_simulated(
-    scenario: Scenario, size: int, world: World, limit: float, config: dict[str, Any]
-) -> str:  # Any: fields of ClusterConfig
+    scenario: Scenario,
+    size: int,
+    world: World,
+    limit: float,
+    config: dict[str, Any],  # Any: fields of ClusterConfig
+) -> str:
     seed = world.seed
     config.setdefault("partition_count", SIMULATED_PARTITIONS)
     settings = ClusterConfig.local(**config)

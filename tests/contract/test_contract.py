@@ -514,8 +514,9 @@ async def test_who_comes_after_a_write_does_not_join_an_older_load(
 
 @pytest.mark.parametrize("tags", ["red", [""], [1], ["x" * 257], [str(n) for n in range(65)]])
 async def test_what_is_no_tag_is_refused(
-    every: Subject, tags: Any
-) -> None:  # Any: wrong on purpose
+    every: Subject,
+    tags: Any,  # Any: wrong on purpose
+) -> None:
     """Invalid tags: a bare string, an empty tag, a number, a tag that is too long, too many tags."""
     with pytest.raises(CodecError, match="tag"):
         await every.cache.set("k", 1, tags=tags)

@@ -20,8 +20,12 @@ def mixed_members() -> Iterator[list[bool]]:
     loaded: list[bool] = []
 
     async def launch_next(
-        world: ProcessesWorld, index: int, config: Any, prefix: list[str], transport: Any
-    ) -> ProcessBackend:  # Any: passed on
+        world: ProcessesWorld,
+        index: int,
+        config: Any,
+        prefix: list[str],
+        transport: Any,  # Any: passed on
+    ) -> ProcessBackend:
         prefix = [*prefix, "env", f"{PURE_VARIABLE}={next(settings)}"]
         member = await launch(world, index, config, prefix, transport)
         mapped = Path(f"/proc/{member.process.pid}/maps").read_text()  # noqa: ASYNC240

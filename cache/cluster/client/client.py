@@ -81,8 +81,12 @@ class ClusterClient:
     """
 
     def __init__(
-        self, seeds: Sequence[str] = (), *, environment: Environment | None = None, **settings: Any
-    ) -> None:  # Any: field values, checked by ClusterConfig
+        self,
+        seeds: Sequence[str] = (),
+        *,
+        environment: Environment | None = None,
+        **settings: Any,  # Any: field values, checked by ClusterConfig
+    ) -> None:
         self.config = client_config(seeds, settings)
         self._metrics = Metrics()
         self._finder = Finder(self.config, self._metrics)
@@ -279,8 +283,11 @@ class ClusterClient:
 
 @asynccontextmanager
 async def member_at(
-    address: str, *, timeout: float = CALL_TIMEOUT, **settings: Any
-) -> AsyncIterator[RemoteMember]:  # Any: see `ClusterClient`
+    address: str,
+    *,
+    timeout: float = CALL_TIMEOUT,
+    **settings: Any,  # Any: see `ClusterClient`
+) -> AsyncIterator[RemoteMember]:
     """Yield one member, through a client that contacts no other."""
     client = ClusterClient([address], **settings)
     try:

@@ -283,9 +283,8 @@ class Acquirer:
             with self._context.needing_session():
                 yield Release(self._access.name, self._kind, hold.owner, int(hold.token))
         finally:
-            self._context.stop_notifying(
-                hold
-            )  # Only now, because the command may discover a lost session.
+            # This comes last, because the command may discover a lost session.
+            self._context.stop_notifying(hold)
 
     async def _give_back(self, hold: Hold, command: Release) -> None:
         if isinstance(hold.error, SessionLostError):

@@ -593,9 +593,8 @@ class SharedReplica:
             head.boot != self._boot or head.time > self.now() or beginning.number < self._top
         )
         self._on_changed(self.state.machine.take_changed())
-        if (
-            self._log.latest() > self._top
-        ):  # A sealed witness may have been removed during the load.
+        # A sealed witness may have been removed during the load.
+        if self._log.latest() > self._top:
             return
         self._phase = _Phase.OPEN
         if self._is_old:

@@ -30,8 +30,12 @@ ALWAYS: Final = "always"
 
 
 def set_if(
-    entry: MutableEntry, raw: bytes, condition: str, expected: Any, keep_ttl: bool
-) -> bool:  # Any: a version or an encoded value
+    entry: MutableEntry,
+    raw: bytes,
+    condition: str,
+    expected: Any,  # Any: a version or an encoded value
+    keep_ttl: bool,
+) -> bool:
     """Store an encoded value if a condition holds; return whether it did."""
     if not _holds(entry, condition, expected):
         return False

@@ -242,8 +242,12 @@ def _attributes(kind_name: str, given: object, defaults: Attributes) -> dict[str
 
 
 def _number(
-    given: Mapping[str, Any], name: str, default: float, *, most: float | None = None
-) -> float:  # Any: JSON
+    given: Mapping[str, Any],  # Any: JSON
+    name: str,
+    default: float,
+    *,
+    most: float | None = None,
+) -> float:
     value = given.get(name, default)
     if isinstance(value, bool) or not isinstance(value, int | float):
         raise ProxyError(400, f"bad request body: {name} is not a number")

@@ -299,8 +299,9 @@ class SimStorage(RecordedStorage):
 
 
 def _resolve(
-    future: asyncio.Future[Any] | None, error: Exception | None
-) -> None:  # Any: its result
+    future: asyncio.Future[Any] | None,  # Any: its result
+    error: Exception | None,
+) -> None:
     if future is None or future.done():
         return
     if error is None:

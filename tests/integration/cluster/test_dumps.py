@@ -1190,9 +1190,8 @@ async def test_a_member_that_joins_one_that_is_dumping_waits_for_that_dump(
     folder: Path, ports: list[int], shares_folder: bool
 ) -> None:
     """The last member has stopped serving, but still answers."""
-    settings: dict[str, Any] = (
-        {"dump_dir": str(folder)} if shares_folder else {}
-    )  # Any: field values
+    # Any: field values
+    settings: dict[str, Any] = {"dump_dir": str(folder)} if shares_folder else {}
     (last,) = await filled([host(folder, ports, 0, **settings)])
     last._services.dumps.begin_leave()
     last._services.membership.announce_leaving()

@@ -276,9 +276,8 @@ async def test_gathered_writes_beat_later_versions_left_on_a_copy(cluster: TestC
     values = {f"key-{number}": number for number in range(20)}
     await set_together(cluster, 0, dict.fromkeys(values, 0))
     node, other = node_of(cluster, 0), node_of(cluster, 1)
-    ahead = node._services.replication.next_timestamp() + (
-        3_600_000 << 16
-    )  # An hour, as from a wrong clock.
+    # The timestamp is an hour ahead, as from a wrong clock.
+    ahead = node._services.replication.next_timestamp() + (3_600_000 << 16)
     mine = [key for key in values if node.map("users").owner_of(key) == node.id]
     for key in mine[:3]:
         replica = other._services.replication.replicas[node.map("users").partition_of(key)]

@@ -79,9 +79,8 @@ class Team:
         return [worker for host in self.hosts for worker in host.workers]
 
     async def start(self) -> None:
-        await all_do(
-            self.workers, "import_all"
-        )  # It takes longer than the start on a busy machine.
+        # The import takes longer than the start on a busy machine.
+        await all_do(self.workers, "import_all")
         await asyncio.gather(*(host.start() for host in self.hosts))
 
     async def agree(self, hosts: int | None = None) -> None:
@@ -436,9 +435,8 @@ async def test_one_line_serves_on_three_hosts(lan: Lan, folder: Path) -> None:
 async def test_the_successor_of_a_ports_holder_joins_the_other_workers(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(
-        "cache.cluster.takeover.INTERVAL", 3600.0
-    )  # The successor gets the port first.
+    # The successor gets the port first.
+    monkeypatch.setattr("cache.cluster.takeover.INTERVAL", 3600.0)
     url = f"cluster://127.0.0.1:{free_port()}/shop?preset=local"
     async with cache.open(url) as holder, cache.open(url) as other:
         await other.incr("visits", 100)

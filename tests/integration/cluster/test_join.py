@@ -98,9 +98,8 @@ async def test_a_join_under_writes_ends_over_a_very_slow_link(cluster: TestClust
 
     async def write(first: int) -> None:
         for number in itertools.count(first):
-            with suppress(
-                IndeterminateError
-            ):  # The way to an owner and on to a copy may be too long.
+            # The way to an owner and on to a copy may be too long.
+            with suppress(IndeterminateError):
                 await users.set(f"k{number % 200}", number)
             await cluster.sleep(0.1)
 

@@ -70,9 +70,8 @@ async def test_writes_to_a_stopped_copy_do_not_pile_up(cluster: TestCluster) -> 
 
     assert 30 == len(owned)
     assert (10, 0) == (waiting, sum(done))
-    assert (
-        not node._services.replication.unconfirmed
-    )  # The copy was struck meanwhile, all were written.
+    # The backup was removed meanwhile, so all writes are confirmed.
+    assert not node._services.replication.unconfirmed
     assert 30 == len(await users.get_many(owned))
     await cluster.resume(1)
 

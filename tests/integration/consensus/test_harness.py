@@ -226,9 +226,8 @@ async def test_a_follower_that_was_down_catches_up_in_order(cluster: TestCluster
     await cluster.wait_for_equal_states()
 
     async def is_told() -> bool:
-        leader = (
-            await cluster.wait_for_leader()
-        )  # Not always the first one: machines are slow at times.
+        # On a slow machine, the first leader may have been replaced.
+        leader = await cluster.wait_for_leader()
         lag = dict((await cluster.member(leader).raft()).lag)
         return lag.pop(missing or "", 0) >= 10 and [0] == list(lag.values())
 

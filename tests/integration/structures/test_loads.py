@@ -111,9 +111,8 @@ async def test_when_the_loaders_member_dies_one_other_takes_over(cluster: TestCl
 
     assert {"loaded"} == set(await asyncio.gather(*callers))
     assert len(loads.started) == 1
-    assert (
-        cluster.now() - killed_at < LEASE_SECONDS / 2
-    )  # The lease itself would have lasted longer.
+    # The lease itself would have lasted longer.
+    assert cluster.now() - killed_at < LEASE_SECONDS / 2
     lost.cancel()
 
 

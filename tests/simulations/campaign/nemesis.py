@@ -238,9 +238,8 @@ class Nemesis:
             return False
         self._clocks_set[index] = None
         is_seen = abs(fault.settings.get("jump", 0.0)) > TOLERANCE
-        if (
-            len(self._clocks_set) > 1 or not is_seen
-        ):  # Otherwise the other members determine the time.
+        # The other members outvote a single clock that is visibly wrong.
+        if len(self._clocks_set) > 1 or not is_seen:
             self.history.clocks_disagree = True
         self.cluster.clock(index, **fault.settings)
         return True

@@ -161,9 +161,8 @@ async def test_a_paused_owner_records_nothing_after_its_successor(
 
     paused = host.owner(shard_of("k"))
     paused.process.pause()
-    await wait(
-        3
-    )  # The successor is in the middle of the step, whose time is over for the paused one.
+    # The successor is in the middle of the step, whose time is over for the paused one.
+    await wait(3)
     paused.process.resume()
     first, second, third = await caller.run(run.result())
 

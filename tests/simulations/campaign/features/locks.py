@@ -169,9 +169,8 @@ class Locks(Feature):
         """See `Feature`."""
         before = list(self.holds)
         members, violations = self.cluster.members, list[str]()
-        if len(members) >= (
-            members[0].node.config.write_quorum or 1
-        ):  # Otherwise a rejection is correct.
+        # Below the quorum, a rejection is correct.
+        if len(members) >= (members[0].node.config.write_quorum or 1):
             violations += await self._check_free()
             violations += await self._check_turns()
         return [
