@@ -169,7 +169,7 @@ class SocketTransport:
         if self._tls is not None:
             factory = partial(_Detacher, partial(self._accept_tls, self._tls.server, factory))
         self._binding = "TCP"
-        server = await serve_tcp(factory, host, port)
+        server = await serve_tcp(factory, [host], port)
         bound: int = server.sockets[0].getsockname()[1]
         self._binding = "UDP"
         try:
@@ -435,18 +435,44 @@ async def serve_setting(
 
 
 async def serve_tcp(
-    factory: Callable[[], asyncio.BaseProtocol], host: str | Sequence[str], port: int
+    factory: Callable[[], asyncio.BaseProtocol], hosts: Sequence[str], port: int
 ) -> asyncio.Server:
-    """Listen with a long queue, but accept only a few connections at a time.
+    """Listen on IP addresses with a long queue, but accept only a few connections at a time.
 
     asyncio accepts `backlog` connections in each iteration, and a surplus one closes four iterations later.
     A flood would take all descriptors of the process in between.
     """
     at_once = max(1, within_descriptors(BACKLOG * ACCEPT_ROUNDS) // ACCEPT_ROUNDS)
     loop = asyncio.get_running_loop()
-    return await serve(
-        await loop.create_server(factory, host, port, backlog=at_once, start_serving=False)
-    )
+    create = partial(loop.create_server, factory, backlog=at_once, start_serving=False)
+    if len(set(hosts)) > 1:  # Only the loop can give one server several sockets.
+        return await serve(await create(hosts, port))
+    return await serve(await create(sock=_bound_listener(hosts[0], port)))
+
+
+def _bound_listener(host: str, port: int) -> socket.socket:
+    """Return a socket for streams, with the options that asyncio would set.
+
+    uvloop's own binding starts libuv's thread pool, even for an IP address. A forked child would then crash
+    at its exit, because libuv joins those threads there.
+
+    Raises:
+        OSError: it cannot be bound.
+    """
+    family, kind, protocol, _, address = socket.getaddrinfo(
+        host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST
+    )[0]
+    listener = socket.socket(family, kind, protocol)  # asyncio needs the protocol for TCP_NODELAY.
+    try:
+        if os.name == "posix":
+            listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, True)
+        if family == socket.AF_INET6:
+            listener.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, True)
+        listener.bind(address)
+    except BaseException:
+        listener.close()
+        raise
+    return listener
 
 
 async def serve(server: asyncio.Server) -> asyncio.Server:

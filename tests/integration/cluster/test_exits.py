@@ -264,6 +264,12 @@ os.execv = lambda *_: os._exit(7)
 app.worker_main(["--quiet", "worker", "--pool=solo"])
 """
 
+FORKED_AND_IDLE: Final = """
+open_shop().incr("n")
+if os.fork():
+    print(os.waitstatus_to_exitcode(os.wait()[1]))
+"""
+
 FORKING_TWICE: Final = """
 from cache.forks import watch
 
@@ -724,6 +730,13 @@ def test_a_process_of_celery_hands_its_entries_back_after_the_applications_handl
 ) -> None:
     """Celery's pool runs neither `atexit` nor the finalizers of `multiprocessing`."""
     assert (0, "1 202") == run("import celery.signals" + CHILD + CELERY)
+
+
+def test_a_forked_child_that_never_calls_the_cache_exits_without_a_crash(run: Run) -> None:
+    """At exit, libuv joins the threads of its pool, which only the parent has."""
+    pytest.importorskip("uvloop")
+
+    assert (0, "0") == run(FORKED_AND_IDLE)
 
 
 def test_sigterm_waits_while_a_child_of_celery_blocks_it(run: Run) -> None:
