@@ -24,6 +24,7 @@ from weakref import WeakKeyDictionary, WeakSet
 
 from cache.asyncio_cleanup import time_limit
 from cache.errors import ClosedError, ConfigError, IndeterminateError, WrongLoopError
+from cache.exits.celery import is_celery_child_exiting
 from cache.exits.children import (
     call_after_child_import,
     call_before_server_forks,
@@ -58,7 +59,7 @@ IMPORT_CHECK_INTERVAL: Final = 0.25
 TOO_LATE: Final = (
     "this process is exiting, or the parent of its pool is, and the member has left. End requests"
     " within half of the server's graceful timeout, join threads that use the cache, and register"
-    " exit handlers after opening it"
+    " exit handlers after opening it. Under Celery, start it before `worker_process_shutdown`"
 )
 
 IS_INSPECTED: Final = ContextVar("is_inspected", default=False)
@@ -93,6 +94,7 @@ class LoopThread:
     def _renew(self) -> None:
         self._lock = late_lock()  # guards the start
         self.has_exited = False
+        self._has_celery_hook = False
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None
         self._stopping: asyncio.Event | None = None
@@ -127,6 +129,7 @@ class LoopThread:
                 )
                 self._thread.start()
                 ready.wait()
+                self._has_celery_hook = not is_celery_child_exiting()
                 call_at_child_exit(self.exit, finish=self._close_thread_users)
             assert self._loop is not None, "the thread said that it was ready"
             return self._loop
@@ -255,6 +258,8 @@ class LoopThread:
 
     def _is_too_late(self) -> bool:
         """Return whether nothing would close a cache that starts now."""
+        if not self._has_celery_hook and is_celery_child_exiting():
+            return True
         return self.has_exited or (is_child_exiting() and not self.is_ending)
 
     def exit(self) -> None:

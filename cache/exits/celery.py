@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import signal
 import sys
+import traceback
 from collections.abc import Callable
 from typing import Any
 
@@ -29,6 +30,14 @@ def call_at_celery_exit(leave: Callable[[], None]) -> None:
         _leave_before_restart(leave)
     else:
         signals.worker_init.connect(lambda **_: _leave_before_restart(leave), weak=False)
+
+
+def is_celery_child_exiting() -> bool:
+    """Return whether this thread sends `worker_process_shutdown`. A new receiver misses that signal."""
+    sender = getattr(sys.modules.get("celery.concurrency.prefork"), "process_destructor", None)
+    return sender is not None and any(
+        frame.f_code is sender.__code__ for frame, _ in traceback.walk_stack(sys._getframe())
+    )
 
 
 def _terminate_main_thread(*_: object) -> None:

@@ -254,6 +254,24 @@ signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
 threading.Event().wait(30)
 """
 
+CELERY_CHILD_CALLS_LATE: Final = """
+from cache.errors import ClosedError
+from celery.concurrency.prefork import process_destructor
+from celery.signals import worker_process_shutdown
+
+@worker_process_shutdown.connect
+def count(**_):
+    try:
+        print(shop.incr("n"), flush=True)
+    except ClosedError:
+        print("closed", flush=True)
+
+shop = open_shop()
+{before}
+process_destructor(os.getpid(), 0)
+os._exit(0)
+"""
+
 CELERY_RESTARTS: Final = """
 from celery import Celery, signals
 
@@ -737,6 +755,20 @@ def test_a_forked_child_that_never_calls_the_cache_exits_without_a_crash(run: Ru
     pytest.importorskip("uvloop")
 
     assert (0, "0") == run(FORKED_AND_IDLE)
+
+
+@pytest.mark.parametrize(
+    ("before", "answer", "count"), [("", "closed", "2"), ("shop.start()", "2", "3")]
+)
+def test_no_member_starts_in_a_child_of_celery_that_is_ending(
+    run: Run, before: str, answer: str, count: str
+) -> None:
+    """Celery does not call a receiver that connects during the signal, so nothing would close it."""
+    assert (0, "") == run("open_shop().incr('n')")
+
+    assert (0, answer) == run(CELERY_CHILD_CALLS_LATE.format(before=before))
+
+    assert (0, count) == run("print(open_shop().incr('n'))")
 
 
 def test_sigterm_waits_while_a_child_of_celery_blocks_it(run: Run) -> None:
