@@ -47,6 +47,23 @@ threading.Thread(target=terminate).start()
 lock(mutex)
 """
 
+ASYNC_RECIPE: Final = """
+import cache
+
+async def work(shop):
+    await shop.incr("n")
+    signal.raise_signal(signal.SIGTERM)
+    await asyncio.Event().wait()
+
+async def main():
+    async with cache.open(URL + sys.argv[1]) as shop:
+        working = asyncio.create_task(work(shop))
+        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, working.cancel)
+        await working
+
+asyncio.run(main())
+"""
+
 HANDLED: Final = """
 signal.signal(signal.SIGTERM, lambda *_: sys.exit(7))
 """
@@ -698,6 +715,7 @@ def run() -> Iterator[Run]:
     [
         (TERMINATED, -signal.SIGTERM),
         (HANDLED + TERMINATED, 7),
+        (TWICE + ASYNC_RECIPE, 1),
         (UVICORN, 0),
         (HANDLED + UVICORN, 7),
         (OUTLIVES_UVICORN + UVICORN, -signal.SIGTERM),
@@ -712,6 +730,7 @@ def run() -> Iterator[Run]:
     ids=[
         "no handler",
         "the application's handler",
+        "the recipe for a script with an event loop",
         "uvicorn",
         "uvicorn and the application's handler",
         "uvicorn beside other work",
