@@ -83,6 +83,8 @@ class Register:
         self._text = ""
         self._suffix = JOINING
         self._secret = ""
+        self.dead_count = 0
+        """The number of members that ended without leaving, and whose files this object has removed."""
 
     def __repr__(self) -> str:
         return f"<Register {self.id} in {self.folder}>"
@@ -264,6 +266,7 @@ class Register:
 
     def _remove_dead(self, path: Path) -> None:
         logger.info("siblings.removed_dead entry=%s", path.name)
+        self.dead_count += path.suffix == MEMBER
         path.unlink(missing_ok=True)
         path.with_suffix(SOCKET).unlink(missing_ok=True)
 

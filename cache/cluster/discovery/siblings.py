@@ -188,6 +188,7 @@ class SiblingsPresence(Presence, StreamPaths):
                 register.sweep()
                 if config.dump_lifetime is not None:
                     self._siblings.remove_old_dumps(config.dump_lifetime)
+                    self._warn_if_all_were_killed(register, config)
             else:
                 # A stalled process holds the lock. If two clusters form now, they will find each other.
                 logger.warning("siblings.lock_busy folder=%s: starting without it", register.folder)
@@ -213,6 +214,18 @@ class SiblingsPresence(Presence, StreamPaths):
         self._log_folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._host_member = settings_of_host(config, place, self._log_folder)
         return config
+
+    def _warn_if_all_were_killed(self, register: Register, config: ClusterConfig) -> None:
+        """Report the loss that a killed process could not report. Other hosts may still have the entries."""
+        if not register.dead_count or config.peers or register.entries():
+            return
+        if not dumps_in(self._siblings.dump_folder(config)):
+            logger.warning(
+                "dumps.missing app=%s killed=%d: the last members ended without writing a dump, so the cache"
+                " starts empty; stop them with SIGTERM and give them time, or close the cache first",
+                self._siblings.app,
+                register.dead_count,
+            )
 
     async def _may_start(self, register: Register, config: ClusterConfig) -> bool:
         """Wait until no sibling is starting or leaving. Return False on timeout.

@@ -685,6 +685,12 @@ with open_shop() as shop:
 child.kill()
 """
 
+PRINTING_WARNINGS: Final = """
+import logging
+
+logging.lastResort.emit = lambda record: print(record.msg.split()[0])
+"""
+
 CHAINED: Final = """
 def handle(*arguments):
     print("handled", flush=True)
@@ -876,6 +882,23 @@ def test_a_pool_starts_no_member_after_its_parent_has_died(run: Run) -> None:
 def test_a_child_can_use_the_cache_if_it_is_forked_while_another_thread_opens_it(run: Run) -> None:
     """The child would inherit the lock of an import that no thread finishes."""
     assert (0, "0") == run(FORKED_DURING_IMPORT)
+
+
+@pytest.mark.parametrize(
+    ("program", "output"),
+    [
+        ("open_shop().incr('n'); os._exit(0)", "dumps.missing\n1"),
+        ("open_shop().incr('n')", "2"),
+        (CHILD_WITHOUT_DATA, "3"),
+    ],
+    ids=["killed", "left", "a killed member had no data"],
+)
+def test_the_next_start_warns_if_a_kill_has_lost_the_entries(
+    run: Run, program: str, output: str
+) -> None:
+    run(program)
+
+    assert (0, output) == run(PRINTING_WARNINGS + "print(open_shop().incr('n'))")
 
 
 def test_a_first_call_after_the_exit_hook_leaves_the_dump_alone(run: Run) -> None:
