@@ -288,7 +288,9 @@ class GroupCaller(SessionKeeper):
         address = self._host.directory.address_of(leader)
         if address is None:
             raise NoQuorumError(f"the leader {leader} is not a live member")
-        reply = await group.await_call(leader, self._rpc.call(address, request, timeout=timeout))
+        sent = self._rpc.call(address, request, timeout=timeout)
+        with group.awaiting(leader, sent):
+            reply = await sent
         if not isinstance(reply, GroupReply):
             raise RemoteProtocolError(f"expected a GroupReply, received {type(reply).__name__}")
         return reply
@@ -313,7 +315,8 @@ class GroupCaller(SessionKeeper):
         waiting = [self._rpc.call(one.address, request, timeout=timeout) for one in queried]
         try:
             while waiting and group.leader is None:
-                await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
+                with group.awaiting(None, *waiting):
+                    await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
                 for future in [one for one in waiting if one.done()]:
                     waiting.remove(future)
                     view = None if future.exception() is not None else future.result()

@@ -41,6 +41,7 @@ from cache.cluster.raft.messages import (
     GroupView,
     Heartbeat,
     KnowGroup,
+    LeaderElected,
     OfferGroup,
     OfferReply,
     QueryGroup,
@@ -122,6 +123,7 @@ class RaftHost:
             make_machine=make_machine,
             send=self._send,
             wake=self._wake,
+            on_elected=self._notify_elected,
         )
         self.groups = {name: HostedGroup(name, context) for name in group_names(config.groups)}
         self._keepers = {
@@ -198,6 +200,7 @@ class RaftHost:
         register(QueryGroup, self._on_query)
         self._rpc.register_one_way(RaftEnvelope, self._on_envelope)
         self._rpc.register_one_way(ReplicaGone, self._on_gone)
+        self._rpc.register_one_way(LeaderElected, self._on_elected)
 
     def start(self) -> None:
         """Start maintaining the groups. Call it after the join, or this member might create duplicates."""
@@ -438,6 +441,25 @@ class RaftHost:
                 group.mark_gone(replica)
                 logger.info("raft.gone group=%s replica=%s", group.name, replica)
                 self._wake(group.name)
+
+    def _notify_elected(self, group: HostedGroup) -> None:
+        """Notify the members without a replica, whose calls may wait at a previous leader that hangs."""
+        status = group.status()
+        if status is None:
+            return
+        notice = LeaderElected(group.witness.known, group.name, group.me, group.leader_term)
+        holders = {self.directory.address_of(ReplicaId(one)) for one in everyone(status.members)}
+        for member in self.directory.live().values():
+            if member.id != self.directory.me and member.address not in holders:
+                self._rpc.notify(member.address, notice)
+
+    def _on_elected(self, notice: LeaderElected, peer: Peer) -> None:
+        """Record a new leader of a known group. Only the leader's own member may report it."""
+        group = self.groups.get(GroupId(notice.group))
+        if group is None or group.witness.known != notice.uuid or peer.member is None:
+            return
+        if self.directory.speaks_for(peer.member, notice.leader):
+            group.note_leader(ReplicaId(notice.leader), notice.term)
 
     # -- members of the same name ----------------------------------------------------------------
 

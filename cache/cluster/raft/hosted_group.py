@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Container, Iterable
+from collections.abc import Callable, Container, Iterable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from random import Random
 from typing import TYPE_CHECKING, Final
@@ -71,6 +72,8 @@ class HostContext:
     """Sends a message within the group with the given uuid, best effort."""
     wake: Callable[[GroupId], None]
     """Wakes a group's maintenance task."""
+    on_elected: Callable[[HostedGroup], None]
+    """Called when the local replica of a group has become its leader."""
 
 
 class HostedGroup:
@@ -103,8 +106,8 @@ class HostedGroup:
         """Ends this node's session, before a new group can grant its locks again."""
         self._machine: QueryMachine | None = None
         self._awaiting_leader = TopicWaiters()
-        self._remote_calls: dict[asyncio.Future[registry.Reply], ReplicaId] = {}
-        """Pending remote calls, each with the leader that it was sent to."""
+        self._remote_calls: dict[asyncio.Future[registry.Reply], ReplicaId | None] = {}
+        """Pending remote calls, each with the leader that it was sent to; None for a search."""
         self._held = TopicWaiters()
         self._held_count = 0
 
@@ -228,6 +231,8 @@ class HostedGroup:
         if change.role is not Role.LEADER:
             self._held.wake_all()
         leads = change.role is Role.LEADER
+        if leads:
+            self._context.on_elected(self)
         logger.log(
             logging.INFO if leads else logging.DEBUG,
             "raft.role group=%s replica=%s role=%s term=%d leader=%s",
@@ -286,18 +291,20 @@ class HostedGroup:
         """Record why the group does not exist yet, for errors and `GroupInfo`."""
         self.waits_for = reason
 
-    async def await_call(
-        self, leader: ReplicaId, call: asyncio.Future[registry.Reply]
-    ) -> registry.Reply:
-        """Await a remote call to `leader`; fail it as soon as another leader becomes known.
+    @contextmanager
+    def awaiting(
+        self, leader: ReplicaId | None, *calls: asyncio.Future[registry.Reply]
+    ) -> Iterator[None]:
+        """Fail the remote `calls` as soon as a new leader other than `leader` becomes known.
 
         The group replaces a stalled leader long before its member is declared dead.
         """
-        self._remote_calls[call] = leader
+        self._remote_calls.update(dict.fromkeys(calls, leader))
         try:
-            return await call
+            yield
         finally:
-            del self._remote_calls[call]
+            for call in calls:
+                del self._remote_calls[call]
 
     def note_local_leader(self) -> None:
         """Adopt the leader that the local replica knows, if its term is later.

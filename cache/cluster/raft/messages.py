@@ -361,3 +361,12 @@ class ReplicaGone(WireMessage, frozen=True, tag=176):
     replica: str
     is_foreign: bool = False
     """Whether the replica belongs to another member of the same name, where it may still exist."""
+
+
+class LeaderElected(WireMessage, frozen=True, tag=189):
+    """One-way notice from a new leader to the members without a replica, which see no election."""
+
+    uuid: bytes
+    group: str
+    leader: str
+    term: int

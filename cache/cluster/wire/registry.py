@@ -76,6 +76,7 @@ from cache.cluster.raft.messages import (
     GroupReply,
     GroupView,
     KnowGroup,
+    LeaderElected,
     OfferGroup,
     OfferReply,
     QueryGroup,
@@ -114,7 +115,7 @@ from cache.cluster.topics.messages import (
 from cache.cluster.transport.messages import Hello, NoPlace, Proof, Rejection, Traced
 from cache.cluster.wire.messages import Done, Failure
 
-OneWayMessage = RaftEnvelope | ReplicaGone
+OneWayMessage = RaftEnvelope | ReplicaGone | LeaderElected
 """One-way messages. They get no reply, and are lost if the link is down."""
 
 Write = (

@@ -147,6 +147,40 @@ async def test_a_consistent_call_goes_to_the_next_leader(cluster: TestCluster) -
 
 
 @pytest.mark.sim
+@pytest.mark.parametrize("state", ["calling", "polling", "searching"])
+def test_a_node_without_a_replica_goes_to_the_next_leader_as_well(state: str) -> None:
+    """Every worker on several hosts is such a node. It takes no part in the election."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        worker = Counter(cluster, (await cluster.add_member(data=False)).index)
+        await worker.add()
+        await cluster.wait_for_voters(3)
+        leader = await cluster.wait_for_consensus(30.0)
+        rest = [index for index in range(3) if index != leader]
+        group = worker.node._services.consensus.host.group("main")
+        await cluster.pause(leader)
+        if state == "searching":  # Only the hung member has yet to respond to the search.
+            cluster.cut(*rest)
+            await cluster.sleep(1.0)
+            group.leader = None
+
+        waiting = asyncio.ensure_future(
+            worker.latch(wait=10.0) if state == "polling" else worker.add()
+        )
+        if state == "searching":
+            await cluster.sleep(0.05)
+            cluster.heal()
+        await Counter(cluster, rest[0]).count_down()
+        led_at = cluster.now()
+
+        assert ((True, 0) if state == "polling" else 2) == await waiting
+        assert cluster.now() - led_at <= IN_TIME
+        await cluster.resume(leader)
+
+    run_cluster(scenario, size=3, partition_count=4)
+
+
+@pytest.mark.sim
 @pytest.mark.parametrize("name", ["size", "clear"])
 def test_the_last_round_of_a_call_to_all_owners_ends_at_the_deadline(name: str) -> None:
     async def scenario(cluster: TestCluster) -> None:

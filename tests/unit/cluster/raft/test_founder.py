@@ -87,6 +87,7 @@ async def found(seconds: float) -> Willing:
         make_machine=ConsistentMachine,
         send=lambda uuid, to, message: None,
         wake=lambda name: None,
+        on_elected=lambda group: None,
     )
 
     async def accept(

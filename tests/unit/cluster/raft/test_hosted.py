@@ -28,6 +28,7 @@ def hosted() -> HostedGroup:
         make_machine=ConsistentMachine,
         send=lambda uuid, to, message: None,
         wake=lambda name: None,
+        on_elected=lambda group: None,
     )
     return HostedGroup(GroupId("main"), around)
 
