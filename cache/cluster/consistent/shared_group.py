@@ -137,6 +137,7 @@ class SharedGroup(SessionKeeper):
 
     async def _query(self, data: bytes, wait: float) -> bytes | None:
         ends_at, machine = self._clock.monotonic() + wait, self._replica.state.machine
+        await asyncio.sleep(0)  # Otherwise a caller that polls would block the event loop.
         while True:
             await self._replica.catch_up()
             await self._expire()

@@ -596,3 +596,17 @@ def test_a_released_lock_leaves_the_session_to_its_other_users(tmp_path: Path) -
         assert await group.session("other") != session
 
     play(tmp_path, scene)
+
+
+def test_a_loop_of_reads_lets_other_tasks_run(tmp_path: Path) -> None:
+    """A read on Raft yields to the event loop, so code that polls has to work here too."""
+
+    async def scene(machine: Machine) -> None:
+        counter = machine.process().counter("c")
+        await counter.get()
+
+        async with asyncio.TaskGroup() as group:
+            group.create_task(counter.add(1))
+            assert 1 in [await counter.get() for _ in range(20)]
+
+    play(tmp_path, scene)
