@@ -101,7 +101,7 @@ class ClientSite:
         self.on_view: Callable[[ClusterView], None] = lambda view: None
         """Called with each member's response. A `CacheError` discards the response."""
         self._finder = finder
-        self._clock = clock
+        self.clock = clock
         self._rng = rng
         self._guard = guard
         self._hooks: list[Callable[[Table, Table], None]] = []
@@ -139,7 +139,7 @@ class ClientSite:
             JoinRefusedError: every member that responded rejected this client.
             UnavailableError: no member responded within `timeout` seconds.
         """
-        deadline = self._clock.monotonic() + timeout
+        deadline = self.clock.monotonic() + timeout
         while True:
             seeds = self._next_to_query(await self._finder.find())
             views = await asyncio.gather(
@@ -159,7 +159,7 @@ class ClientSite:
             rejections = [view for view in views if isinstance(view, JoinRefusedError)]
             if rejections:
                 raise rejections[0]
-            if self._clock.monotonic() >= deadline:
+            if self.clock.monotonic() >= deadline:
                 reasons = "; ".join(str(view) for view in views) or "no address is known"
                 raise UnavailableError(f"no member responded within {timeout} s: {reasons}")
             await asyncio.sleep(RETRY_INTERVAL)
@@ -199,7 +199,7 @@ class ClientSite:
 
     def _has_spare_member(self) -> bool:
         """Return whether the table has a member that is neither followed nor recently unresponsive."""
-        now = self._clock.monotonic()
+        now = self.clock.monotonic()
         return any(
             address not in self._followed and self._unresponsive_until.get(address, 0.0) <= now
             for address in self.table.addresses.values()
@@ -210,7 +210,7 @@ class ClientSite:
 
     def _on_unresponsive(self, address: Address) -> None:
         """Move a long poll away from an unresponsive member, because all followed ones may hang at once."""
-        self._unresponsive_until[address] = self._clock.monotonic() + UNRESPONSIVE_SECONDS
+        self._unresponsive_until[address] = self.clock.monotonic() + UNRESPONSIVE_SECONDS
         if address in self._followed and len(self.table.addresses) > FOLLOWED:
             self._followed[address].cancel()
 
@@ -258,9 +258,9 @@ class ClientSite:
 
     async def confirm(self, timeout: float) -> bool:
         """Adopt a table that a member confirms as current; return whether that succeeded."""
-        deadline = self._clock.monotonic() + timeout
+        deadline = self.clock.monotonic() + timeout
         for address in self._known()[:CONFIRMERS_MAX]:
-            left = deadline - self._clock.monotonic()
+            left = deadline - self.clock.monotonic()
             if left <= 0:
                 break
             mine = self.table
@@ -273,7 +273,7 @@ class ClientSite:
 
     def _known(self) -> list[Address]:
         """Return the members' addresses in random order, with recently unresponsive members last."""
-        now = self._clock.monotonic()
+        now = self.clock.monotonic()
         addresses = sorted(dict.fromkeys(self.table.addresses.values()))
         self._rng.shuffle(addresses)
         return sorted(
@@ -296,7 +296,7 @@ class ClientSite:
             self.on_view(view)
         except CacheError as error:
             logger.debug("client.not_answered member=%s error=%s", address, error)
-            self._unresponsive_until[address] = self._clock.monotonic() + UNRESPONSIVE_SECONDS
+            self._unresponsive_until[address] = self.clock.monotonic() + UNRESPONSIVE_SECONDS
             return error
         self._unresponsive_until.pop(address, None)
         return view

@@ -87,7 +87,7 @@ class KeyOperations(OwnedReads[V]):
             value,
             math.inf if reply.ttl == NEVER else reply.ttl,
             format_version(reply.hlc, reply.origin),
-            max(0.0, self._access.router.clock.wall() - made_at(reply.hlc, reply.origin)),
+            max(0.0, self._access.router.site.clock.wall() - made_at(reply.hlc, reply.origin)),
             len(reply.value),
         )
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Protocol
 
+from cache.clock import Clock
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.partitions.table import Table
 from cache.cluster.replication.owned_reads import Validity
@@ -41,6 +42,8 @@ class Site(Protocol):
 
     member: MemberId
     """The id of this member; "" for a client, which no table lists."""
+    clock: Clock
+    """The clock to compare versions with. A member has the agreed time, a client only its own."""
     rpc: RpcEndpoint
     scope: Scope
     """Owns tasks that outlast a call, such as the renewal of a lock."""

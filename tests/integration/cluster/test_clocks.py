@@ -52,6 +52,9 @@ async def check_a_clock_that_is_off(cluster: TestCluster, jump: float) -> None:
     assert [(0, 0)] * 3 == [(r["replication.resent"], r["replication.restamped"]) for r in readings]
     assert [0.0, 0.0, pytest.approx(jump)] == [r["clock.wrong_by"] for r in readings]
     assert [True] * 3 == [wrong.id in text for text in told.texts]
+    entry = await wrong.map("users").get_entry(KEYS[-1])
+    assert entry is not None
+    assert pytest.approx(COMPARED, abs=0.1) == entry.age
     await cluster.kill(2)
     assert dict.fromkeys(KEYS, "new") == await users.get_many(KEYS)
 
