@@ -294,7 +294,7 @@ class LoopThread:
         with contextlib.suppress(RuntimeError):  # The loop was closed already.
             loop.call_soon_threadsafe(stopping.set)
         # Python 3.11 takes a thread for finished once its `join` was interrupted (bpo-45274).
-        delay_exit(self._stopped, EXIT_TIMEOUT + STOP_MARGIN)
+        delay_exit(functools.partial(self._stopped.exception, EXIT_TIMEOUT + STOP_MARGIN))
         thread.join(STOP_MARGIN)
         with self._lock():
             self._loop = self._thread = self._stopping = None
@@ -323,7 +323,8 @@ def _runner() -> AbstractContextManager[asyncio.Runner]:
 
 def _close_on(loop: asyncio.AbstractEventLoop, caches: Sequence[Closable]) -> None:
     with contextlib.suppress(ClosedError):
-        delay_exit(submit(loop, _close_all, caches), EXIT_TIMEOUT + STOP_MARGIN)
+        call = submit(loop, _close_all, caches)
+        delay_exit(lambda: call.exception(EXIT_TIMEOUT + STOP_MARGIN))
 
 
 async def _close_all(caches: Sequence[Closable]) -> None:
@@ -372,52 +373,86 @@ def check_may_wait(target: asyncio.AbstractEventLoop, *, may_block_loop: bool = 
         raise WrongLoopError("the cache's event loop is not running")
 
 
-def wait_for(future: concurrent.futures.Future[R]) -> R:
+class Call(concurrent.futures.Future[R]):
+    """The future of a coroutine that runs on another thread's loop. One thread may wait for it.
+
+    A signal handler can interrupt that thread anywhere, and `asyncio.run_coroutine_threadsafe` then has
+    two faults:
+
+    * Its caller takes the future's lock. A handler that then waits for the cache blocks the loop for ever.
+      `wait` and `abandon` never take that lock.
+    * Its future keeps the task, so the caller frees it. That runs a weakref callback of asyncio, in which
+      Python ignores the exception of a handler, such as `SystemExit`.
+    """
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        super().__init__()
+        self._loop = loop
+        self._task: asyncio.Task[R] | None = None  # Used only on the loop.
+        self._has_ended = False
+        self._end = threading.Lock()
+        self._end.acquire()
+        self.add_done_callback(Call._wake)  # type: ignore[arg-type]  # The argument is this call.
+
+    def wait(self) -> None:
+        """Block until the call has ended."""
+        while not self._has_ended and not self._end.acquire(timeout=IMPORT_CHECK_INTERVAL):
+            loop_thread().check_import()
+
+    def abandon(self) -> None:
+        """Have the loop cancel the call, because its thread was interrupted."""
+        if not self._has_ended:
+            with contextlib.suppress(RuntimeError):  # The loop was closed already.
+                self._loop.call_soon_threadsafe(self._cancel_task)
+
+    def _start(self, coroutine: Coroutine[Any, Any, R]) -> None:
+        self._task = self._loop.create_task(coroutine)
+        self._task.add_done_callback(self._settle)
+
+    def _cancel_task(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+
+    def _settle(self, task: asyncio.Task[R]) -> None:
+        self._task = None
+        if task.cancelled():
+            self.cancel()
+        elif (error := task.exception()) is not None:
+            self.set_exception(error)
+        else:
+            self.set_result(task.result())
+
+    def _wake(self) -> None:
+        self._has_ended = True
+        self._end.release()
+
+
+def wait_for(call: Call[R]) -> R:
     """Wait for a coroutine on another thread's loop and return its result. An interruption cancels it.
 
     Raises:
         ClosedError: the loop stopped.
     """
     try:
-        _wait_until_done(future)
-        return future.result()
+        call.wait()
+        return call.result()
     except concurrent.futures.CancelledError:
         raise ClosedError("the event loop of this cache ended") from None
     except BaseException:
-        abandon(future)
+        call.abandon()
         raise
 
 
-def _wait_until_done(future: concurrent.futures.Future[R]) -> None:
-    # The `TimeoutError` of `future.result(timeout)` would look like one that a signal handler raises.
-    with future._condition:
-        while not future._condition.wait_for(future.done, IMPORT_CHECK_INTERVAL):
-            loop_thread().check_import()
-
-
-def abandon(future: concurrent.futures.Future[R]) -> None:
-    """Cancel a call whose thread was interrupted.
-
-    A signal handler that raises inside a method of `future` can leave its lock held (bpo-29988). The loop
-    would block on that lock permanently.
-    """
-    with contextlib.suppress(RuntimeError):  # This thread does not hold the lock.
-        future._condition.release()
-    future.cancel()
-
-
-def delay_exit(future: concurrent.futures.Future[None], timeout: float | None = None) -> None:
+def delay_exit(wait: Callable[[], object]) -> None:
     """Wait for a cache that closes, and hold back the `SystemExit` of a signal handler until then.
 
     An application that calls `sys.exit` at SIGTERM would otherwise end a member that is writing its dump.
     """
     try:
         with contextlib.suppress(TimeoutError, concurrent.futures.CancelledError):
-            if timeout is None:
-                _wait_until_done(future)
-            future.exception(timeout)
+            wait()
     except SystemExit:
-        delay_exit(future, timeout)
+        delay_exit(wait)
         raise
 
 
@@ -425,18 +460,27 @@ def submit(
     loop: asyncio.AbstractEventLoop,
     method: Callable[..., Coroutine[Any, Any, R]],
     *args: object,
+    on_end: Callable[[object], None] | None = None,
     **kwargs: object,
-) -> concurrent.futures.Future[R]:
-    """Start a coroutine on a loop that runs in another thread.
+) -> Call[R]:
+    """Start a coroutine on a loop that runs in another thread. The loop calls `on_end` after it.
 
     Raises:
         ClosedError: the loop stopped.
     """
+    call: Call[R] = Call(loop)
+    if on_end is not None:
+        call.add_done_callback(on_end)
     coroutine = method(*args, **kwargs)
+    if not asyncio.iscoroutine(coroutine):
+        raise TypeError(
+            f"an async function is required, but it returned {type(coroutine).__name__}"
+        )
     try:
-        return asyncio.run_coroutine_threadsafe(coroutine, loop)
+        loop.call_soon_threadsafe(call._start, coroutine)
     except BaseException as error:
         coroutine.close()
         if type(error) is RuntimeError:  # Not its subclass `RecursionError`.
             raise ClosedError("the event loop of this cache ended") from error
         raise
+    return call

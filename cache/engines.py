@@ -19,7 +19,6 @@ from typing import Any, Protocol, TypeVar, runtime_checkable
 
 from cache.background import (
     IMPORT_CHECK_INTERVAL,
-    abandon,
     check_may_wait,
     delay_exit,
     loop_thread,
@@ -364,7 +363,7 @@ class LoopEngine:
         """Call an async method and return its result."""
         loop = self._loop()
         self._check_may_wait(loop)
-        return wait_for(submit(loop, method, *args, **kwargs))
+        return wait_for(submit(loop, method, *args, on_end=None, **kwargs))
 
     def reader(self, cache: Cache[Any], *, loads: bool = True) -> Reader:
         """Return a blocking `get`. It reads owned keys and near cache entries in the calling thread."""
@@ -402,12 +401,11 @@ class LoopEngine:
         options = {"ttl": ttl, "tags": tags, "min_ttl": min_ttl}
         future = None
         try:  # A signal handler may raise as soon as the loop has the call.
-            future = submit(loop, cache.get_or_set, key, request, **options)
-            future.add_done_callback(relay.finished)
+            future = submit(loop, cache.get_or_set, key, request, on_end=relay.finished, **options)
             relay.serve()
         except BaseException:
             if future is not None:
-                abandon(future)
+                future.abandon()
             with suppress(RuntimeError):  # The loop is closed.
                 loop.call_soon_threadsafe(relay.leave)
             raise
@@ -434,9 +432,9 @@ class LoopEngine:
         self._check_may_wait(loop)
         future = submit(loop, self.root.close)
         try:
-            delay_exit(future)
+            delay_exit(future.wait)
         finally:
-            future.cancel()  # Only Ctrl-C leaves it unfinished.
+            future.abandon()  # Only Ctrl-C leaves it unfinished.
         wait_for(future)
 
 

@@ -5,12 +5,11 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Awaitable, Callable, Sequence
-from concurrent.futures import Future
 from dataclasses import replace
 from functools import partial
 from typing import Final, TypeVar
 
-from cache.background import wait_for
+from cache.background import Call, wait_for
 from cache.durable import App
 from cache.durable.errors import FencedError
 from cache.durable.locations import InMemory
@@ -69,17 +68,17 @@ class _Lockstep:
         self._loop_turn.acquire()
         return future
 
-    def wait_for(self, future: Future[T]) -> T:
+    def wait_for(self, call: Call[T]) -> T:
         thread_turn = threading.Semaphore(0)
 
         def resume(_: object) -> None:
             thread_turn.release()
             self._loop_turn.acquire()
 
-        future.add_done_callback(resume)
+        call.add_done_callback(resume)
         self._loop_turn.release()
         thread_turn.acquire()
-        return wait_for(future)
+        return wait_for(call)
 
 
 class WorkSimulator:

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import importlib
+import itertools
 import signal
 import sys
 import threading
 import time
+import weakref
 from collections.abc import Callable, Iterator
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, Final, assert_type, cast
 from unittest.mock import Mock
@@ -228,20 +230,62 @@ def test_an_interruption_as_a_cluster_load_starts_frees_the_key(
     assert 2 == cluster.get_or_set("k", lambda: 2)
 
 
-def test_an_interruption_does_not_leave_a_future_locked(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The loop would block on that lock, and with it every later call of the process."""
-    future: Future[None] = Future()
+@pytest.mark.parametrize("loads", [False, True])
+def test_a_signal_handler_may_wait_for_the_loop_at_any_step_of_a_call(
+    loads: bool, cluster: SyncCache[Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The loop would otherwise block on a lock of the interrupted call, and the member could not leave."""
+    for module in ("background", "engines"):
+        monkeypatch.setattr(f"cache.{module}.IMPORT_CHECK_INTERVAL", 0.0001)
+    loop = loop_thread().loop()
 
-    def interrupted(*_: object) -> None:
-        future._condition.acquire()  # `Condition.__exit__` is Python code, so a signal can skip it.
-        raise KeyboardInterrupt
+    async def take_turns() -> None:
+        for _ in range(10):
+            await asyncio.sleep(0)
 
-    monkeypatch.setattr(future._condition, "wait", interrupted)
+    def call_with_handler(step: int) -> None:
+        steps, resumed = itertools.count(), threading.Event()
+
+        def handler(*_: object) -> None:
+            if next(steps) == step:
+                resumed.set()
+                submit(loop, take_turns).result(PATIENCE)
+
+        loop.call_soon_threadsafe(resumed.wait, PATIENCE)
+        sys.setprofile(handler)
+        try:
+            assert cluster.get_or_set(step, lambda: True) if loads else cluster.add(step, 1)
+        finally:
+            sys.setprofile(None)
+
+    for step in range(250):
+        call_with_handler(step)
+
+
+def test_the_caller_does_not_free_the_task_of_its_call() -> None:
+    """That would run a weakref callback of asyncio, in which Python ignores a signal handler's `sys.exit`."""
+    loop = loop_thread().loop()
+
+    async def own_task() -> weakref.ref[Any]:
+        return weakref.ref(asyncio.current_task())
+
+    call = submit(loop, own_task)
+    task = wait_for(call)
+    wait_for(submit(loop, asyncio.sleep, 0))
+
+    assert task() is None
+
+
+def test_an_interruption_cancels_the_call(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The task would otherwise keep running without a caller."""
+    monkeypatch.setattr("cache.background.IMPORT_CHECK_INTERVAL", 0.0001)
+    monkeypatch.setattr(LoopThread, "check_import", Mock(side_effect=KeyboardInterrupt))
+    call = submit(loop_thread().loop(), asyncio.Event().wait)
+
     with pytest.raises(KeyboardInterrupt):
-        wait_for(future)
+        wait_for(call)
 
-    assert future.cancelled()
-    assert [True] == together(lambda: future._condition.acquire(blocking=False), 1)
+    wait_until(call.cancelled)
 
 
 @pytest.mark.parametrize(

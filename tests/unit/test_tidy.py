@@ -170,6 +170,7 @@ IMPURE_IMPORTS: Final = frozenset(
 
 TASK_MAKERS: Final[Mapping[str, str]] = {
     "cache.cluster.scope": "every other task is made by Scope.spawn",
+    "cache.background": "a call belongs to its waiting thread; the end of the loop ends them all",
     "cache.flights": "a load outlives the caller that started it; close() ends them all",
     "cache.decorator.tasks": "a reload outlives the caller that got the stale value; close() ends all",
     "cache.testing.sim.world": "tasks of simulated processes are ended by the world",
