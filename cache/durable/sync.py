@@ -47,6 +47,7 @@ class SyncApp:
     def _renew(self) -> None:
         self._lock = late_lock()
         """Guards the start."""
+        self._is_starting = False
 
     def __enter__(self) -> Self:
         self.start()
@@ -67,32 +68,43 @@ class SyncApp:
             self.app._wait_for(submit(loop, self.app.close))
 
     def _loop(self, *, is_requested: bool = False) -> asyncio.AbstractEventLoop:
-        with self._lock():
-            if (loop := self.app._running_loop()) is None:
-                thread = loop_thread()
-                if thread.has_exited:
-                    raise ClosedError("this process is exiting")
-                location = self.app._location
-                lender = location.source if isinstance(location, OnCluster) else None
-                may_join = self._is_worker or isinstance(lender, ClusterCache)
-                is_member = lender is not None and may_join
-                call_at_sigterm(thread.exit_early, is_member=is_member, is_worker=self._is_worker)
-                loop = thread.loop_for_member() if is_member else thread.loop()
-                is_worker = self._is_worker and not (thread.is_ending or IS_INSPECTED.get())
-                is_worker = is_worker and (is_requested or not self._only_submits())
-                try:
-                    wait_for(Context().run(submit, loop, self.app.start, worker=is_worker))
-                except BaseException:  # After Ctrl-C, the exit must wait for a member that drains.
-                    for cache in (lender, isinstance(location, OnCluster) and location.own_cache):
-                        if isinstance(cache, ClusterCache) and cache.loop is loop:
-                            thread.adopt(cache)
-                    raise
-                if isinstance(lender, ClusterCache) and lender.loop is loop:
-                    thread.adopt(lender)  # If the app has opened it, nothing else closes it.
-                    thread.adopt_worker(self.app)  # The app must close before its member.
-                else:
-                    (thread.adopt_worker if is_worker else thread.adopt)(self.app)
+        # Only a start takes the lock, because a signal handler may interrupt a call and use the app.
+        if (loop := self.app._running_loop()) is not None and not self._is_starting:
             return loop
+        with self._lock():
+            if (loop := self.app._running_loop()) is not None:
+                return loop
+            try:
+                self._is_starting = True
+                return self._start(is_requested=is_requested)
+            finally:
+                self._is_starting = False
+
+    def _start(self, *, is_requested: bool) -> asyncio.AbstractEventLoop:
+        thread = loop_thread()
+        if thread.has_exited:
+            raise ClosedError("this process is exiting")
+        location = self.app._location
+        lender = location.source if isinstance(location, OnCluster) else None
+        may_join = self._is_worker or isinstance(lender, ClusterCache)
+        is_member = lender is not None and may_join
+        call_at_sigterm(thread.exit_early, is_member=is_member, is_worker=self._is_worker)
+        loop = thread.loop_for_member() if is_member else thread.loop()
+        is_worker = self._is_worker and not (thread.is_ending or IS_INSPECTED.get())
+        is_worker = is_worker and (is_requested or not self._only_submits())
+        try:
+            wait_for(Context().run(submit, loop, self.app.start, worker=is_worker))
+        except BaseException:  # After Ctrl-C, the exit must wait for a member that drains.
+            for cache in (lender, isinstance(location, OnCluster) and location.own_cache):
+                if isinstance(cache, ClusterCache) and cache.loop is loop:
+                    thread.adopt(cache)
+            raise
+        if isinstance(lender, ClusterCache) and lender.loop is loop:
+            thread.adopt(lender)  # If the app has opened it, nothing else closes it.
+            thread.adopt_worker(self.app)  # The app must close before its member.
+        else:
+            (thread.adopt_worker if is_worker else thread.adopt)(self.app)
+        return loop
 
     def _only_submits(self) -> bool:
         """Return whether this process is a helper, which may be a daemon and may be ended at any time."""

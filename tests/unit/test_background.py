@@ -1,8 +1,10 @@
 """The background event loop."""
 
+import asyncio
 import os
 import sys
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -96,6 +98,14 @@ def test_an_app_without_a_cluster_accepts_those_settings(monkeypatch: pytest.Mon
 
     with SyncApp(App("local://")) as jobs:
         assert jobs.app._running_loop() is not None
+
+
+def test_a_call_of_a_running_app_takes_no_lock() -> None:
+    """A signal handler that uses the app would wait for the call that it has interrupted."""
+    with SyncApp(App("local://")) as jobs:
+        jobs._lock = Mock(side_effect=AssertionError)
+
+        assert 1 == jobs.call(asyncio.sleep, 0, 1)
 
 
 @pytest.mark.parametrize("package", ["uvloop", "asyncio"])
