@@ -385,9 +385,10 @@ class Call(concurrent.futures.Future[R]):
       Python ignores the exception of a handler, such as `SystemExit`.
     """
 
-    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, coroutine: Coroutine[Any, Any, R]) -> None:
         super().__init__()
         self._loop = loop
+        self._unstarted = [coroutine]  # `pop` is atomic, so only one thread gets the coroutine.
         self._task: asyncio.Task[R] | None = None  # Used only on the loop.
         self._has_ended = False
         self._end = threading.Lock()
@@ -402,12 +403,22 @@ class Call(concurrent.futures.Future[R]):
     def abandon(self) -> None:
         """Have the loop cancel the call, because its thread was interrupted."""
         if not self._has_ended:
+            self._discard_unstarted()
             with contextlib.suppress(RuntimeError):  # The loop was closed already.
                 self._loop.call_soon_threadsafe(self._cancel_task)
 
-    def _start(self, coroutine: Coroutine[Any, Any, R]) -> None:
-        self._task = self._loop.create_task(coroutine)
-        self._task.add_done_callback(self._settle)
+    def _discard_unstarted(self) -> None:
+        with contextlib.suppress(IndexError):
+            self._unstarted.pop().close()
+
+    def _start(self) -> None:
+        try:
+            coroutine = self._unstarted.pop()
+        except IndexError:
+            self.cancel()
+        else:
+            self._task = self._loop.create_task(coroutine)
+            self._task.add_done_callback(self._settle)
 
     def _cancel_task(self) -> None:
         if self._task is not None:
@@ -468,18 +479,21 @@ def submit(
     Raises:
         ClosedError: the loop stopped.
     """
-    call: Call[R] = Call(loop)
-    if on_end is not None:
-        call.add_done_callback(on_end)
     coroutine = method(*args, **kwargs)
     if not asyncio.iscoroutine(coroutine):
         raise TypeError(
             f"an async function is required, but it returned {type(coroutine).__name__}"
         )
+    call = Call(loop, coroutine)
+    if on_end is not None:
+        call.add_done_callback(on_end)
     try:
-        loop.call_soon_threadsafe(call._start, coroutine)
-    except BaseException as error:
-        coroutine.close()
+        loop.call_soon_threadsafe(call._start)
+    except SystemExit:  # A `close` that has begun must finish, see `delay_exit`.
+        call._discard_unstarted()
+        raise
+    except BaseException as error:  # A signal handler may raise after the loop has the call.
+        call.abandon()
         if type(error) is RuntimeError:  # Not its subclass `RecursionError`.
             raise ClosedError("the event loop of this cache ended") from error
         raise

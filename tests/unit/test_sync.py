@@ -12,6 +12,7 @@ import time
 import weakref
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from pathlib import Path
 from typing import Any, Final, assert_type, cast
 from unittest.mock import Mock
@@ -744,6 +745,35 @@ def test_calls_that_wait_when_the_background_ends_are_told() -> None:
         wait_for(future)
     with pytest.raises(ClosedError):
         submit(loop, forever)
+
+
+@pytest.mark.parametrize(
+    ("interruption", "is_cancelled"), [(KeyboardInterrupt, True), (SystemExit, False)]
+)
+def test_an_interrupted_submit_leaves_a_started_coroutine_to_the_loop(
+    interruption: type[BaseException], is_cancelled: bool
+) -> None:
+    """asyncio releases the GIL when it wakes the loop. An exit must not cancel a member that leaves."""
+    loop = asyncio.new_event_loop()
+    tasks: list[Any] = []
+
+    async def work() -> None:
+        tasks.append(asyncio.current_task())
+        for _ in range(10):
+            await asyncio.sleep(0)
+
+    def start_and_interrupt() -> None:
+        del loop._write_to_self  # type: ignore[attr-defined]  # It is private.
+        loop.run_until_complete(asyncio.sleep(0))
+        raise interruption
+
+    with closing(loop):
+        loop._write_to_self = start_and_interrupt  # type: ignore[attr-defined]  # It is private.
+        with pytest.raises(interruption):
+            submit(loop, work)
+        outcomes = loop.run_until_complete(asyncio.gather(*tasks, return_exceptions=True))
+
+    assert [asyncio.CancelledError if is_cancelled else type(None)] == list(map(type, outcomes))
 
 
 def test_a_full_stack_is_not_reported_as_a_closed_cache() -> None:
