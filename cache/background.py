@@ -396,9 +396,13 @@ class Call(concurrent.futures.Future[R]):
         self.add_done_callback(Call._wake)  # type: ignore[arg-type]  # The argument is this call.
 
     def wait(self) -> None:
-        """Block until the call has ended."""
+        """Block until the call has ended. A call that its loop has discarded ends as cancelled."""
         while not self._has_ended and not self._end.acquire(timeout=IMPORT_CHECK_INTERVAL):
-            loop_thread().check_import()
+            if self._loop.is_closed():
+                self._discard_unstarted()
+                self.cancel()
+            else:
+                loop_thread().check_import()
 
     def abandon(self) -> None:
         """Have the loop cancel the call, because its thread was interrupted."""

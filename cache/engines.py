@@ -271,7 +271,7 @@ class FactoryRelay:
         self._requests.put(None)
 
     def serve(self) -> None:
-        """Run the factory on each request, until `finished` is called."""
+        """Run the factory on each request, until `finished` is called or the loop has closed."""
         while (request := self._next_request()) is not None:
             try:
                 with self._waits.running():
@@ -284,6 +284,8 @@ class FactoryRelay:
         while True:
             with suppress(queue.Empty):
                 return self._requests.get(timeout=IMPORT_CHECK_INTERVAL)
+            if self._loop.is_closed():
+                return None
             loop_thread().check_import()
 
     def leave(self) -> None:

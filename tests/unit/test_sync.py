@@ -25,6 +25,7 @@ from cache.cluster import ClusterConfig
 from cache.cluster.config import LimitsConfig
 from cache.cluster.consistent.state.commands import Look, Seats, StructureKind
 from cache.cluster.opened import ClusterCache
+from cache.engines import FactoryRelay
 from cache.errors import (
     CacheError,
     ClosedError,
@@ -774,6 +775,23 @@ def test_an_interrupted_submit_leaves_a_started_coroutine_to_the_loop(
         outcomes = loop.run_until_complete(asyncio.gather(*tasks, return_exceptions=True))
 
     assert [asyncio.CancelledError if is_cancelled else type(None)] == list(map(type, outcomes))
+
+
+def test_a_call_that_the_loop_accepts_just_before_it_closes_raises(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """A loop discards its pending callbacks when it closes."""
+    for module in ("background", "engines"):
+        monkeypatch.setattr(f"cache.{module}.IMPORT_CHECK_INTERVAL", 0.0001)
+    monkeypatch.setattr(LoopThread, "check_import", Mock(side_effect=AssertionError("still waits")))
+    with closing(asyncio.new_event_loop()) as loop:
+        relay = FactoryRelay(loop, int)
+        call = submit(loop, relay.request, on_end=relay.finished)
+
+    relay.serve()
+
+    with pytest.raises(ClosedError):
+        wait_for(call)
 
 
 def test_a_full_stack_is_not_reported_as_a_closed_cache() -> None:
