@@ -86,7 +86,7 @@ class LoopThread:
     """An event loop in a thread of its own."""
 
     def __init__(self) -> None:
-        self._has_pool_hook = False  # A forked child inherits the hook.
+        self._has_thread_pool_hook = False  # A forked child inherits the hook.
         self._renew()
         watch(self, LoopThread._forked)
         atexit.register(self.exit)
@@ -94,7 +94,7 @@ class LoopThread:
     def _renew(self) -> None:
         self._lock = late_lock()  # guards the start
         self.has_exited = False
-        self._has_celery_hook = False
+        self._began_before_celery_exit = False
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None
         self._stopping: asyncio.Event | None = None
@@ -129,7 +129,7 @@ class LoopThread:
                 )
                 self._thread.start()
                 ready.wait()
-                self._has_celery_hook = not is_celery_child_exiting()
+                self._began_before_celery_exit = not is_celery_child_exiting()
                 call_at_child_exit(self.exit, finish=self._close_thread_users)
             assert self._loop is not None, "the thread said that it was ready"
             return self._loop
@@ -215,8 +215,8 @@ class LoopThread:
     def _adopt_early(self, closable: C, group: WeakSet[C]) -> None:
         self.adopt(closable)
         group.add(closable)
-        if not self._has_pool_hook:
-            self._has_pool_hook = True
+        if not self._has_thread_pool_hook:
+            self._has_thread_pool_hook = True
             call_before_pools_stop(self._close_thread_users)
 
     def _close_thread_users(self) -> None:
@@ -258,7 +258,7 @@ class LoopThread:
 
     def _is_too_late(self) -> bool:
         """Return whether nothing would close a cache that starts now."""
-        if not self._has_celery_hook and is_celery_child_exiting():
+        if not self._began_before_celery_exit and is_celery_child_exiting():
             return True
         return self.has_exited or (is_child_exiting() and not self.is_ending)
 
@@ -379,7 +379,7 @@ class Call(concurrent.futures.Future[R]):
     A signal handler can interrupt that thread anywhere, and `asyncio.run_coroutine_threadsafe` then has
     two faults:
 
-    * Its caller takes the future's lock. A handler that then waits for the cache blocks the loop for ever.
+    * Its caller takes the future's lock. A handler that then waits for the cache deadlocks with the loop.
       `wait` and `abandon` never take that lock.
     * Its future keeps the task, so the caller frees it. That runs a weakref callback of asyncio, in which
       Python ignores the exception of a handler, such as `SystemExit`.

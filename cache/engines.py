@@ -436,7 +436,7 @@ class LoopEngine:
         try:
             delay_exit(future.wait)
         finally:
-            future.abandon()  # Only Ctrl-C leaves it unfinished.
+            future.abandon()  # It is unfinished only if a signal handler has raised, as at Ctrl-C.
         wait_for(future)
 
 

@@ -32,7 +32,8 @@ from cache.threads import (
 
 HANDLER_TIMEOUT: Final = 2.0
 """Seconds for which the SIGTERM handler blocks the main thread. The thread then continues, because it may
-hold a lock that the member needs to leave.
+hold a lock that the member needs to leave. The main thread has the same time to run the handler, and to end
+the process after the leave.
 """
 
 THREADS_TIMEOUT: Final = 2.0
