@@ -107,6 +107,8 @@ def _leave_before_kill(
             if not (worker.alive or is_used_up or getattr(worker, STOPPED_BEFORE_FORK, False)):
                 break
         time.sleep(timeout / 2)
+        # A start that still uses the cache will fail, and a boot error would halt the master.
+        worker.booted = True
         leave(task_timeout=timeout / 4)  # The member gets the last quarter.
 
     stopped = pipe_for_sigterm()

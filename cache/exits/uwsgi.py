@@ -6,6 +6,7 @@ way. A second signal interrupts an `atexit` that has begun. A member would then 
 
 from __future__ import annotations
 
+import atexit
 import faulthandler
 import functools
 import math
@@ -229,6 +230,8 @@ class _WorkerStop:
             while not self._is_serving():
                 is_stopped = wait_readable(self._stopped, timeout=CHECK_INTERVAL)
                 if is_stopped or self._seconds_to_kill() <= self._mercy / 2:
+                    # The leave can make the import fail, and that exit status would stop the master.
+                    atexit.register(self._leave_and_exit)
                     self._leave_and_exit()
             self._catch_signals()  # uWSGI has replaced the handlers after the import.
         self._wait_for_stop()

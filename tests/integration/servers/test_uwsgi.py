@@ -167,6 +167,17 @@ def application(request, start_response):
     start_response("200 OK", [("Content-Length", str(len(answer)))])
     return [answer]
 """
+STOPPED_WHILE_WARMING: Final = """
+def let_the_main_thread_exit_first():
+    if threading.current_thread() is not threading.main_thread():
+        threading.Event().wait()
+
+if shop.add("n", 1):
+    cache.exits.uwsgi.terminate_pools = let_the_main_thread_exit_first
+    signal.raise_signal(signal.SIGINT)
+    while True:
+        shop.get("n")
+"""
 
 
 @pytest.fixture
@@ -314,6 +325,15 @@ async def test_a_stop_during_the_import_keeps_the_entries(folder: Path) -> None:
         server.process.send_signal(signal.SIGINT)
 
         assert await server.count_after_exit() == 1
+
+
+async def test_the_master_survives_a_leave_during_the_import(folder: Path) -> None:
+    """The import ends with `ClosedError`. With `need-app`, a failed import would stop the whole server."""
+    (folder / "app.py").write_text(APPLICATION + STOPPED_WHILE_WARMING)
+    async with serving(folder, "--master --lazy-apps") as server:
+        await server.until_logged("no app loaded")
+
+        assert await asyncio.wait_for(server.get("/incr"), 50) == 2
 
 
 async def test_a_failed_import_keeps_the_entries(folder: Path) -> None:

@@ -93,6 +93,20 @@ def post_worker_init(worker):
 
     prices.get("apple")
 """
+STOPPED_WHILE_WARMING_HOOK: Final = """
+import signal
+
+graceful_timeout = 1
+
+def post_worker_init(worker):
+    from flask_app import prices
+
+    if worker.age == 1:
+        prices.set("apple", 3)
+        signal.raise_signal(signal.SIGTERM)  # The master sends this at a reload.
+        while True:
+            prices.get("apple")
+"""
 DIRTY_HOOK: Final = """
 import signal, threading
 
@@ -334,3 +348,16 @@ async def test_a_starting_worker_of_gunicorn_obeys_a_stop(
 
     async with cache.open(url) as shop:
         assert 3 == await shop.get("apple")
+
+
+@pytest.mark.processes
+async def test_gunicorn_survives_a_leave_during_the_start_of_a_worker(runtime: Path) -> None:
+    """The start ends with `ClosedError`. The master halts if it takes that for a broken application."""
+    config = runtime / "hooks.py"
+    config.write_text(STOPPED_WHILE_WARMING_HOOK)
+    command = ["-m", "gunicorn", "--bind", "127.0.0.1:{port}", "flask_app:app"]
+
+    async with serving(command, runtime, f"--config={config}") as server:
+        await server.ask("GET", "/health")
+
+        assert "ClosedError" in server.log.read_text()
