@@ -5,9 +5,14 @@ from __future__ import annotations
 import os
 import signal
 import sys
+import threading
+import time
 import traceback
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Final
+
+EXIT_DELAY: Final = 1.0
+"""Seconds in which a child may end by itself after a second signal and the leave. It then holds no lock."""
 
 
 def call_at_celery_exit(leave: Callable[[], None]) -> None:
@@ -26,6 +31,7 @@ def call_at_celery_exit(leave: Callable[[], None]) -> None:
                 signal.signal(signal.SIGTERM, _terminate_main_thread)
 
     signals.worker_process_shutdown.connect(leave_own_process, weak=False)
+    _leave_at_second_signal(leave)
     if "celery.apps.worker" in sys.modules:
         _leave_before_restart(leave)
     else:
@@ -48,6 +54,38 @@ def _terminate_main_thread(*_: object) -> None:
     """
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     signal.raise_signal(signal.SIGTERM)
+
+
+def _leave_at_second_signal(leave: Callable[[], None]) -> None:
+    """Call `leave` before a second signal ends a child of the pool, as at a cold shutdown under systemd.
+
+    The first signal raises `SystemExit`, and its handler makes the next one end the child at once. This
+    function wraps the call that does so, because a cache may start in any thread, or before that handler.
+    """
+    common: Any = sys.modules.get("billiard.common")  # Any: the handler is private
+    if (first_handler := getattr(common, "_shutdown_cleanup", None)) is None:
+        return
+    own_pid, set_signal = os.getpid(), common.maybe_setsignal
+
+    def leave_and_exit() -> None:
+        try:
+            leave()
+            time.sleep(EXIT_DELAY)
+        finally:
+            os._exit(common.EX_SOFTWARE)
+
+    def second_handler(*_: object) -> None:
+        threading.Thread(target=leave_and_exit, name="cache.exit", daemon=True).start()
+
+    def set_own_signal(number: int, handler: object) -> None:
+        if handler is not signal.SIG_DFL or os.getpid() != own_pid:
+            set_signal(number, handler)
+            return
+        for one in signal.Signals:
+            if one == number or signal.getsignal(one) is first_handler:
+                set_signal(one, second_handler)
+
+    common.maybe_setsignal = set_own_signal
 
 
 def _leave_before_restart(leave: Callable[[], None]) -> None:

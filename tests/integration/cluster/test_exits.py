@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import subprocess
 import sys
@@ -269,6 +270,19 @@ other.join()
 print("unlocked", flush=True)
 signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
 threading.Event().wait(30)
+"""
+
+CELERY_CHILD_SIGNALLED_TWICE: Final = """
+import celery.signals
+from billiard.common import reset_signals
+
+open_shop().incr("n")
+reset_signals()
+try:
+    signal.raise_signal(signal.{first})
+except SystemExit:
+    signal.raise_signal(signal.SIGTERM)
+    threading.Event().wait(30)
 """
 
 CELERY_CHILD_CALLS_LATE: Final = """
@@ -799,6 +813,14 @@ def test_no_member_starts_in_a_child_of_celery_that_is_ending(
 def test_sigterm_waits_while_a_child_of_celery_blocks_it(run: Run) -> None:
     """The child holds the lock of the pool's queue at that time, and another thread gets the signal."""
     assert (-signal.SIGTERM, "unlocked") == run(CELERY_CHILD_TERMINATED)
+
+
+@pytest.mark.parametrize("first", ["SIGQUIT", "SIGTERM"])
+def test_a_second_signal_lets_the_member_in_a_child_of_celery_leave(run: Run, first: str) -> None:
+    """A cold shutdown signals the children, which may have got a signal from systemd just before."""
+    assert (os.EX_SOFTWARE, "") == run(CELERY_CHILD_SIGNALLED_TWICE.format(first=first))
+
+    assert (0, "2") == run("print(open_shop().incr('n'))")
 
 
 @pytest.mark.parametrize("place", ["in_import", "in_worker"])
