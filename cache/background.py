@@ -264,9 +264,11 @@ class LoopThread:
 
     def exit(self) -> None:
         """Stop because the process ends. Nothing would close a cache that starts after this."""
-        self._finish_work()
-        self.has_exited = True
-        self.stop()
+        try:
+            self._finish_work()
+        finally:  # A signal handler may have called `sys.exit`.
+            self.has_exited = True
+            self.stop()
 
     def exit_early(self, task_timeout: float | None = None) -> None:
         """Close all apps and caches while the application still runs. The members in its pools leave, too.

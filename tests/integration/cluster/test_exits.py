@@ -121,6 +121,32 @@ signal.signal(signal.SIGTERM, handle)
 Node._hand_over = hand_over
 """
 
+INTERRUPTED_TASK: Final = """
+from cache.durable import App, SyncApp
+
+def handle(*_):
+    handled.set()
+    sys.exit(7)
+
+async def close(app, close=App.close):
+    while not handled.wait(0.1):
+        signal.pthread_kill(threading.main_thread().ident, signal.SIGTERM)
+    await close(app)
+
+def work():
+    signal.signal(signal.SIGTERM, handle)
+    shop.incr("n")
+    jobs.start()
+
+context = multiprocessing.get_context("fork")
+handled, App.close = context.Event(), close
+shop, jobs = open_shop(), SyncApp(App("local://"))
+child = context.Process(target=work)
+child.start()
+child.join()
+sys.exit(7 if handled.is_set() else 0)
+"""
+
 CLOSING: Final = """
 with open_shop() as shop:
     shop.set_many({key: key for key in range(5000)})  # The dump takes many iterations of the loop.
@@ -746,6 +772,7 @@ def run() -> Iterator[Run]:
         (LEAVING + NO_THREADS, 7),
         (INTERRUPTED + TERMINATED, 7),
         (INTERRUPTED + CLOSING, 7),
+        (INTERRUPTED_TASK, 7),
     ],
     ids=[
         "no handler",
@@ -761,6 +788,7 @@ def run() -> Iterator[Run]:
         "during an exit that starts no threads",
         "the application's handler during the exit",
         "the application's handler during close",
+        "the application's handler while the exit waits for tasks",
     ],
 )
 def test_sigterm_keeps_the_entries(run: Run, program: str, status: int) -> None:
