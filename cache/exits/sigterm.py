@@ -197,7 +197,7 @@ class _SigtermHandler:
             self._is_watching = False
             faulthandler.unregister(signal.SIGTERM)
             # The application may have set its own handler meanwhile.
-            signal.signal(signal.SIGTERM, signal.getsignal(signal.SIGTERM))
+            _set_if_main_thread(signal.getsignal(signal.SIGTERM))
 
     def _in_child(self) -> None:
         self._stop_watching()
@@ -206,14 +206,13 @@ class _SigtermHandler:
 
     def __call__(self, *_: object) -> None:
         if self._has_left:
-            signal.signal(signal.SIGTERM, signal.SIG_DFL)
-            signal.raise_signal(signal.SIGTERM)
+            if _set_if_main_thread(signal.SIG_DFL):  # Otherwise `_leave_and_exit` ends the process.
+                signal.raise_signal(signal.SIGTERM)
         elif not self._is_leaving:
             self._is_leaving = True
             self._stop_watching()
-            with suppress(ValueError):  # This is not the main thread.
-                # A handler of the application may have called this one, and must not run again.
-                signal.signal(signal.SIGTERM, self)
+            # A handler of the application may have called this one, and must not run again.
+            _set_if_main_thread(self)
             if thread_library() == "gevent":
                 from cache.greenlets import spawn_from_signal  # noqa: PLC0415  # It imports gevent.
 
@@ -237,3 +236,14 @@ class _SigtermHandler:
             # The main thread may be stuck in C code, and the first process of a container ignores the signal.
             time.sleep(HANDLER_TIMEOUT)
             os._exit(128 + signal.SIGTERM)
+
+
+def _set_if_main_thread(handler: signal._HANDLER) -> bool:
+    """Set the handler for SIGTERM; return False in any other thread than the main one.
+
+    A handler of the application may call its predecessor from such a thread.
+    """
+    with suppress(ValueError):
+        signal.signal(signal.SIGTERM, handler)
+        return True
+    return False

@@ -740,6 +740,20 @@ shop = open_shop()
 previous = signal.signal(signal.SIGTERM, handle)
 """
 
+CHAINED_IN_THREAD: Final = """
+import cache.exits.sigterm
+
+def fail(raised):
+    print(raised.exc_value, flush=True)
+    os._exit(9)
+
+cache.exits.sigterm.HANDLER_TIMEOUT, threading.excepthook = 0, fail
+(shop := open_shop()).incr("n")
+previous = signal.signal(signal.SIGTERM, lambda *_: threading.Thread(target=previous).start())
+signal.raise_signal(signal.SIGTERM)
+threading.Event().wait()
+"""
+
 
 @pytest.fixture
 def run() -> Iterator[Run]:
@@ -1049,3 +1063,10 @@ def test_the_kill_of_a_child_without_data_loses_nothing(run: Run) -> None:
 
 def test_a_handler_that_calls_its_predecessor_runs_once(run: Run) -> None:
     assert (-signal.SIGTERM, "handled") == run(CHAINED + TERMINATED)
+
+
+def test_a_handler_may_call_its_predecessor_from_a_thread(run: Run) -> None:
+    """An application finishes its work in that thread first. Only the main thread can set a handler."""
+    assert (128 + signal.SIGTERM, "") == run(CHAINED_IN_THREAD)
+
+    assert (0, "2") == run("print(open_shop().incr('n'))")
