@@ -118,17 +118,18 @@ class LoopThread:
         Raises:
             ConfigError: eventlet has patched `threading`, or gevent has and this is not the main thread, or
                 uWSGI would stall the thread.
+            OSError: the process has no file descriptor left for a loop. A later call tries again.
         """
         with self._lock():
             if self._loop is None or self._loop.is_closed():
                 runner = _runner()
-                ready = threading.Event()
+                ready: concurrent.futures.Future[None] = concurrent.futures.Future()
                 self._stopped = concurrent.futures.Future()
                 self._thread = threading.Thread(
                     target=self._run, args=(runner, ready), name="cache.loop", daemon=True
                 )
                 self._thread.start()
-                ready.wait()
+                ready.result()
                 self._began_before_celery_exit = not is_celery_child_exiting()
                 call_at_child_exit(self.exit, finish=self._close_thread_users)
             assert self._loop is not None, "the thread said that it was ready"
@@ -182,18 +183,26 @@ class LoopThread:
         for cache in caches:
             cache._reopen()
 
-    def _run(self, opening: AbstractContextManager[asyncio.Runner], ready: threading.Event) -> None:
+    def _run(
+        self,
+        opening: AbstractContextManager[asyncio.Runner],
+        ready: concurrent.futures.Future[None],
+    ) -> None:
         stopped = self._stopped
         try:
             with opening as runner:
                 runner.run(self._serve(ready))
+        except Exception as error:
+            if ready.done():
+                raise
+            ready.set_exception(error)
         finally:
             stopped.set_result(None)
 
-    async def _serve(self, ready: threading.Event) -> None:
+    async def _serve(self, ready: concurrent.futures.Future[None]) -> None:
         self._loop = asyncio.get_running_loop()
         self._stopping = asyncio.Event()
-        ready.set()
+        ready.set_result(None)
         await self._stopping.wait()
         await _close_all(list(self._adopted))
         self._adopted.clear()

@@ -1,6 +1,7 @@
 """The background event loop."""
 
 import asyncio
+import errno
 import os
 import sys
 from types import SimpleNamespace
@@ -122,3 +123,19 @@ def test_the_loop_is_uvloop_if_that_is_installed(
 
     assert package == type(loop).__module__.partition(".")[0]
     assert loop.is_closed()
+
+
+def test_a_loop_that_cannot_be_created_fails_only_that_call(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The caller would otherwise wait without end, and hold the lock of the start."""
+    no_descriptor = Mock(side_effect=OSError(errno.EMFILE, "Too many open files"))
+    runners = [asyncio.Runner(loop_factory=no_descriptor), asyncio.Runner()]
+    monkeypatch.setattr("cache.background._runner", Mock(side_effect=runners))
+    thread = LoopThread()
+
+    with pytest.raises(OSError, match="Too many open files"):
+        thread.loop()
+
+    assert thread.loop().is_running()
+    thread.stop()
