@@ -33,7 +33,7 @@ from cache.exits.children import (
     is_from_fork_server,
     is_pool_child,
 )
-from cache.exits.hooks import call_at_child_exit, call_before_pools_stop
+from cache.exits.hooks import call_at_child_exit, call_before_thread_pools_stop
 from cache.exits.pools import call_after_parent, wait_for_children
 from cache.exits.uwsgi import check_thread_can_run, running_uwsgi
 from cache.forks import watch
@@ -226,7 +226,7 @@ class LoopThread:
         group.add(closable)
         if not self._has_thread_pool_hook:
             self._has_thread_pool_hook = True
-            call_before_pools_stop(self._close_thread_users)
+            call_before_thread_pools_stop(self._close_thread_users)
 
     def _close_thread_users(self) -> None:
         """Close the apps and members that need thread pools."""
@@ -391,9 +391,11 @@ class Call(concurrent.futures.Future[R]):
     two faults:
 
     * Its caller takes the future's lock. A handler that then waits for the cache deadlocks with the loop.
-      `wait` and `abandon` never take that lock.
+      `abandon` never takes that lock, and `wait` takes it only after the loop has closed.
     * Its future keeps the task, so the caller frees it. That runs a weakref callback of asyncio, in which
       Python ignores the exception of a handler, such as `SystemExit`.
+
+    Use `abandon` to stop the coroutine. The inherited `cancel` only records that it has ended.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, coroutine: Coroutine[Any, Any, R]) -> None:

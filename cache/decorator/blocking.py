@@ -19,7 +19,7 @@ from cache.decorator.policy import FAULTS, REFRESHES_MAX, Freshness
 from cache.decorator.tasks import Work
 from cache.durations import DEFAULT
 from cache.entries import ABSENT, CacheEntry
-from cache.exits.hooks import are_pools_stopping
+from cache.exits.hooks import are_thread_pools_stopping
 from cache.flights import Loaded, SingleFlight
 from cache.forks import watch
 from cache.keys import Key, Ttl
@@ -194,4 +194,4 @@ class BlockingCalls(Decisions[Future[Any]]):
 
 def _run_unless_exiting(work: Work) -> Any:
     """Run queued work, or drop it at exit, because Python waits for the whole queue."""
-    return ABSENT if are_pools_stopping() else run_at_once(work())
+    return ABSENT if are_thread_pools_stopping() else run_at_once(work())

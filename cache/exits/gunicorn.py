@@ -91,8 +91,12 @@ def _find_gunicorn() -> tuple[Any, Any]:  # Any: objects of gunicorn
 
 @functools.cache  # Runs once for each process, however many caches start in it.
 def _leave_before_kill(
-    leave: Leave, worker: Any, *, pid: int, timeout: float
-) -> None:  # Any: an object of gunicorn
+    leave: Leave,
+    worker: Any,  # Any: an object of gunicorn
+    *,
+    pid: int,
+    timeout: float,
+) -> None:
     """Call `leave` if this worker of gunicorn, or its forked child, still runs `timeout / 2` after SIGTERM.
 
     One open connection keeps a worker until gunicorn kills it. The other workers have handed their entries to

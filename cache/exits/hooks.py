@@ -44,7 +44,7 @@ def call_at_child_exit(leave: Callable[[], None], *, finish: Callable[[], None])
     call_at_celery_exit(leave)
 
 
-def call_before_pools_stop(finish: Callable[[], None]) -> None:
+def call_before_thread_pools_stop(finish: Callable[[], None]) -> None:
     """Call `finish` when the main thread ends, unless other threads keep the process alive.
 
     `atexit` is too late for the application's code, because Python has stopped `concurrent.futures` by then,
@@ -63,6 +63,6 @@ def call_before_pools_stop(finish: Callable[[], None]) -> None:
         threading._register_atexit(finish_if_last)  # type: ignore[attr-defined]  # It is private.
 
 
-def are_pools_stopping() -> bool:
+def are_thread_pools_stopping() -> bool:
     """Return whether the main thread has ended, and Python waits for the work in its thread pools."""
     return getattr(sys.modules.get("concurrent.futures.thread"), "_shutdown", False)

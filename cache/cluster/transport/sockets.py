@@ -174,7 +174,7 @@ class SocketTransport:
         self._binding = "UDP"
         try:
             _, self._packets = await loop.create_datagram_endpoint(
-                partial(_Packets, on_packet), sock=_bound_socket(host, bound)
+                partial(_Packets, on_packet), sock=_bound_udp_socket(host, bound)
             )
         except BaseException:
             server.close()
@@ -447,10 +447,10 @@ async def serve_tcp(
     create = partial(loop.create_server, factory, backlog=at_once, start_serving=False)
     if len(set(hosts)) > 1:  # Only the loop can give one server several sockets.
         return await serve(await create(hosts, port))
-    return await serve(await create(sock=_bound_listener(hosts[0], port)))
+    return await serve(await create(sock=_bound_tcp_socket(hosts[0], port)))
 
 
-def _bound_listener(host: str, port: int) -> socket.socket:
+def _bound_tcp_socket(host: str, port: int) -> socket.socket:
     """Return a socket for streams, with the options that asyncio would set.
 
     uvloop's own binding starts libuv's thread pool, even for an IP address. A forked child would then crash
@@ -500,7 +500,7 @@ def _listen(server: asyncio.Server) -> None:
             duplicate.listen(BACKLOG)
 
 
-def _bound_socket(host: str, port: int) -> socket.socket:
+def _bound_udp_socket(host: str, port: int) -> socket.socket:
     """Return a socket for packets; uvloop's own binding would not say that a port is in use.
 
     Raises:
