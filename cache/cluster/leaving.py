@@ -85,6 +85,16 @@ class Leaving:
         self._dumps = dumps
         self._has_unresponsive_successors = False
         """Whether the leave timed out while it waited for a response, so that no other replica counts."""
+        self._idle: asyncio.Task[None] | None = None
+        """A task that does nothing. Its cancellation shows that the member's other tasks have ended, too."""
+
+    def start(self) -> None:
+        """Begin to detect a cancellation of all tasks, as at the end of `asyncio.run`."""
+
+        async def idle() -> None:
+            await asyncio.Event().wait()
+
+        self._idle = self._replication.scope.spawn(idle(), name="idle")
 
     async def hand_over(self) -> DrainReceipt:
         """Migrate all replicas within `config.leave_timeout`, then leave the cluster.
@@ -94,12 +104,16 @@ class Leaving:
         3. Dump the entries that no member took.
         4. Stop serving, and wait until the backups have all acknowledged writes.
         5. Withdraw from discovery, and send the leave message.
+
+        A migration needs the member's tasks. If they were cancelled, the leave has no time and dumps at once.
         """
         clock, replicas = self._replication.clock, self._replication.replicas
         started_at = clock.monotonic()
         held = [replica for replica in replicas.values() if replica.entry_count]
         keys = sum(replica.live_total(started_at) for replica in held) - self._behind.queued()
-        deadline = started_at + self._replication.config.leave_timeout
+        has_tasks = self._idle is None or not self._idle.cancelling()
+        timeout = self._replication.config.leave_timeout if has_tasks else 0.0
+        deadline = started_at + timeout
         self._dumps.is_closing = True
         # Flush the write-behind queues for up to half of the time. The rest moves with its partition.
         await self._behind.flush((started_at + deadline) / 2, is_last_chance=False)
@@ -122,7 +136,7 @@ class Leaving:
         if (remaining or queued) and not is_last:
             logger.warning(
                 "leaving.incomplete partitions=%d queued=%d: not handed over within leave_timeout=%g s",
-                *(remaining, queued, self._replication.config.leave_timeout),
+                *(remaining, queued, timeout),
             )
         await self._finder.withdraw()
         await self._membership.leave()

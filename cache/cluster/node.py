@@ -296,6 +296,7 @@ class Node:
         services.partitions.start()
         services.upkeep.start()
         services.repair.start()
+        services.leaving.start()
         services.map_owner.start()
         services.shared_reader.start()
         await services.partitions.wait_ready()

@@ -127,8 +127,8 @@ class OpenedCache(ConnectedCache[V], Generic[V, L]):
     """A cluster map with its own node or client, opened by the first awaited call or by `async with`.
 
     The cache is bound to the event loop of that call. Calls from another thread's loop raise
-    `WrongLoopError`; see `cache.SyncCache`. If the loop ends without `close`, the node or client stops
-    without a graceful shutdown. The next loop starts a new one, and so does a forked child.
+    `WrongLoopError`; see `cache.SyncCache`. If the loop ends without `close`, the node dumps its entries
+    instead of migrating them. The next loop starts a new one, and so does a forked child.
 
     Args:
         name: the map's name, the same in all processes.
@@ -296,9 +296,13 @@ class OpenedCache(ConnectedCache[V], Generic[V, L]):
         try:
             await link.wait_closed()
         except asyncio.CancelledError:  # `finally` would also run if a child discards the task.
-            self._end(instance)
             self._count_ended_loop()
-            await link.abort()  # The loop is ending, so a graceful shutdown is impossible.
+            try:
+                await (
+                    link.close()
+                )  # The loop is ending. The application's `close` may come too late.
+            finally:
+                self._end(instance)
             raise
         self._closed = True  # A node that an operator drained must not restart either.
         self._end(instance)
@@ -310,8 +314,8 @@ class OpenedCache(ConnectedCache[V], Generic[V, L]):
         self._ended_loop_count += 1
         if self._ended_loop_count == 2:
             logger.warning(
-                "cache.loop_ended cache=%s: each event loop starts this cache again and stops it like "
-                "a crash; use SyncCache in the async views of Flask, and of Django under WSGI",
+                "cache.loop_ended cache=%s: each event loop starts this cache again and stops it; "
+                "use SyncCache in the async views of Flask, and of Django under WSGI",
                 self.name,
             )
 

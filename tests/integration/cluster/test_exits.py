@@ -65,6 +65,18 @@ async def main():
 asyncio.run(main())
 """
 
+ALL_TASKS_CANCELLED: Final = """
+import cache
+
+async def main():
+    async with cache.open(URL + sys.argv[1]) as first, {second} as second:
+        await first.set_many(dict.fromkeys(range(50), 1))
+        asyncio.get_running_loop().call_soon({ending})
+        await asyncio.Event().wait()
+
+asyncio.run(main())
+"""
+
 HANDLED: Final = """
 signal.signal(signal.SIGTERM, lambda *_: sys.exit(7))
 """
@@ -810,6 +822,24 @@ def test_sigterm_keeps_the_entries(run: Run, program: str, status: int) -> None:
     assert (status, "") == run(program)
 
     assert (0, "2") == run("print(open_shop().incr('n'))")
+
+
+@pytest.mark.parametrize(
+    ("second", "ending", "status"),
+    [
+        ("first", "sys.exit, 7", 7),
+        ("cache.open(URL + sys.argv[1])", "sys.exit, 7", 7),
+        ("first", "lambda: [task.cancel() for task in asyncio.all_tasks()]", 1),
+    ],
+    ids=["sys.exit", "two members", "the application"],
+)
+def test_an_async_cache_keeps_the_entries_when_all_tasks_are_cancelled(
+    run: Run, second: str, ending: str, status: int
+) -> None:
+    """`asyncio.run` cancels the member's tasks together with the one that is in `async with`."""
+    assert (status, "") == run(ALL_TASKS_CANCELLED.format(second=second, ending=ending))
+
+    assert (0, "50") == run("print(len(open_shop().get_many(range(50))))")
 
 
 def test_ctrl_c_ends_a_program_that_runs_uvicorn_beside_other_work(run: Run) -> None:
