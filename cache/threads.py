@@ -13,7 +13,6 @@ import functools
 import ipaddress
 import os
 import select
-import signal
 import socket
 import sys
 import threading
@@ -155,15 +154,15 @@ async def resolve(host: str) -> list[str]:
     return [str(entry[4][0]) for entry in found]
 
 
-def pipe_for_sigterm() -> int:
-    """Return a pipe that becomes readable at SIGTERM. The current handler still runs.
+def pipe_for_signal(number: int) -> int:
+    """Return a pipe that becomes readable at a signal. The current handler still runs.
 
     A handler in Python does not run while the main thread waits in C code. `faulthandler` sets one in C,
     which writes a traceback to the pipe. A forked child must call `faulthandler.unregister`.
     """
     readable, writable = os.pipe()
     os.set_blocking(writable, False)
-    faulthandler.register(signal.SIGTERM, writable, all_threads=False, chain=True)
+    faulthandler.register(number, writable, all_threads=False, chain=True)
     return readable
 
 

@@ -18,7 +18,7 @@ from collections.abc import Hashable
 from typing import Any, Final, NoReturn, Protocol
 
 from cache.forks import watch
-from cache.threads import pipe_for_sigterm, wait_readable
+from cache.threads import pipe_for_signal, thread_library, wait_readable
 
 CHECK_INTERVAL: Final = 0.25
 """Seconds between checks whether a worker of gunicorn has been told to stop."""
@@ -115,9 +115,34 @@ def _leave_before_kill(
         worker.booted = True
         leave(task_timeout=timeout / 4)  # The member gets the last quarter.
 
-    stopped = pipe_for_sigterm()
+    _wake_at_sigquit(worker)
+    stopped = pipe_for_signal(signal.SIGTERM)
     watch(worker, _in_child, signals=[signal.SIGTERM])
     threading.Thread(target=wait_and_leave, name="cache.exit", daemon=True).start()
+
+
+def _wake_at_sigquit(worker: Any) -> None:  # Any: an object of gunicorn
+    """Interrupt the main thread's wait after SIGQUIT, so that it runs the worker's handler.
+
+    At Ctrl-C, the master's SIGQUIT can arrive while SIGINT is pending. The kernel then wakes a thread of
+    the library, which takes both signals. The main thread would keep sleeping until the kill.
+    """
+    handler = signal.getsignal(signal.SIGQUIT)
+    if getattr(handler, "__name__", "") != "handle_quit" or thread_library() != "_thread":
+        return
+
+    def wait_and_wake() -> None:
+        wait_readable(quitting)
+        time.sleep(
+            CHECK_INTERVAL
+        )  # `faulthandler` writes before it passes the signal on to Python.
+        if worker.alive and (main := threading.main_thread().ident):
+            signal.pthread_kill(main, signal.SIGWINCH)  # The worker's handler for it does nothing.
+
+    quitting = pipe_for_signal(signal.SIGQUIT)
+    signal.siginterrupt(signal.SIGQUIT, True)  # `faulthandler` would restart system calls.
+    watch(handler, lambda _: faulthandler.unregister(signal.SIGQUIT), signals=[signal.SIGQUIT])
+    threading.Thread(target=wait_and_wake, name="cache.exit", daemon=True).start()
 
 
 def _in_child(worker: Any) -> None:  # Any: an object of gunicorn

@@ -24,7 +24,7 @@ from cache.exits.uwsgi import call_at_worker_stop, running_uwsgi
 from cache.forks import watch
 from cache.threads import (
     is_python_exiting,
-    pipe_for_sigterm,
+    pipe_for_signal,
     thread_library,
     threads_delay_exit,
     wait_readable,
@@ -174,7 +174,7 @@ class _SigtermHandler:
             return
         if sys.platform == "win32" or is_python_exiting():
             return
-        stopped = pipe_for_sigterm()
+        stopped = pipe_for_signal(signal.SIGTERM)
         signal.siginterrupt(signal.SIGTERM, True)  # `faulthandler` would restart system calls.
         self._is_watching = True
         threading.Thread(

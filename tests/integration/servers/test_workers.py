@@ -17,6 +17,7 @@ import aiohttp
 import pytest
 
 import cache
+from cache.asyncio_cleanup import time_limit
 from tests.integration.waiting import eventually
 from tests.ports import free_port
 
@@ -45,6 +46,21 @@ def pre_request(worker, request):
         pair = socket.socketpair()
         pathlib.Path(__file__).with_name("held").touch()
         pair[0].recv(1)
+"""
+QUITTING_HOOK: Final = """
+import os, signal, sys, threading
+
+def pre_request(worker, request):
+    if request.path == "/hold":
+        threading.Thread(target=take_signal, daemon=True).start()
+        signal.pause()
+
+def take_signal():
+    while sys._current_frames()[threading.main_thread().ident].f_code.co_name != "pre_request":
+        os.sched_yield()
+    signal.raise_signal(signal.SIGQUIT)
+
+graceful_timeout = timeout = 900
 """
 CHAINING_HOOK: Final = """
 import signal
@@ -290,6 +306,21 @@ async def test_a_busy_worker_of_gunicorn_dumps_before_its_kill(hook: str, runtim
             os.kill(worker, signal.SIGTERM)
             await until_dumped(runtime)
             request.cancel()
+
+
+@pytest.mark.processes
+async def test_a_worker_of_gunicorn_quits_if_another_thread_gets_the_signal(runtime: Path) -> None:
+    """The kernel picks another thread for the master's SIGQUIT while Ctrl-C's SIGINT is pending."""
+    config = runtime / "hooks.py"
+    config.write_text(QUITTING_HOOK)
+
+    async with serving(SERVERS["gunicorn"], runtime, "--workers=1", f"--config={config}") as server:
+        await server.ask("PUT", "/prices/apple?price=3")
+
+        async with time_limit(50), server.session.get("/hold") as response:
+            assert response.status == 500
+
+        assert (await server.ask("GET", "/prices/apple"))["price"] == 3
 
 
 @pytest.mark.processes
