@@ -298,9 +298,8 @@ class OpenedCache(ConnectedCache[V], Generic[V, L]):
         except asyncio.CancelledError:  # `finally` would also run if a child discards the task.
             self._count_ended_loop()
             try:
-                await (
-                    link.close()
-                )  # The loop is ending. The application's `close` may come too late.
+                # The loop is ending, so the application's `close` may come too late.
+                await link.close()
             finally:
                 self._end(instance)
             raise

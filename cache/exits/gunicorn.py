@@ -133,9 +133,8 @@ def _wake_at_sigquit(worker: Any) -> None:  # Any: an object of gunicorn
 
     def wait_and_wake() -> None:
         wait_readable(quitting)
-        time.sleep(
-            CHECK_INTERVAL
-        )  # `faulthandler` writes before it passes the signal on to Python.
+        # `faulthandler` writes before it passes the signal on to Python.
+        time.sleep(CHECK_INTERVAL)
         if worker.alive and (main := threading.main_thread().ident):
             signal.pthread_kill(main, signal.SIGWINCH)  # The worker's handler for it does nothing.
 
