@@ -87,6 +87,8 @@ class Leaving:
         """Whether the leave timed out while it waited for a response, so that no other replica counts."""
         self._idle: asyncio.Task[None] | None = None
         """A task that does nothing. Its cancellation shows that the member's other tasks have ended, too."""
+        self._has_announced = False
+        self._has_dumped = False
 
     def start(self) -> None:
         """Begin to detect a cancellation of all tasks, as at the end of `asyncio.run`."""
@@ -95,6 +97,21 @@ class Leaving:
             await asyncio.Event().wait()
 
         self._idle = self._replication.scope.spawn(idle(), name="idle")
+
+    @property
+    def has_tasks(self) -> bool:
+        """Whether the member's tasks still run."""
+        return self._idle is None or not self._idle.cancelling()
+
+    async def dump_at_once(self) -> None:
+        """Write the dump of an interrupted `hand_over`. This never suspends, so nothing can cancel it."""
+        if self._has_dumped:
+            return
+        self._dumps.is_urgent = True
+        if not self._has_announced:
+            self._dumps.measure()
+            self._announce()
+        await self._dump()
 
     async def hand_over(self) -> DrainReceipt:
         """Migrate all replicas within `config.leave_timeout`, then leave the cluster.
@@ -111,18 +128,17 @@ class Leaving:
         started_at = clock.monotonic()
         held = [replica for replica in replicas.values() if replica.entry_count]
         keys = sum(replica.live_total(started_at) for replica in held) - self._behind.queued()
-        has_tasks = self._idle is None or not self._idle.cancelling()
-        timeout = self._replication.config.leave_timeout if has_tasks else 0.0
+        timeout = self._replication.config.leave_timeout if self.has_tasks else 0.0
         deadline = started_at + timeout
         self._dumps.is_closing = True
         # Flush the write-behind queues for up to half of the time. The rest moves with its partition.
         await self._behind.flush((started_at + deadline) / 2, is_last_chance=False)
         await self._until_capacity((clock.monotonic() + deadline) / 2)
-        self._dumps.begin_leave()
-        self._membership.announce_leaving()
+        self._announce()
         relied_on = await self._until_taken(deadline)
         is_last = not self._has_successor()
         dumped = await self._dump()
+        self._has_dumped = True
         if dumped is None:  # No member or dump takes the queues.
             await self._behind.flush(deadline, is_last_chance=True)
         is_safe = is_last and (dumped is not None or not self._has_live_entries())
@@ -150,6 +166,11 @@ class Leaving:
             voting=voting,
             dumped=dumped or 0,
         )
+
+    def _announce(self) -> None:
+        self._has_announced = True
+        self._dumps.begin_leave()
+        self._membership.announce_leaving()
 
     async def _until_capacity(self, deadline: float) -> None:
         """Keep serving until enough members stay to take the entries, or none stays; see `dumps.footprint`.

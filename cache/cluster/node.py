@@ -509,6 +509,7 @@ class Node:
 
         Takes at most slightly longer than `config.leave_timeout`. Operations continue during the migration.
         A second call returns the same result. Cancelling the call that migrates stops the node like `abort`.
+        If all tasks of the event loop are cancelled, the node first writes its dump.
 
         Raises:
             ClosedError: the node is not running.
@@ -630,7 +631,15 @@ class Node:
                 if self._is_beside_port and self._host_member and self._host_member.held:
                     # The host's member ends with this node.
                     self._host_member.held._services.membership.announce_leaving()
-                self._drain_result = await self._services.leaving.hand_over()
+                leaving = self._services.leaving
+                try:
+                    self._drain_result = await leaving.hand_over()
+                except (asyncio.CancelledError, SystemExit, KeyboardInterrupt) as error:
+                    is_cancelled = isinstance(error, asyncio.CancelledError)
+                    is_loop_ending = not (is_cancelled and leaving.has_tasks)
+                    if is_loop_ending and self._state is _State.SERVING:
+                        await leaving.dump_at_once()
+                    raise
                 logger.info("node.drained name=%s receipt=%s", self._name, self._drain_result)
             return self._drain_result
 

@@ -15,7 +15,7 @@ import os
 import socket
 import zlib
 from abc import abstractmethod
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import suppress
 from functools import wraps
 from typing import Any, ClassVar, Final, Generic, Protocol, Self, TypeVar, cast
@@ -109,8 +109,22 @@ class _Instance(Generic[L]):
         self.starting: L | None = None
         """The node that was started last. It may hold entries before it becomes `link`."""
         self.link: L | None = None
+        self.loop_watcher: AsyncGenerator[None] | None = None
+        """Ends an instance that has started while the loop may already be ending."""
         self.ready: asyncio.Future[DistributedMap[Any]] = self.loop.create_future()  # Any: of V
         self.ready.add_done_callback(mark_retrieved)  # Every caller may have been cancelled.
+
+
+async def _cancel_with_loop(task: asyncio.Task[None] | None) -> AsyncGenerator[None]:
+    """Cancel `task` and wait for it when the event loop closes its asynchronous generators.
+
+    `asyncio.run` does that last. It cancels all tasks only once, and misses those that their clean-up starts.
+    """
+    try:
+        yield
+    finally:
+        if task is not None and task.cancel():
+            await asyncio.wait([task])
 
 
 def _after_opening(method: F) -> F:
@@ -272,6 +286,9 @@ class OpenedCache(ConnectedCache[V], Generic[V, L]):
             self._closed = False
 
     async def _run_instance(self, instance: _Instance[L]) -> None:
+        if any(task.cancelling() for task in asyncio.all_tasks()):
+            instance.loop_watcher = _cancel_with_loop(asyncio.current_task())
+            await anext(instance.loop_watcher)
         try:
             link = instance.link = await self._start()
             opened = link.map(

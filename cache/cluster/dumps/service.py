@@ -224,6 +224,9 @@ class Dumps:
         clock: the machine's clock, because the cluster's agreed time is unknown at the next start.
     """
 
+    is_urgent = False
+    """Whether the event loop is ending, so that a dump must be written without a pause."""
+
     def __init__(
         self,
         *,
@@ -920,7 +923,7 @@ class Dumps:
             return None
         self._stage = Stage.DUMPING
         self._replication.retire()
-        until = self._clock.monotonic() + PENDING_WRITES_TIMEOUT
+        until = self._clock.monotonic() + (0.0 if self.is_urgent else PENDING_WRITES_TIMEOUT)
         while self._replication.unconfirmed and self._clock.monotonic() < until:  # noqa: ASYNC110
             await asyncio.sleep(PROGRESS_INTERVAL)
         return await self._write(self._folder, self._replication.replicas)
@@ -995,7 +998,8 @@ class Dumps:
                     for block in _blocks(partition, replica, now):
                         append(file, block)
                         count += len(block.keys)
-                        await asyncio.sleep(0)
+                        if not self.is_urgent:
+                            await asyncio.sleep(0)
                     # An incomplete replica also lacks entries that were never evicted.
                     for evictions in evictions_of(replica) if partition in self._held else ():
                         append(file, Evicted(partition, evictions))

@@ -77,6 +77,45 @@ async def main():
 asyncio.run(main())
 """
 
+CALL_AFTER_THE_LEAVE: Final = """
+import cache
+
+shop = cache.open(URL + sys.argv[1])
+
+async def work():
+    try:
+        await asyncio.Event().wait()
+    finally:
+        while shop.loop is not None:
+            await asyncio.sleep(0)
+        await shop.incr("n")
+
+async def main():
+    global working
+    working = asyncio.create_task(work())
+    await shop.incr("n")
+
+asyncio.run(main())
+asyncio.run(main())
+"""
+
+INTERRUPTED_LEAVE: Final = """
+import cache, cache.cluster.dumps.service as module
+
+def interrupt(*arguments):
+    module.{function} = original
+    {ending}
+    return original(*arguments)
+
+async def main():
+    async with cache.open(URL + sys.argv[1]) as shop:
+        await shop.set_many(dict.fromkeys(range(50), 1))
+        module.{function} = interrupt
+
+original = module.{function}
+asyncio.run(main())
+"""
+
 HANDLED: Final = """
 signal.signal(signal.SIGTERM, lambda *_: sys.exit(7))
 """
@@ -840,6 +879,32 @@ def test_an_async_cache_keeps_the_entries_when_all_tasks_are_cancelled(
     assert (status, "") == run(ALL_TASKS_CANCELLED.format(second=second, ending=ending))
 
     assert (0, "50") == run("print(len(open_shop().get_many(range(50))))")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("function", "ending"),
+    [
+        ("_blocks", "asyncio.get_running_loop().call_soon(sys.exit, 7)"),
+        ("_blocks", "sys.exit(7)"),
+        ("footprint_of", "sys.exit(7)"),
+    ],
+    ids=["all tasks are cancelled", "a handler exits", "before the announcement"],
+)
+def test_an_async_cache_keeps_the_entries_when_its_loop_ends_during_the_leave(
+    run: Run, function: str, ending: str
+) -> None:
+    assert (7, "") == run(INTERRUPTED_LEAVE.format(function=function, ending=ending))
+
+    assert (0, "50") == run("print(len(open_shop().get_many(range(50))))")
+
+
+@pytest.mark.slow
+def test_a_member_that_a_cancelled_task_starts_leaves_with_its_loop(run: Run) -> None:
+    """`asyncio.run` cancels the tasks only once, so it misses those of the new member."""
+    assert (0, "") == run(CALL_AFTER_THE_LEAVE)
+
+    assert (0, "5") == run("print(open_shop().incr('n'))")
 
 
 def test_ctrl_c_ends_a_program_that_runs_uvicorn_beside_other_work(run: Run) -> None:
