@@ -64,6 +64,8 @@ class Nemesis:
     _divided_since: float | None = None
     _paused: dict[int, int] = field(default_factory=dict)
     _ending: dict[int, None] = field(default_factory=dict)
+    _has_recent_kill: bool = False
+    """Whether a member was killed since the members were last seen to be settled."""
     _clocks_set: dict[int, None] = field(default_factory=dict)
     _killing: asyncio.Lock = field(default_factory=asyncio.Lock)
     """Held from the check that all replicas are complete until the kill that relies on it."""
@@ -150,6 +152,7 @@ class Nemesis:
 
     async def _end(self, index: int) -> None:
         self._note(f"member {index} is killed")
+        self._has_recent_kill = True
         await self.cluster.kill(index)
 
     async def _massacre(self, fault: Fault) -> bool:
@@ -199,9 +202,10 @@ class Nemesis:
         if len(self._paused) + 1 >= len(self.cluster.members):
             return False
         is_last_holder = index not in self._paused and await self._has_the_only_replica(index)
+        killed = await self._unreplaced_holders()
         self._paused[index] = self._paused.get(index, 0) + 1
-        # As many members stall as hold each write, so all replicas of a key may be declared dead.
-        dividing = is_last_holder or len(self._paused) >= self._holders()
+        # As many members stall or have died as hold each write, so all replicas of a key may be declared dead.
+        dividing = is_last_holder or killed + len(self._paused) >= self._holders()
         if dividing:
             self._begin_division()
         began_at = self.cluster.now()
@@ -215,6 +219,14 @@ class Nemesis:
             return True
         await self._unpause(index)
         return True
+
+    async def _unreplaced_holders(self) -> int:
+        """Return 1 if a lagging backup may still lack writes that a killed member held, or else 0."""
+        is_lower = self._holders() < self.schedule.config.get("replica_count", 2)
+        if not is_lower or not self._has_recent_kill or self._paused:
+            return 0
+        self._has_recent_kill = not await is_settled(self.cluster.members)
+        return int(self._has_recent_kill)
 
     async def _has_the_only_replica(self, index: int) -> bool:
         """Return whether this member has the last replica of a partition, as it may right after a kill."""
