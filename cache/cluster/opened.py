@@ -109,22 +109,8 @@ class _Instance(Generic[L]):
         self.starting: L | None = None
         """The node that was started last. It may hold entries before it becomes `link`."""
         self.link: L | None = None
-        self.loop_watcher: AsyncGenerator[None] | None = None
-        """Ends an instance that has started while the loop may already be ending."""
         self.ready: asyncio.Future[DistributedMap[Any]] = self.loop.create_future()  # Any: of V
         self.ready.add_done_callback(mark_retrieved)  # Every caller may have been cancelled.
-
-
-async def _cancel_with_loop(task: asyncio.Task[None] | None) -> AsyncGenerator[None]:
-    """Cancel `task` and wait for it when the event loop closes its asynchronous generators.
-
-    `asyncio.run` does that last. It cancels all tasks only once, and misses those that their clean-up starts.
-    """
-    try:
-        yield
-    finally:
-        if task is not None and task.cancel():
-            await asyncio.wait([task])
 
 
 def _after_opening(method: F) -> F:
@@ -180,6 +166,8 @@ class OpenedCache(ConnectedCache[V], Generic[V, L]):
         self._parents: list[_Instance[L]] = []
         self._is_child = False
         self._ended_loop_count = 0
+        self._ended_loop: asyncio.AbstractEventLoop | None = None
+        self._watchers: dict[asyncio.AbstractEventLoop, AsyncGenerator[None]] = {}
         watch(self, OpenedCache._in_child)
 
     def __repr__(self) -> str:
@@ -268,6 +256,8 @@ class OpenedCache(ConnectedCache[V], Generic[V, L]):
             self._end(instance)
             instance = None
         if instance is None:
+            if self._ended_loop is asyncio.get_running_loop():
+                raise ClosedError(f"{self!r}: its event loop is ending")
             instance = self._instance = _Instance(self.name)
             instance.scope.spawn(self._run_instance(instance), name="instance")
         else:
@@ -283,12 +273,32 @@ class OpenedCache(ConnectedCache[V], Generic[V, L]):
 
     def _reopen(self) -> None:
         if self.loop is None:
-            self._closed = False
+            self._closed, self._ended_loop = False, None
+
+    async def _watch_loop(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Arrange that no node or client outlives `loop`, which may be ending."""
+        if loop not in self._watchers:
+            self._watchers = {one: it for one, it in self._watchers.items() if not one.is_closed()}
+            self._watchers[loop] = self._end_with(loop)
+            await anext(self._watchers[loop])
+
+    async def _end_with(self, loop: asyncio.AbstractEventLoop) -> AsyncGenerator[None]:
+        """Stop the instance, and start no other, when `loop` closes its asynchronous generators.
+
+        `asyncio.run` cancels all tasks only once, before that. It misses those that are started later, by the
+        clean-up of a task or generator, or by a thread.
+        """
+        try:
+            yield
+        finally:
+            self._ended_loop = loop
+            if (instance := self._instance) is not None and instance.loop is loop:
+                await instance.scope.close()
+                self._give_up(instance)
 
     async def _run_instance(self, instance: _Instance[L]) -> None:
         if any(task.cancelling() for task in asyncio.all_tasks()):
-            instance.loop_watcher = _cancel_with_loop(asyncio.current_task())
-            await anext(instance.loop_watcher)
+            await self._watch_loop(instance.loop)
         try:
             link = instance.link = await self._start()
             opened = link.map(
@@ -315,6 +325,8 @@ class OpenedCache(ConnectedCache[V], Generic[V, L]):
         except asyncio.CancelledError:  # `finally` would also run if a child discards the task.
             self._count_ended_loop()
             try:
+                if not self._closed:
+                    await self._watch_loop(instance.loop)
                 # The loop is ending, so the application's `close` may come too late.
                 await link.close()
             finally:

@@ -99,6 +99,32 @@ asyncio.run(main())
 asyncio.run(main())
 """
 
+CALL_AT_THE_LOOPS_END: Final = """
+import cache
+
+shop = cache.open(URL + sys.argv[1])
+
+async def rows():
+    try:
+        yield
+    finally:
+        await shop.get("n")
+
+def work(loop, blocking):
+    while not loop._executor_shutdown_called:
+        os.sched_yield()
+    blocking.get("n")
+
+async def main():
+    await shop.incr("n")
+    loop = asyncio.get_running_loop()
+    {last_step}
+
+generator = rows()
+asyncio.run(main())
+os._exit(0)
+"""
+
 INTERRUPTED_LEAVE: Final = """
 import cache, cache.cluster.dumps.service as module
 
@@ -905,6 +931,21 @@ def test_a_member_that_a_cancelled_task_starts_leaves_with_its_loop(run: Run) ->
     assert (0, "") == run(CALL_AFTER_THE_LEAVE)
 
     assert (0, "5") == run("print(open_shop().incr('n'))")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "last_step",
+    ["await anext(generator)", "loop.run_in_executor(None, work, loop, SyncCache(shop))"],
+    ids=["generator", "thread"],
+)
+def test_a_call_in_the_last_steps_of_a_loop_does_not_take_the_dump(
+    run: Run, last_step: str
+) -> None:
+    """`asyncio.run` closes generators and waits for threads after it has cancelled the tasks."""
+    assert (0, "") == run(CALL_AT_THE_LOOPS_END.format(last_step=last_step))
+
+    assert (0, "2") == run("print(open_shop().incr('n'))")
 
 
 def test_ctrl_c_ends_a_program_that_runs_uvicorn_beside_other_work(run: Run) -> None:
