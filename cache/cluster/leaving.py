@@ -112,6 +112,13 @@ class Leaving:
             self._dumps.measure()
             self._announce()
         await self._dump()
+        self._has_dumped = True
+
+    def dump_without_loop(self) -> None:
+        """Write the dump that the close of the event loop has prevented or interrupted."""
+        if not self._has_dumped and self._remaining_with_data():
+            self._through.invalidate_unfinished()
+            self._dumps.write_without_loop()
 
     async def hand_over(self) -> DrainReceipt:
         """Migrate all replicas within `config.leave_timeout`, then leave the cluster.

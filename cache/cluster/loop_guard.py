@@ -28,6 +28,10 @@ class LoopGuard:
         """Return whether the caller runs in the node's thread and process."""
         return get_ident() == self._thread
 
+    def is_loop_closed(self) -> bool:
+        """Return whether the node's event loop was closed."""
+        return self._is_closed()
+
     def check(self) -> None:
         """Reject a call from outside the node's thread or process.
 

@@ -7,6 +7,7 @@ Order of stop: migrate the data, leave the cluster, cancel the tasks, close the 
 from __future__ import annotations
 
 import asyncio
+import atexit
 import errno
 import importlib
 import logging
@@ -566,6 +567,7 @@ class Node:
         # The steps run from the last to the first. Each runs even if another fails or is cancelled.
         async with AsyncExitStack() as steps:
             steps.callback(logger.info, "node.closed name=%s", self._name)
+            steps.callback(atexit.unregister, self._dump_at_exit)
             steps.push_async_callback(self._shutdown.close)
             steps.callback(self._closed.set)
             if self._storage is not None:
@@ -601,6 +603,11 @@ class Node:
         if self._host_member is not None and self._host_member.held is not None:
             # It sends no leave message, because another process is about to run the host's member.
             await self._host_member.held.abort()
+
+    def _dump_at_exit(self) -> None:
+        """Keep the entries if the loop was closed first, as after a second `SystemExit` in `asyncio.run`."""
+        if self._state is _State.SERVING and self._guard.is_loop_closed():
+            self._services.leaving.dump_without_loop()
 
     def _forked(self) -> None:
         """Reject all further use in a forked child, because the member stays with the parent.

@@ -8,6 +8,7 @@ the event loop ends without `close` (each `asyncio.run` has its own loop).
 from __future__ import annotations
 
 import asyncio
+import atexit
 import errno
 import logging
 import math
@@ -521,6 +522,8 @@ class ClusterCache(OpenedCache[V, Node]):
         if self._instance is not None:
             self._instance.starting = node
         await node.start()
+        if self._environment is None:
+            atexit.register(node._dump_at_exit)
         repeat_missed_sigterm()
         node._scope.spawn_if_open(_compare_memory_limits(node), name="compare_limits")
 

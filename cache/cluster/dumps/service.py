@@ -227,6 +227,9 @@ class Dumps:
     is_urgent = False
     """Whether the event loop is ending, so that a dump must be written without a pause."""
 
+    _looked_at = 0.0
+    """The last instant at which the event loop is known to have run."""
+
     def __init__(
         self,
         *,
@@ -311,6 +314,7 @@ class Dumps:
                 ) from error
         self._replication.set_awaiting_dumps(awaits=config.dump_lifetime is not None)
         self._replication.partitions.expects_dumps = folder is not None
+        self._looked_at = self._clock.monotonic()
         self.find()
 
     def find(self) -> None:
@@ -810,6 +814,7 @@ class Dumps:
         """Remove dumps whose entries others have, and load those whose reader or writer was killed."""
         while True:
             self._dump_names, self._shares = [], []
+            self._looked_at = self._clock.monotonic()
             await asyncio.sleep(LOOK_INTERVAL)
             self.discard_copied()
             if self._stage is Stage.SERVING:
@@ -874,6 +879,7 @@ class Dumps:
         if self._opening is not None and self._opening.cancel() and not self._progress().was_last:
             self._await_last_run()
         self._stage, self._version_at_leave = Stage.MIGRATING, partitions.table.id.version
+        self._looked_at = self._clock.monotonic()
         if self._folder is not None:
             partitions.expects_dumps = True
             partitions.subscribe(lambda old, new: self._follow(new))
@@ -927,6 +933,23 @@ class Dumps:
         while self._replication.unconfirmed and self._clock.monotonic() < until:  # noqa: ASYNC110
             await asyncio.sleep(PROGRESS_INTERVAL)
         return await self._write(self._folder, self._replication.replicas)
+
+    def write_without_loop(self) -> None:
+        """Dump all replicas after the event loop was closed, without notifying any task or member.
+
+        Old replicas are not dumped, because they could restore keys whose tombstones are gone.
+        """
+        age_max = min(self._config.leave_timeout, self._config.tombstone_lifetime)
+        if self._folder is None or self._clock.monotonic() > self._looked_at + age_max:
+            return
+        if self._stage not in (Stage.MIGRATING, Stage.DUMPING):
+            table = self._replication.partitions.table
+            self._version_at_leave = table.id.version
+            self.measure()
+            self._follow(table)
+        self._stage, self.is_urgent = Stage.DUMPING, True
+        with suppress(StopIteration):  # An urgent write never suspends.
+            self._write(self._folder, self._replication.replicas).send(None)
 
     async def write_after_migration(self) -> None:
         """Write a dump after a complete migration, so that the next start here waits for the other hosts.

@@ -125,6 +125,33 @@ asyncio.run(main())
 os._exit(0)
 """
 
+ABANDONED_LOOP: Final = """
+import cache
+
+async def fail():
+    sys.exit(7)
+
+async def work():
+    async with asyncio.TaskGroup() as group:
+        group.create_task(fail())
+
+async def main():
+    async with cache.open(URL + sys.argv[1]) as shop:
+        await shop.set_many(dict.fromkeys(range(50), 1))
+        await asyncio.create_task(work())
+
+asyncio.run(main())
+"""
+
+CLOSED_LOOP: Final = """
+import cache
+
+shop, loop = cache.open(URL + sys.argv[1]), asyncio.new_event_loop()
+loop.run_until_complete(shop.incr("n"))
+loop.close()
+shop.node._services.dumps._looked_at -= {idle}
+"""
+
 INTERRUPTED_LEAVE: Final = """
 import cache, cache.cluster.dumps.service as module
 
@@ -946,6 +973,26 @@ def test_a_call_in_the_last_steps_of_a_loop_does_not_take_the_dump(
     assert (0, "") == run(CALL_AT_THE_LOOPS_END.format(last_step=last_step))
 
     assert (0, "2") == run("print(open_shop().incr('n'))")
+
+
+@pytest.mark.slow
+def test_an_async_cache_keeps_the_entries_when_the_clean_up_of_its_loop_is_interrupted(
+    run: Run,
+) -> None:
+    """The `TaskGroup` raises `SystemExit` a second time, and `asyncio.run` then closes the loop at once."""
+    assert (7, "") == run(ABANDONED_LOOP)
+
+    assert (0, "50") == run("print(len(open_shop().get_many(range(50))))")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("idle", "count"), [(0, "1"), (3600, "None")])
+def test_the_exit_dumps_the_entries_of_a_closed_loop_unless_they_are_old(
+    run: Run, idle: int, count: str
+) -> None:
+    assert (0, "") == run(CLOSED_LOOP.format(idle=idle))
+
+    assert (0, count) == run("print(open_shop().get('n'))")
 
 
 def test_ctrl_c_ends_a_program_that_runs_uvicorn_beside_other_work(run: Run) -> None:
