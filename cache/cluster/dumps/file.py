@@ -158,7 +158,11 @@ def create(folder: Path, name: str) -> BinaryIO:
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     draft = folder / f"{name}{NEW}"
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | _FLAGS
-    file = os.fdopen(os.open(draft, flags, 0o600), "wb")
+    try:
+        file = os.fdopen(os.open(draft, flags, 0o600), "wb")
+    except (SystemExit, KeyboardInterrupt):  # A signal handler raised it; the member tries again.
+        draft.unlink(missing_ok=True)
+        raise
     try:
         lock(file)
         file.write(FIRST_LINE)

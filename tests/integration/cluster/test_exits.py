@@ -155,6 +155,8 @@ shop.node._services.dumps._looked_at -= {idle}
 INTERRUPTED_LEAVE: Final = """
 import cache, cache.cluster.dumps.service as module
 
+module.os = os
+
 def interrupt(*arguments):
     module.{function} = original
     {ending}
@@ -941,8 +943,9 @@ def test_an_async_cache_keeps_the_entries_when_all_tasks_are_cancelled(
         ("_blocks", "asyncio.get_running_loop().call_soon(sys.exit, 7)"),
         ("_blocks", "sys.exit(7)"),
         ("footprint_of", "sys.exit(7)"),
+        ("os.fdopen", "sys.exit(7)"),
     ],
-    ids=["all tasks are cancelled", "a handler exits", "before the announcement"],
+    ids=["all tasks are cancelled", "a handler exits", "before the announcement", "a draft exists"],
 )
 def test_an_async_cache_keeps_the_entries_when_its_loop_ends_during_the_leave(
     run: Run, function: str, ending: str
