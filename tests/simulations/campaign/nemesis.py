@@ -204,7 +204,7 @@ class Nemesis:
         is_last_holder = index not in self._paused and await self._has_the_only_replica(index)
         killed = await self._unreplaced_holders()
         self._paused[index] = self._paused.get(index, 0) + 1
-        # As many members stall or have died as hold each write, so all replicas of a key may be declared dead.
+        # As many members stall or have died as hold each write, so all its replicas may be lost.
         dividing = is_last_holder or killed + len(self._paused) >= self._holders()
         if dividing:
             self._begin_division()
