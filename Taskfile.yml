@@ -42,7 +42,8 @@ tasks:
   short-tests:
     internal: true
     env: {CACHEGRID_PURE: "1"}
-    cmds: ["{{.PYTHON}} -m pytest -q -m 'not slow' --ignore tests/others -n {{.JOBS}} --dist worksteal"]
+    # One worker more than cores, because the tests wait for sockets and processes a quarter of the time.
+    cmds: ["{{.PYTHON}} -m pytest -q -m 'not slow' --ignore tests/others -n {{add .JOBS 1}} --dist worksteal"]
 
   checks-and-campaigns:
     internal: true
