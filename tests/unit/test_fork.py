@@ -98,6 +98,7 @@ asyncio.run(main())
         assert "`cache.open`" in refusal
 
 
+@pytest.mark.slow
 def test_a_child_lets_go_of_its_parents_sockets() -> None:
     """The port is free when the parent has closed, though the child lives; peers notice at once."""
     during, after, peer_value = run("""
@@ -137,6 +138,7 @@ asyncio.run(main())
     assert (True, False, 2) == (during, after, peer_value)
 
 
+@pytest.mark.slow
 def test_a_blocking_cache_of_a_cluster_gets_members_of_its_own_in_children() -> None:
     """The parent opens the cache and each child uses it, as with `--preload`. They form one cluster."""
     first, second, seen, member_count = run("""
@@ -163,6 +165,7 @@ print(json.dumps([first[1] if first[0] == os.getpid() else first, second[1], see
     assert 1 == member_count  # Both have left.
 
 
+@pytest.mark.slow
 def test_children_of_a_configured_port_share_it_out() -> None:
     """Nothing opened before the fork: the first takes the port, the others join through it."""
     results = run("""
@@ -199,6 +202,7 @@ print(json.dumps(counts))
     assert 3 == len(results)
 
 
+@pytest.mark.slow
 def test_an_async_cache_of_a_cluster_starts_anew_in_a_child() -> None:
     """Also when the fork happens while the loop runs."""
     parent, child = run("""
@@ -291,6 +295,7 @@ print(json.dumps(result(asyncio.run(main()))))
     )
 
 
+@pytest.mark.slow
 def test_a_process_ends_cleanly_with_a_cache_left_open() -> None:
     """The interpreter closes what lives on the background's loop: its data has moved on before."""
     ended = run("""

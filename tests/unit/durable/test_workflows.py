@@ -64,6 +64,7 @@ class Stock(Entity):
         return self.left
 
 
+@pytest.mark.slow
 def test_a_crash_at_any_write_repeats_only_open_steps_with_their_ids() -> None:
     app, effects = App("local://"), Counter[str]()
     stock = app.entity(Stock)
@@ -1047,6 +1048,7 @@ def test_a_blocking_task_is_a_step_only_through_its_method() -> None:
     assert "f/1" == simulate(app, scenario)
 
 
+@pytest.mark.slow
 def test_parents_that_wait_for_children_hold_no_slot() -> None:
     app = App("local://", AppConfig(bodies_max=1))
 

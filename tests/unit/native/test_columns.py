@@ -102,6 +102,7 @@ def test_values_are_measured_and_decoded_alike(encoded: dict[object, bytes | Non
 
 
 @given(HELD, st.lists(st.tuples(st.integers(-2, 4) | STAMPS, KEYS)), DAMAGE)
+@pytest.mark.slow
 def test_the_same_request_reads_the_same_values(
     fields: dict[bytes, Any], places: list[tuple[int, bytes]], damage: list[tuple[int, int]]
 ) -> None:

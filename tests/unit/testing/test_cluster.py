@@ -97,6 +97,7 @@ def test_different_seeds_give_different_traces() -> None:
     assert 3 == len(traces)
 
 
+@pytest.mark.slow
 def test_the_hash_seed_of_the_interpreter_changes_nothing() -> None:
     """No order may come from a set of texts: PYTHONHASHSEED=1 and =2 give the same run."""
     expected = outcome(1)

@@ -539,6 +539,7 @@ with open(path, "w") as file:
 """
 
 
+@pytest.mark.slow
 def test_processes_record_a_file_each_and_the_command_line_checks_them_together(
     tmp_path: Path,
 ) -> None:

@@ -196,6 +196,7 @@ def collected(root: object, but: object) -> list[object]:
     return list(found.values())[1:]
 
 
+@pytest.mark.slow
 def test_the_index_of_a_small_partition_is_four_objects() -> None:
     """A thousand partitions have one each: with more, making them sets off a full garbage collection."""
     partition = Partition()

@@ -227,6 +227,7 @@ def test_a_plan_that_was_carried_out_is_followed_by_none(
 
 
 @given(clusters())
+@pytest.mark.slow
 def test_each_new_voter_is_in_the_emptiest_zone(
     cluster: tuple[list[Voter], list[VoterCandidate]],
 ) -> None:
