@@ -67,3 +67,5 @@ class StartProgress(WireMessage, frozen=True, tag=56):
     """Whether the member is about to leave, even if it has not announced that yet."""
     runs: Runs = Runs()
     """The earlier runs, according to the dump whose age is `downtime`."""
+    version_at_leave: int | None = None
+    """Number of the table at which the member began to leave. Partitions lost later may be in a dump."""

@@ -622,8 +622,13 @@ class Dumps:
             self._warn_of_few_members()
             await self._bring()
         if not self._is_paused():
-            now, others = self._clock.monotonic(), [member.id for member in self._others()]
-            start.advance(self._progress(), now, others=others, is_folder_busy=self.others_load())
+            start.advance(
+                self._progress(),
+                self._clock.monotonic(),
+                others=[member.id for member in self._others()],
+                is_folder_busy=self.others_load(),
+                last_loss=self._last_loss(),
+            )
         if not start.is_over:
             await asyncio.sleep(PROGRESS_INTERVAL)
 
@@ -736,8 +741,10 @@ class Dumps:
         # A leaving member migrates its entries to a joining member that it knows. Otherwise it may dump.
         may_dump = stage is Stage.DUMPING or (is_leaving and not knows_requester)
         saw_dumping = self._start is not None and self._start.saw_dumping
+        # Members that left together with this one may have dumped all replicas of a partition.
+        lacks_entries = is_leaving and self._last_loss() > self._version_at_leave
         return StartProgress(
-            stage=Stage.DUMPING if is_leaving and self._lost_since_leaving() else stage,
+            stage=Stage.DUMPING if lacks_entries else stage,
             is_loading=bool(self._found) or may_dump,
             lived=self._clock.monotonic() - self._history.began_at,
             before=history.before,
@@ -750,19 +757,18 @@ class Dumps:
             awaited=self._awaited.report(self._clock.monotonic()),
             is_closing=self.is_closing,
             runs=history.runs,
+            version_at_leave=int(self._version_at_leave) if is_leaving else None,
         )
 
     def _on_fetch_progress(self, message: FetchProgress, peer: Peer) -> Reply:
         is_known = peer.member is not None and self._membership.member(peer.member) is not None
         return self._progress(knows_requester=is_known)
 
-    def _lost_since_leaving(self) -> bool:
-        """Return whether members that left together with this one had all replicas of a partition."""
+    def _last_loss(self) -> float:
+        """Return the number of the last table that gave up a partition, or infinity if the next one will."""
         live = {member.id for member in self._membership.members()}
         rows = self._replication.partitions.table.rows
-        return any(
-            row.lost > self._version_at_leave or live.isdisjoint(row.replicas) for row in rows
-        )
+        return max(math.inf if live.isdisjoint(row.replicas) else row.lost for row in rows)
 
     def _settled_version(self) -> int:
         table = self._replication.partitions.table

@@ -8,6 +8,7 @@ of precedence. Any waiting phase can follow any other, because members come and 
 from __future__ import annotations
 
 import enum
+import math
 from collections.abc import Iterable, Mapping, Sequence
 
 from msgspec.structs import replace
@@ -60,6 +61,8 @@ class Start:
         """Whether a member has dumped during this start. The other leavers then lack its entries."""
         self._saw_migrating = False
         """Whether a companion migrates its entries here, so that this cluster is the one that has them."""
+        self._version_at_leave: float = math.inf
+        """The earliest `StartProgress.version_at_leave` of the other members."""
         self._me = me
         self.known = tuple(known)
         self.absent_deadline = absent_deadline
@@ -94,10 +97,18 @@ class Start:
             self.is_ordinary_join = True
         elif not is_unrelated and not response.is_loading:
             self._saw_migrating = True
+        if response.version_at_leave is not None:
+            self._version_at_leave = min(self._version_at_leave, response.version_at_leave)
         self._responses[member] = response
 
     def advance(
-        self, mine: StartProgress, now: float, *, others: Iterable[MemberId], is_folder_busy: bool
+        self,
+        mine: StartProgress,
+        now: float,
+        *,
+        others: Iterable[MemberId],
+        is_folder_busy: bool,
+        last_loss: float = 0,
     ) -> Phase:
         """End the round and return the next phase.
 
@@ -106,8 +117,11 @@ class Start:
             now: the current instant.
             others: the other live data members.
             is_folder_busy: whether another process has locked a dump in this member's folder.
+            last_loss: the number of the last table in which a partition lost all replicas; infinity if the
+                next table will say so. The responses may be older than that loss.
         """
         assert not self.is_over, "a member that serves does not start again"
+        self.saw_dumping |= last_loss > self._version_at_leave
         members, self._responses = {**self._responses, self._me: mine}, {}
         lacks_response = any(other not in members for other in others)
         self.phase = self._next(

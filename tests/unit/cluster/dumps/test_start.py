@@ -104,6 +104,22 @@ def test_a_dump_is_awaited_after_its_writer_has_gone() -> None:
     assert Phase.COMPLETE is play(start, "empty all")
 
 
+@pytest.mark.parametrize(
+    ("last_loss", "phase"),
+    [(45, Phase.COMPLETE), (46, Phase.AWAITING_HOST), (math.inf, Phase.AWAITING_HOST)],
+)
+def test_a_dump_is_awaited_if_its_writer_left_after_the_other_leavers_responded(
+    last_loss: float, phase: Phase
+) -> None:
+    """The writer has never responded. A loss before the leave has nothing to do with a dump."""
+    start = begin(OTHER, THIRD)
+    start.receive(OTHER, replace(MEMBERS["migrating"], version_at_leave=45), version=VERSION)
+
+    assert phase is start.advance(
+        EMPTY, 0.0, others=[OTHER], is_folder_busy=False, last_loss=last_loss
+    )
+
+
 def test_a_process_that_has_locked_the_dumps_is_awaited() -> None:
     assert Phase.AWAITING_MEMBER is play(begin(), "empty", is_folder_busy=True)
 
