@@ -23,6 +23,7 @@ from cache.cluster.replication.messages import RetireBackup
 from cache.cluster.replication.ownership import Unconfirmed
 from cache.cluster.replication.repair import Repair
 from cache.cluster.replication.service import ReplicationService
+from cache.coroutines import run_at_once
 from cache.errors import CacheError
 
 logger = logging.getLogger(__name__)
@@ -103,7 +104,7 @@ class Leaving:
         """Whether the member's tasks still run."""
         return self._idle is None or not self._idle.cancelling()
 
-    async def dump_at_once(self) -> None:
+    def dump_at_once(self) -> None:
         """Write the dump of an interrupted `hand_over`. This never suspends, so nothing can cancel it."""
         if self._has_dumped:
             return
@@ -111,7 +112,7 @@ class Leaving:
         if not self._has_announced:
             self._dumps.measure()
             self._announce()
-        await self._dump()
+        run_at_once(self._dump())
         self._has_dumped = True
 
     def dump_without_loop(self) -> None:

@@ -645,7 +645,7 @@ class Node:
                     is_cancelled = isinstance(error, asyncio.CancelledError)
                     is_loop_ending = not (is_cancelled and leaving.has_tasks)
                     if is_loop_ending and self._state is _State.SERVING:
-                        await leaving.dump_at_once()
+                        leaving.dump_at_once()
                     raise
                 logger.info("node.drained name=%s receipt=%s", self._name, self._drain_result)
             return self._drain_result

@@ -79,6 +79,7 @@ from cache.cluster.transport.rpc import Peer
 from cache.cluster.waiters import wait_for_event
 from cache.cluster.wire.messages import NEVER
 from cache.cluster.wire.registry import Reply
+from cache.coroutines import run_at_once
 from cache.errors import CacheError, ClosedError, ConfigError
 from cache.file_owners import check_owners
 from cache.forks import watch
@@ -954,8 +955,7 @@ class Dumps:
             self.measure()
             self._follow(table)
         self._stage, self.is_urgent = Stage.DUMPING, True
-        with suppress(StopIteration):  # An urgent write never suspends.
-            self._write(self._folder, self._replication.replicas).send(None)
+        run_at_once(self._write(self._folder, self._replication.replicas))
 
     async def write_after_migration(self) -> None:
         """Write a dump after a complete migration, so that the next start here waits for the other hosts.
