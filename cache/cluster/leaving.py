@@ -118,6 +118,7 @@ class Leaving:
     def dump_without_loop(self) -> None:
         """Write the dump that the close of the event loop has prevented or interrupted."""
         if not self._has_dumped and self._remaining_with_data():
+            self._replication.isolate()
             self._through.invalidate_unfinished()
             self._dumps.write_without_loop()
 

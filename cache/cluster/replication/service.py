@@ -185,6 +185,12 @@ class ReplicationService:
         self.has_retired = True
         self._refresh_all()
 
+    def isolate(self) -> None:
+        """Keep later changes from reaching holders and listeners, because the event loop was closed."""
+        for ownership in self.owned.values():
+            ownership.holders, ownership.held_by = {}, ()
+            ownership.replica.listener = None
+
     def _refresh_all(self) -> None:
         for partition in sorted(self.owned):
             self.refresh_serving(partition)

@@ -152,6 +152,32 @@ loop.close()
 shop.node._services.dumps._looked_at -= {idle}
 """
 
+WRITING_THROUGH: Final = """
+from cache.cluster import ClusterConfig, StoreConfig
+from cache.cluster.opened import ClusterCache
+from cache.testing import RecordingStore
+
+store = RecordingStore()
+
+def member(*peers):
+    stores = {"shop": StoreConfig(store=store, write="through")}
+    config = ClusterConfig.local(dump_dir=sys.argv[1], partition_count=1, stores=stores, peers=peers)
+    return ClusterCache(config, "shop")
+
+async def begin_write():
+    global backup, writing
+    await shop.set_many({"kept": 1, "written": 1})
+    await (backup := member(shop.node.address)).open()
+    while len(shop.node.partition_table().rows[0].replicas) < 2:
+        await asyncio.sleep(0)
+    store.after = 3600
+    writing = asyncio.create_task(shop.set("written", 2))
+    while store.rows["written"] != 2:
+        await asyncio.sleep(0)
+
+shop, loop = member(), asyncio.new_event_loop()
+"""
+
 INTERRUPTED_LEAVE: Final = """
 import cache, cache.cluster.dumps.service as module
 
@@ -996,6 +1022,15 @@ def test_the_exit_dumps_the_entries_of_a_closed_loop_unless_they_are_old(
     assert (0, "") == run(CLOSED_LOOP.format(idle=idle))
 
     assert (0, count) == run("print(open_shop().get('n'))")
+
+
+@pytest.mark.slow
+def test_the_exit_dumps_a_closed_loop_whose_write_to_a_store_is_unfinished(run: Run) -> None:
+    """The invalidation of that write's key cannot be sent to the backup, but the dump must have it."""
+    assert (0, "") == run(WRITING_THROUGH + "loop.run_until_complete(begin_write()); loop.close()")
+
+    read = "print(asyncio.run(shop.get_many(['kept', 'written'])))"
+    assert (0, "{'kept': 1}") == run(WRITING_THROUGH + read)
 
 
 def test_ctrl_c_ends_a_program_that_runs_uvicorn_beside_other_work(run: Run) -> None:
