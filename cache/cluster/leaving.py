@@ -159,9 +159,10 @@ class Leaving:
         await self._consensus.close_sessions(SESSIONS_TIMEOUT)
         remaining = max(remaining, relied_on, await self._until_replicated(deadline))
         if (remaining or queued) and not is_last:
+            in_time = f"within leave_timeout={timeout:g} s"
             logger.warning(
-                "leaving.incomplete partitions=%d queued=%d: not handed over within leave_timeout=%g s",
-                *(remaining, queued, timeout),
+                "leaving.incomplete partitions=%d queued=%d: not handed over %s",
+                *(remaining, queued, in_time if self.has_tasks else "before the event loop ended"),
             )
         await self._finder.withdraw()
         await self._membership.leave()

@@ -1033,6 +1033,13 @@ def test_the_exit_dumps_a_closed_loop_whose_write_to_a_store_is_unfinished(run: 
     assert (0, "{'kept': 1}") == run(WRITING_THROUGH + read)
 
 
+@pytest.mark.slow
+def test_a_leave_at_the_end_of_a_loop_does_not_blame_the_timeout(run: Run) -> None:
+    _, log = run(WRITING_THROUGH + "sys.stderr = sys.stdout; asyncio.run(begin_write())")
+
+    assert "not handed over before the event loop ended" in log
+
+
 def test_ctrl_c_ends_a_program_that_runs_uvicorn_beside_other_work(run: Run) -> None:
     """`uvicorn.run` catches the `KeyboardInterrupt`."""
     assert (0, "") == run(OUTLIVES_UVICORN + UVICORN.replace("SIGTERM", "SIGINT"))
