@@ -2,7 +2,7 @@
 
 While the cache is open, the map's bound methods replace its own, so forwarding costs nothing. They are
 removed when the node stops, and the next call opens the cache again. That happens in a forked child, and when
-the event loop ends without `close` (each `asyncio.run` has its own loop).
+`asyncio.run` ends without `close`.
 """
 
 from __future__ import annotations
@@ -128,8 +128,9 @@ class OpenedCache(ConnectedCache[V], Generic[V, L]):
     """A cluster map with its own node or client, opened by the first awaited call or by `async with`.
 
     The cache is bound to the event loop of that call. Calls from another thread's loop raise
-    `WrongLoopError`; see `cache.SyncCache`. If the loop ends without `close`, the node dumps its entries
-    instead of migrating them. The next loop starts a new one, and so does a forked child.
+    `WrongLoopError`; see `cache.SyncCache`. If `asyncio.run` ends without `close`, the node dumps its entries
+    instead of migrating them. The next loop starts a new node, and so does a forked child. If you run a loop
+    with `run_until_complete`, close the cache on that loop, or calls from the next one raise that error, too.
 
     Args:
         name: the map's name, the same in all processes.
