@@ -642,9 +642,9 @@ class Node:
                 try:
                     self._drain_result = await leaving.hand_over()
                 except (asyncio.CancelledError, SystemExit, KeyboardInterrupt) as error:
-                    is_cancelled = isinstance(error, asyncio.CancelledError)
-                    is_loop_ending = not (is_cancelled and leaving.has_tasks)
-                    if is_loop_ending and self._state is _State.SERVING:
+                    # A cancellation of this call alone acts like `abort`, see `drain`.
+                    is_exit = not isinstance(error, asyncio.CancelledError)
+                    if (is_exit or not leaving.has_tasks) and self._state is _State.SERVING:
                         leaving.dump_at_once()
                     raise
                 logger.info("node.drained name=%s receipt=%s", self._name, self._drain_result)

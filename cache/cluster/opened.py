@@ -169,7 +169,9 @@ class OpenedCache(ConnectedCache[V], Generic[V, L]):
         self._is_child = False
         self._ended_loop_count = 0
         self._ended_loop: asyncio.AbstractEventLoop | None = None
+        """The last loop that has closed its asynchronous generators. No instance may start on it."""
         self._watchers: dict[asyncio.AbstractEventLoop, AsyncGenerator[None]] = {}
+        """The generators of `_end_with`. A loop refers to them only weakly."""
         watch(self, OpenedCache._in_child)
 
     def __repr__(self) -> str:
@@ -299,6 +301,7 @@ class OpenedCache(ConnectedCache[V], Generic[V, L]):
                 self._give_up(instance)
 
     async def _run_instance(self, instance: _Instance[L]) -> None:
+        # `asyncio.run` may have cancelled all tasks already, and would then never cancel this one.
         if any(task.cancelling() for task in asyncio.all_tasks()):
             await self._watch_loop(instance.loop)
         try:

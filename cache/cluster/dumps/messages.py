@@ -60,7 +60,7 @@ class StartProgress(WireMessage, frozen=True, tag=56):
     shares: tuple[Share, ...] = ()
     """The shares of the dumps that the member has loaded."""
     settled_version: int = UNSETTLED
-    """Version of the member's table, if no replica is being copied and the member has no orphans."""
+    """`epoch_of` the member's table, if no replica is being copied and the member has no orphans."""
     awaited: dict[str, SecondsRemaining] = msgspec.field(default_factory=dict)
     """The `AwaitedDumps.report` of the member."""
     is_closing: bool = False
@@ -68,4 +68,4 @@ class StartProgress(WireMessage, frozen=True, tag=56):
     runs: Runs = Runs()
     """The earlier runs, according to the dump whose age is `downtime`."""
     version_at_leave: int | None = None
-    """Number of the table at which the member began to leave. Partitions lost later may be in a dump."""
+    """Version of the table at which the member began to leave. Partitions lost later may be in a dump."""

@@ -228,7 +228,7 @@ class Dumps:
     is_urgent = False
     """Whether the event loop is ending, so that a dump must be written without a pause."""
 
-    _looked_at = 0.0
+    _loop_ran_at = 0.0
     """The last instant at which the event loop is known to have run."""
 
     def __init__(
@@ -315,7 +315,7 @@ class Dumps:
                 ) from error
         self._replication.set_awaiting_dumps(awaits=config.dump_lifetime is not None)
         self._replication.partitions.expects_dumps = folder is not None
-        self._looked_at = self._clock.monotonic()
+        self._loop_ran_at = self._clock.monotonic()
         self.find()
 
     def find(self) -> None:
@@ -766,7 +766,7 @@ class Dumps:
         return self._progress(knows_requester=is_known)
 
     def _last_loss(self) -> float:
-        """Return the number of the last table that gave up a partition, or infinity if the next one will."""
+        """Return the version of the last table that lost a partition, or infinity if the next one will."""
         live = {member.id for member in self._membership.members()}
         rows = self._replication.partitions.table.rows
         return max(math.inf if live.isdisjoint(row.replicas) else row.lost for row in rows)
@@ -821,7 +821,7 @@ class Dumps:
         """Remove dumps whose entries others have, and load those whose reader or writer was killed."""
         while True:
             self._dump_names, self._shares = [], []
-            self._looked_at = self._clock.monotonic()
+            self._loop_ran_at = self._clock.monotonic()
             await asyncio.sleep(LOOK_INTERVAL)
             self.discard_copied()
             if self._stage is Stage.SERVING:
@@ -886,7 +886,7 @@ class Dumps:
         if self._opening is not None and self._opening.cancel() and not self._progress().was_last:
             self._await_last_run()
         self._stage, self._version_at_leave = Stage.MIGRATING, partitions.table.id.version
-        self._looked_at = self._clock.monotonic()
+        self._loop_ran_at = self._clock.monotonic()
         if self._folder is not None:
             partitions.expects_dumps = True
             partitions.subscribe(lambda old, new: self._follow(new))
@@ -947,7 +947,7 @@ class Dumps:
         Old replicas are not dumped, because they could restore keys whose tombstones are gone.
         """
         age_max = min(self._config.leave_timeout, self._config.tombstone_lifetime)
-        if self._folder is None or self._clock.monotonic() > self._looked_at + age_max:
+        if self._folder is None or self._clock.monotonic() > self._loop_ran_at + age_max:
             return
         if self._stage not in (Stage.MIGRATING, Stage.DUMPING):
             table = self._replication.partitions.table

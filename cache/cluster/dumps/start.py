@@ -117,7 +117,7 @@ class Start:
             now: the current instant.
             others: the other live data members.
             is_folder_busy: whether another process has locked a dump in this member's folder.
-            last_loss: the number of the last table in which a partition lost all replicas; infinity if the
+            last_loss: the version of the last table in which a partition lost all replicas; infinity if the
                 next table will say so. The responses may be older than that loss.
         """
         assert not self.is_over, "a member that serves does not start again"

@@ -149,7 +149,7 @@ import cache
 shop, loop = cache.open(URL + sys.argv[1]), asyncio.new_event_loop()
 loop.run_until_complete(shop.incr("n"))
 loop.close()
-shop.node._services.dumps._looked_at -= {idle}
+shop.node._services.dumps._loop_ran_at -= {idle}
 """
 
 WRITING_THROUGH: Final = """
