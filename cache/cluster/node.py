@@ -63,6 +63,7 @@ from cache.cluster.topics.service import TopicCounts
 from cache.cluster.topics.topic import Topic, TopicPattern
 from cache.cluster.transport.base import Transport
 from cache.cluster.work_link import WorkLink
+from cache.coroutines import run_at_once
 from cache.durations import DEFAULT
 from cache.errors import ClosedError, ConfigError
 from cache.file_locks import HAS_FILE_LOCKS
@@ -552,13 +553,19 @@ class Node:
         return any(replica.entry_count for replica in self._built.replication.replicas.values())
 
     async def abort(self) -> None:
-        """Stop immediately, without migrating data or sending a leave message; idempotent."""
+        """Stop immediately, without migrating data or sending a leave message; idempotent.
+
+        If the end of the event loop has cancelled the start, the node first dumps what it has taken over.
+        """
         if self._state in (_State.CLOSED, _State.FORKED):
             return
         if self._state is not _State.NEW:
             self._guard.check()
-        self._state = _State.CLOSED
+        is_starting, self._state = self._state is _State.STARTING, _State.CLOSED
         try:
+            if is_starting and self._holds_entries() and not self._services.leaving.has_tasks:
+                self._services.dumps.is_urgent = True
+                run_at_once(self._services.dumps.give_up_start())
             await cancel_and_wait(self._starting)
         finally:
             await self._release()

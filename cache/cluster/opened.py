@@ -549,7 +549,7 @@ class ClusterCache(OpenedCache[V, Node]):
                 while all(member.address != taken for member in node.members()):  # noqa: ASYNC110
                     await asyncio.sleep(MEET_INTERVAL)
         except BaseException as reason:
-            await node.abort()
+            await node.close()  # Other members may have migrated entries to it.
             if isinstance(reason, TimeoutError):
                 raise error from None
             raise

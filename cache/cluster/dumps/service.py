@@ -556,10 +556,14 @@ class Dumps:
             start = await self._until_quorum(start)
             await self._run_round(start)
             if self._is_stuck(start):
-                self.close()  # First, because writing removes the loaded dumps that are still locked.
-                await self.write()
+                await self.give_up_start()
                 raise ClosedError(f"node {self._replication.member} was closed during its start")
         self._serve(start)
+
+    async def give_up_start(self) -> None:
+        """Dump the entries that this member has received, and keep the dumps that it has found."""
+        self.close()  # First, because writing removes the loaded dumps that are still locked.
+        await self.write()
 
     async def _open_later(self, start: Start) -> None:
         """Continue a start that `open` has left below the member quorum. `begin_leave` ends it."""

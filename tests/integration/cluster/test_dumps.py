@@ -1291,6 +1291,42 @@ async def test_a_cancelled_start_keeps_what_it_took_over_unless_it_is_cancelled_
         assert (KEYS if cancel_count == 1 else {}) == await after.map("shop").get_many(KEYS)
 
 
+@pytest.mark.parametrize("phase", ["loading", "meeting the port's holder"])
+def test_a_start_keeps_what_it_took_over_when_its_event_loop_ends(
+    folder: Path, ports: list[int], phase: str
+) -> None:
+    """The old member has migrated everything to the new one, and `asyncio.run` cancels all tasks."""
+    config = ClusterConfig.local(partition_count=8, bind=f"127.0.0.1:{ports[0]}")
+    new = config.with_changes(dump_dir=str(folder))
+    shop, waiting = ClusterCache[int](new, "shop"), asyncio.Event()
+
+    async def bring(self: service.Dumps) -> None:
+        waiting.set()
+        await asyncio.Event().wait()
+
+    def members(self: Node) -> list[Member]:
+        waiting.set()
+        return [self._services.membership.local()]
+
+    async def take_over() -> None:
+        [old] = await filled([Node(config)])
+        delay = (
+            (service.Dumps, "_bring", bring) if phase == "loading" else (Node, "members", members)
+        )
+        with patch.object(*delay):
+            opening = asyncio.ensure_future(shop.open())
+            await waiting.wait()
+            assert (True, False) == ((await old.drain()).complete, opening.done())
+
+    async def read() -> Mapping[Key, object]:
+        async with Node(new) as after:
+            return await after.map("shop").get_many(KEYS)
+
+    asyncio.run(take_over())
+
+    assert KEYS == asyncio.run(read())
+
+
 INTERRUPTED = """
 import asyncio, sys
 from cache import SyncCache
