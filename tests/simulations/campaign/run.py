@@ -52,7 +52,7 @@ EQUAL_BOUND: Final = 10.0
 """Virtual seconds after convergence within which all replicas are equal."""
 
 RUN_LIMIT: Final = 3600.0
-"""Most virtual seconds of a run."""
+"""Most virtual seconds of a run, besides the time that its schedule spends idle."""
 
 SAMPLE_INTERVAL: Final = 0.1
 CALM_BEFORE_END: Final = 0.3
@@ -76,7 +76,7 @@ def _on_cluster(
             lambda cluster: run(cluster, result),
             size=result.schedule.size,
             seed=result.schedule.seed,
-            limit=RUN_LIMIT,
+            limit=RUN_LIMIT + result.schedule.config.get("idle", 0),
             **settings,
         )
         result.trace = trace or ""
