@@ -46,6 +46,11 @@ def tagged_pid(tags: Mapping[str, str]) -> int | None:
     return int(found[1]) if found else None
 
 
+def tagged_hostname(tags: Mapping[str, str]) -> str | None:
+    """Return the hash of the hostname in a member's `PROCESS_TAG`, or None if it has none."""
+    return tags.get(PROCESS_TAG, "").partition("@")[2] or None
+
+
 def member_name(member: MemberId) -> str:
     """Return the name part of a member id."""
     return member.rpartition(GENERATION_SEPARATOR)[0]

@@ -13,8 +13,6 @@ import errno
 import logging
 import math
 import os
-import socket
-import zlib
 from abc import abstractmethod
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import suppress
@@ -28,10 +26,10 @@ from cache.asyncio_cleanup import mark_retrieved, shielded, time_limit
 from cache.background import loop_thread
 from cache.cluster.client.messages import Inspect, Inspected
 from cache.cluster.config import ClusterConfig
-from cache.cluster.discovery.hosts import settings_of_entry_point
+from cache.cluster.discovery.hosts import settings_of_entry_point, with_process_tag
 from cache.cluster.discovery.siblings import Siblings
 from cache.cluster.environment import Environment
-from cache.cluster.ids import PROCESS_TAG, format_address, parse_address
+from cache.cluster.ids import format_address, parse_address
 from cache.cluster.loop_guard import LoopGuard
 from cache.cluster.maps.caller import DistributedMap
 from cache.cluster.near.settings import NearCache
@@ -558,8 +556,7 @@ class ClusterCache(OpenedCache[V, Node]):
 
     def _config_here(self) -> ClusterConfig:
         """Return the settings for this process."""
-        process = f"{os.getpid()}@{zlib.crc32(socket.gethostname().encode()):x}"
-        config = self.config.with_changes(tags={PROCESS_TAG: process, **self.config.tags})
+        config = with_process_tag(self.config)
         if not self._is_child:
             return config
         met = [instance.link.address for instance in self._parents if instance.link is not None]

@@ -6,6 +6,7 @@ from typing import Final
 
 from tests.mutations.catalogue import Mutation
 from tests.mutations.faults import (
+    always,
     assign,
     before,
     drop,
@@ -42,9 +43,15 @@ RESILIENCE_MUTATIONS: Final = (
     ),
     Mutation(
         "resilience: members of one process back each other up",
-        "_fails_with",
-        never("is_one_host"),
+        "_failure_domains",
+        always("host"),
         f"{CLUSTER}/test_hosts.py::test_members_of_one_process_do_not_back_each_other_up",
+    ),
+    Mutation(
+        "resilience: workers of one container back each other up",
+        "_failure_domains",
+        never("containers"),
+        f"{CLUSTER}/test_hosts.py::test_workers_of_one_container_do_not_back_each_other_up",
     ),
     Mutation(
         "resilience: a leaving member offers one partition at a time",

@@ -9,8 +9,10 @@ from __future__ import annotations
 import asyncio
 import ipaddress
 import logging
+import os
 import re
 import socket
+import zlib
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -20,7 +22,7 @@ from typing import Final
 from cache.asyncio_cleanup import time_limit
 from cache.cluster.config import ClusterConfig, ConsistentConfig
 from cache.cluster.config.checks import is_loopback, port_choices
-from cache.cluster.ids import VISITOR_TAG, Address, format_address, parse_address
+from cache.cluster.ids import PROCESS_TAG, VISITOR_TAG, Address, format_address, parse_address
 from cache.errors import ConfigError
 from cache.threads import resolve
 
@@ -150,6 +152,12 @@ def _bind_host(configured: str, advertised: str) -> str:
     return configured if is_loopback(advertised) else WILDCARDS[":" in advertised]
 
 
+def with_process_tag(config: ClusterConfig) -> ClusterConfig:
+    """Return the settings with a tag that names this process and its container."""
+    process = f"{os.getpid()}@{zlib.crc32(socket.gethostname().encode()):x}"
+    return config.with_changes(tags={PROCESS_TAG: process, **config.tags})
+
+
 def settings_of_process(config: ClusterConfig, place: Place) -> ClusterConfig:
     """Return the settings of one process of a host: it has a port of its own, and no vote.
 
@@ -168,7 +176,7 @@ def settings_of_process(config: ClusterConfig, place: Place) -> ClusterConfig:
         is_default = consistent.expected_size == ConsistentConfig().expected_size
         size = majority if majority is not None and is_default else consistent.expected_size
         consistent = replace(consistent, votes=False, expected_size=size)
-    return config.with_changes(
+    return with_process_tag(config).with_changes(
         bind=format_address(place.bind_host, 0),
         advertise=None if host == place.bind_host else format_address(host, 0),
         consistent=consistent,

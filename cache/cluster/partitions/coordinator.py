@@ -18,7 +18,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import cache, partial
 
-from cache.cluster.ids import PROCESS_TAG, Address, MemberId
+from cache.cluster.ids import PROCESS_TAG, Address, MemberId, tagged_hostname
 from cache.cluster.membership.members import Member
 from cache.cluster.partitions.assignment import Candidate, assign
 from cache.cluster.partitions.table import (
@@ -175,15 +175,9 @@ class Coordinator:
 
     def _retarget(self, members: Sequence[Member]) -> None:
         takers = [member for member in members if not member.leaving and member.holds_data]
-        is_one_host = len({member.host for member in takers}) == 1
         candidates = tuple(
-            Candidate(
-                id=member.id,
-                weight=member.weight,
-                host=_fails_with(member, is_one_host=is_one_host),
-                zone=member.zone,
-            )
-            for member in takers
+            Candidate(id=member.id, weight=member.weight, host=domain, zone=member.zone)
+            for member, domain in zip(takers, _failure_domains(takers), strict=True)
         )
         if candidates == self._candidates and self._targets:
             return
@@ -344,9 +338,17 @@ def elect(members: Sequence[Member]) -> Member | None:
     return next(iter(holding or staying or members), None)
 
 
-def _fails_with(member: Member, *, is_one_host: bool) -> str | None:
-    """Return the failure domain of a member: its host, or its process if all members share one host."""
-    return member.tags.get(PROCESS_TAG, member.host) if is_one_host else member.host
+def _failure_domains(members: Sequence[Member]) -> list[str | None]:
+    """Return the failure domain of each member: the largest unit that the members do not all share.
+
+    The units are the machine, the container and the process. A container has a hostname of its own.
+    """
+    if len({member.host for member in members}) > 1:
+        return [member.host for member in members]
+    containers = [tagged_hostname(member.tags) for member in members]
+    if len(set(containers) - {None}) > 1:
+        return [one or member.host for one, member in zip(containers, members, strict=True)]
+    return [member.tags.get(PROCESS_TAG, member.host) for member in members]
 
 
 def _newest_per_coordinator(versions: Iterable[TableVersion]) -> tuple[TableVersion, ...]:

@@ -16,6 +16,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
+from unittest.mock import Mock
 
 import pytest
 
@@ -444,6 +445,54 @@ async def test_the_successor_of_a_ports_holder_joins_the_other_workers(
 
         async with cache.open(url) as successor:
             assert 101 == await successor.incr("visits")
+
+
+@pytest.mark.slow
+async def test_containers_on_one_machine_back_each_other_up(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each has its own address, folder and hostname, but they share the boot id."""
+    port = free_port()
+    peers = (f"127.0.0.1:{port}", f"127.0.0.2:{port}")
+    containers: dict[str, int] = {}
+    async with AsyncExitStack() as stack:
+        for container in (0, 0, 1, 1):
+            monkeypatch.setattr(socket, "gethostname", Mock(return_value=f"container{container}"))
+            siblings = Siblings("shop", folder / f"{container}")
+            config = siblings_config(
+                "shop",
+                discovery=siblings,
+                peers=peers,
+                advertise=peers[container],
+                secret=SECRET,
+                partition_count=64,
+                dump_lifetime=None,
+            )
+            node = await stack.enter_async_context(Node(config))
+            containers[node.id] = container
+
+        async def are_spread() -> bool:
+            rows = node.partition_table().rows
+            return {row.owner for row in rows} == set(containers) and all(
+                [0, 1] == sorted(containers[one] for one in row.replicas) for row in rows
+            )
+
+        await eventually(
+            are_spread, within=40, what="a replica of each partition in each container"
+        )
+
+
+@cluster_test("simulated", size=1, partition_count=64, host="one", tags={PROCESS_TAG: "1@a"})
+async def test_workers_of_one_container_do_not_back_each_other_up(cluster: TestCluster) -> None:
+    for process in ("2@a", "1@b", "2@b", "1@c"):
+        await cluster.add_member(tags={PROCESS_TAG: process})
+    await cluster.wait_for_convergence()
+
+    node = cluster.member(0).node
+    containers = {member.id: member.tags[PROCESS_TAG][-1] for member in node.members()}
+    assert {2} == {
+        len({containers[one] for one in row.replicas}) for row in node.partition_table().rows
+    }
 
 
 @cluster_test("simulated", size=1, partition_count=64, host="one", tags={PROCESS_TAG: "0"})
