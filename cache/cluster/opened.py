@@ -261,7 +261,9 @@ class OpenedCache(ConnectedCache[V], Generic[V, L]):
             if self._ended_loop is asyncio.get_running_loop():
                 raise ClosedError(f"{self!r}: its event loop is ending")
             instance = self._instance = _Instance(self.name)
-            instance.scope.spawn(self._run_instance(instance), name="instance")
+            task = instance.scope.spawn(self._run_instance(instance), name="instance")
+            # A task that is cancelled before its first step runs no `except` clause.
+            task.add_done_callback(lambda _: self._give_up(instance) if task.cancelled() else None)
         else:
             instance.guard.check()
         return instance
@@ -316,9 +318,6 @@ class OpenedCache(ConnectedCache[V], Generic[V, L]):
             if instance.link is not None:
                 await instance.link.close()
             return
-        except asyncio.CancelledError:
-            self._give_up(instance)
-            raise
         self._open_map = opened
         for name in BOUND:
             setattr(self, name, getattr(opened, name))

@@ -143,6 +143,21 @@ async def main():
 asyncio.run(main())
 """
 
+UNSTARTED: Final = """
+import cache
+
+async def work(shop):
+    try:
+        await shop.get("n")
+    finally:
+        await shop.delete("n")
+
+async def main():
+    asyncio.create_task(work(cache.open(URL + sys.argv[1])))
+
+asyncio.run(main())
+"""
+
 CLOSED_LOOP: Final = """
 import cache
 
@@ -979,6 +994,14 @@ def test_an_async_cache_keeps_the_entries_when_its_loop_ends_during_the_leave(
     assert (7, "") == run(INTERRUPTED_LEAVE.format(function=function, ending=ending))
 
     assert (0, "50") == run("print(len(open_shop().get_many(range(50))))")
+
+
+@pytest.mark.slow
+def test_a_call_does_not_wait_for_a_start_that_was_cancelled_before_its_first_step(
+    run: Run,
+) -> None:
+    """The first call comes in the last iteration of the loop, and the task's clean-up calls again."""
+    assert (0, "") == run(UNSTARTED)
 
 
 @pytest.mark.slow
