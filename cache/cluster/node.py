@@ -243,10 +243,9 @@ class Node:
         try:
             await asyncio.wait([task])
         except asyncio.CancelledError:
-            # An event loop that ends cancels all tasks, and a drain needs them.
-            await (
-                self.close() if self._holds_entries() and not task.cancelling() else self.abort()
-            )
+            # An event loop that ends cancels all tasks. `abort` then dumps only if the node does not serve.
+            can_drain = self._state is _State.SERVING or not task.cancelling()
+            await (self.close() if can_drain and self._holds_entries() else self.abort())
             raise
         if task.cancelled():
             await self.abort()

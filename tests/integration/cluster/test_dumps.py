@@ -1291,7 +1291,7 @@ async def test_a_cancelled_start_keeps_what_it_took_over_unless_it_is_cancelled_
         assert (KEYS if cancel_count == 1 else {}) == await after.map("shop").get_many(KEYS)
 
 
-@pytest.mark.parametrize("phase", ["loading", "meeting the port's holder"])
+@pytest.mark.parametrize("phase", ["loading", "opening resp_bind", "meeting the port's holder"])
 def test_a_start_keeps_what_it_took_over_when_its_event_loop_ends(
     folder: Path, ports: list[int], phase: str
 ) -> None:
@@ -1300,7 +1300,7 @@ def test_a_start_keeps_what_it_took_over_when_its_event_loop_ends(
     new = config.with_changes(dump_dir=str(folder))
     shop, waiting = ClusterCache[int](new, "shop"), asyncio.Event()
 
-    async def bring(self: service.Dumps) -> None:
+    async def stall(self: object) -> None:
         waiting.set()
         await asyncio.Event().wait()
 
@@ -1310,10 +1310,12 @@ def test_a_start_keeps_what_it_took_over_when_its_event_loop_ends(
 
     async def take_over() -> None:
         [old] = await filled([Node(config)])
-        delay = (
-            (service.Dumps, "_bring", bring) if phase == "loading" else (Node, "members", members)
-        )
-        with patch.object(*delay):
+        delays: dict[str, tuple[type, str, object]] = {
+            "loading": (service.Dumps, "_bring", stall),
+            "opening resp_bind": (Node, "_open_resp_port", stall),
+            "meeting the port's holder": (Node, "members", members),
+        }
+        with patch.object(*delays[phase]):
             opening = asyncio.ensure_future(shop.open())
             await waiting.wait()
             assert (True, False) == ((await old.drain()).complete, opening.done())
