@@ -612,7 +612,8 @@ class Node:
 
     def _dump_at_exit(self) -> None:
         """Keep the entries if the loop was closed first, as after a second `SystemExit` in `asyncio.run`."""
-        if self._state is _State.SERVING and self._guard.is_loop_closed():
+        has_taken_over = self._state is _State.STARTING and self._holds_entries()
+        if (has_taken_over or self._state is _State.SERVING) and self._guard.is_loop_closed():
             self._services.leaving.dump_without_loop()
 
     def _forked(self) -> None:

@@ -522,9 +522,9 @@ class ClusterCache(OpenedCache[V, Node]):
     async def _start_node(self, node: Node) -> None:
         if self._instance is not None:
             self._instance.starting = node
-        await node.start()
-        if self._environment is None:
+        if self._environment is None:  # Others may migrate entries to the node during its start.
             atexit.register(node._dump_at_exit)
+        await node.start()
         repeat_missed_sigterm()
         node._scope.spawn_if_open(_compare_memory_limits(node), name="compare_limits")
 

@@ -618,6 +618,7 @@ class Dumps:
 
     async def _run_round(self, start: Start) -> None:
         """Request the others' progress, send the found dumps, and advance the start."""
+        self._loop_ran_at = self._clock.monotonic()
         is_late = self._clock.monotonic() >= start.absent_deadline
         await self._query_others(is_late=is_late)
         self.find()  # After the requests, because members that are gone by now have dumped.
@@ -953,7 +954,9 @@ class Dumps:
         age_max = min(self._config.leave_timeout, self._config.tombstone_lifetime)
         if self._folder is None or self._clock.monotonic() > self._loop_ran_at + age_max:
             return
-        if self._stage not in (Stage.MIGRATING, Stage.DUMPING):
+        if self._stage is Stage.STARTING and self._opening is None:
+            self.close()  # The found dumps stay, as in `give_up_start`.
+        elif self._stage not in (Stage.MIGRATING, Stage.DUMPING):
             table = self._replication.partitions.table
             self._version_at_leave = table.id.version
             self.measure()

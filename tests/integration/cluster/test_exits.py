@@ -158,6 +158,28 @@ async def main():
 asyncio.run(main())
 """
 
+CLOSED_DURING_START: Final = """
+import cache
+from cache.cluster import ClusterConfig, Node
+from cache.cluster.dumps.service import Dumps
+
+async def stall(self):
+    loading.set()
+    await asyncio.Event().wait()
+
+async def take_over():
+    await (old := Node(ClusterConfig.local(partition_count=8))).start()
+    await old.map("shop").set("n", 1)
+    Dumps._bring = stall
+    opening = asyncio.create_task(cache.open(f"{URL}&peers={old.address}").open())
+    await loading.wait()
+    print((await old.drain()).complete, opening.done())
+
+loop, loading = asyncio.new_event_loop(), asyncio.Event()
+loop.run_until_complete(take_over())
+loop.close()
+"""
+
 CLOSED_LOOP: Final = """
 import cache
 
@@ -1045,6 +1067,15 @@ def test_the_exit_dumps_the_entries_of_a_closed_loop_unless_they_are_old(
     assert (0, "") == run(CLOSED_LOOP.format(idle=idle))
 
     assert (0, count) == run("print(open_shop().get('n'))")
+
+
+@pytest.mark.slow
+def test_the_exit_dumps_what_a_start_took_over_before_its_loop_was_closed(run: Run) -> None:
+    url = "URL = f'cluster://127.0.0.1:0/shop?partition_count=8&dump_dir={sys.argv[1]}'\n"
+
+    assert (0, "True False") == run(url + CLOSED_DURING_START)
+
+    assert (0, "1") == run(url + "print(SyncCache.open(URL + '&join_timeout=1').get('n'))")
 
 
 @pytest.mark.slow
