@@ -53,7 +53,7 @@ class Transport(Protocol):
         ...
 
     async def connect(self, to: Address, protocol_factory: ProtocolFactory) -> asyncio.Transport:
-        """Open a stream to `to`.
+        """Open a stream to `to`. `protocol_factory` is called only after the peer has accepted it.
 
         Raises:
             ConnectionRefusedError: nobody listens there (evidence that the process is gone).

@@ -253,6 +253,8 @@ class SocketTransport:
         secured = {} if tls is None else {**_secured(tls.client), "server_hostname": host}
 
         def factory() -> _Tracker:
+            if tls is None:  # uvloop calls this function before it connects.
+                return _Tracker(self._track, protocol_factory)
             protocol = protocol_factory()  # Before TLS, so the caller learns that somebody listens.
             return _Tracker(self._track, lambda: protocol)
 
@@ -262,7 +264,11 @@ class SocketTransport:
         other_error: OSError | None = None
         for where in await resolve(host):
             try:
-                transport, _ = await loop.create_connection(factory, where, port, **secured)
+                if tls is None:
+                    transport, _ = await loop.create_connection(factory, where, port)
+                else:  # `factory` may run only once the peer has accepted.
+                    sock = await _connect_socket(where, port)
+                    transport, _ = await loop.create_connection(factory, sock=sock, **secured)
             except ConnectionRefusedError as error:
                 refused = error
             except OSError as error:
@@ -343,6 +349,18 @@ class SocketTransport:
 def _remove(path: str) -> None:
     with suppress(OSError):
         os.unlink(path)  # noqa: PTH108
+
+
+async def _connect_socket(ip: str, port: int) -> socket.socket:
+    """Return a TCP socket that is connected to an IP address."""
+    sock = socket.socket(socket.AF_INET6 if ":" in ip else socket.AF_INET)
+    try:
+        sock.setblocking(False)
+        await asyncio.get_running_loop().sock_connect(sock, (ip, port))
+    except BaseException:
+        sock.close()
+        raise
+    return sock
 
 
 def _secured(context: ssl.SSLContext) -> dict[str, Any]:  # Any: arguments of the event loop

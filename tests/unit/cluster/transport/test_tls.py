@@ -341,3 +341,24 @@ def test_a_key_in_the_place_of_its_path_is_not_shown(issue: Issue) -> None:
         SocketTransport(LOOPBACK, tls=mistaken).load_tls()
 
     assert raised.value.__cause__ is None
+
+
+@pytest.mark.parametrize("has_tls", [False, True])
+async def test_a_member_whose_seed_is_switched_off_serves_alone(
+    issue: Issue, monkeypatch: pytest.MonkeyPatch, *, has_tls: bool
+) -> None:
+    """Linux drops the packets for a listener with a full queue, so it acts like a host without power."""
+    monkeypatch.setattr("cache.cluster.transport.link.CONNECT_TIMEOUT", 0.2)
+    with (
+        socket.create_server(("127.0.0.1", 0), backlog=0) as seed,
+        socket.create_connection(seed.getsockname()),
+    ):
+        config = ClusterConfig.local(
+            bind=LOOPBACK,
+            peers=(f"127.0.0.1:{seed.getsockname()[1]}",),
+            tls=issue() if has_tls else None,
+            join_timeout=0.1,
+        )
+
+        async with Node(config) as node:
+            assert len(node.members()) == 1
