@@ -63,7 +63,7 @@ from cache.cluster.environment import Environment
 from cache.cluster.hlc import creation_timestamp, wall_of
 from cache.cluster.ids import GENERATION_SEPARATOR, MemberId
 from cache.cluster.membership.members import Member
-from cache.cluster.membership.service import MembershipService
+from cache.cluster.membership.service import JOIN_SECONDS, MembershipService
 from cache.cluster.partitions.service import QUORUM_WARNING_INTERVAL
 from cache.cluster.partitions.table import Table, epoch_of
 from cache.cluster.replication.budget import Placed
@@ -619,7 +619,8 @@ class Dumps:
     async def _run_round(self, start: Start) -> None:
         """Request the others' progress, send the found dumps, and advance the start."""
         self._loop_ran_at = self._clock.monotonic()
-        is_late = self._clock.monotonic() >= start.absent_deadline
+        start.grace = JOIN_SECONDS if self._membership.joining() else 0.0
+        is_late = self._clock.monotonic() >= start.absent_deadline + start.grace
         await self._query_others(is_late=is_late)
         self.find()  # After the requests, because members that are gone by now have dumped.
         if start.is_ordinary_join or self._has_capacity():

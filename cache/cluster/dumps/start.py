@@ -66,6 +66,8 @@ class Start:
         self._me = me
         self.known = tuple(known)
         self.absent_deadline = absent_deadline
+        self.grace = 0.0
+        """Seconds by which all deadlines are postponed while a process is in the middle of its join."""
         self._companions = set(self.known)
         """Members that cannot have formed another cluster."""
         self._partition_count = partition_count
@@ -127,7 +129,7 @@ class Start:
         self.phase = self._next(
             members, lacks_response=lacks_response, is_folder_busy=is_folder_busy
         )
-        if not self.is_over and now >= self._deadlines[self.phase]:
+        if not self.is_over and now >= self._deadlines[self.phase] + self.grace:
             self.phase = Phase.INCOMPLETE
         return self.phase
 

@@ -69,6 +69,9 @@ logger = logging.getLogger(__name__)
 EXCHANGE_TIMEOUT: Final = 3.0
 """Seconds for one push-pull, including the comparison of digests before it."""
 
+JOIN_SECONDS: Final = EXCHANGE_TIMEOUT + 1.0
+"""Seconds from a node's join request until it is a member. It first waits for its unresponsive peers."""
+
 JOIN_RETRY_INTERVAL: Final = 0.2
 LEAVE_ROUNDS: Final = 3
 """Number of times that the leave message is sent, because packets may be lost."""
@@ -178,6 +181,8 @@ class MembershipService:
         self._unknown_until: dict[MemberId, float] = {}
         """Unknown senders that were dialled, and when each may be dialled again."""
         self._refused: dict[Address, None] = {}
+        self._joining_until: dict[MemberId, float] = {}
+        """Nodes that have requested to join, and until when each is expected."""
         self._register_gauges()
         rpc.register(StreamPing, self._on_stream_ping)
         rpc.register(PushPull, self._on_push_pull)
@@ -213,6 +218,15 @@ class MembershipService:
     def member(self, member: MemberId) -> Member | None:
         """Return the member with this id, even if it is dead, or None."""
         return self._swim.view.members.get(member)
+
+    def joining(self) -> dict[MemberId, float]:
+        """Return the nodes that are about to become members, with the instant until which each may."""
+        now = self._clock.monotonic()
+        return {
+            one: until
+            for one, until in self._joining_until.items()
+            if now < until and self.member(one) is None
+        }
 
     def dead_addresses(self, listed: Collection[MemberId]) -> list[Address]:
         """Return the addresses of dead members; see `MemberList.dead_addresses`."""
@@ -580,6 +594,9 @@ class MembershipService:
         if self.gate is not None and not (peer.member and self.gate.has_passed(peer.member)):
             self._metrics.counter("member.not_admitted").add()
             return JoinVerdict("foreign")
+        if message.join and peer.member is not None:
+            self._joining_until = self.joining()
+            self._joining_until[peer.member] = self._clock.monotonic() + JOIN_SECONDS
         if not self._joined and message.join:
             return Looking(member=self.local().id)
         if not self._joined:

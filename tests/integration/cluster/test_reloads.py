@@ -214,6 +214,27 @@ def test_a_host_that_stalls_while_it_loads_is_awaited_beyond_join_timeout(tmp_pa
     run_cluster(scenario, size=0, partition_count=1, join_timeout=3.0)
 
 
+def test_hosts_that_start_in_time_are_awaited_while_a_broken_link_delays_their_join(
+    tmp_path: Path,
+) -> None:
+    """Each of the two late hosts waits for the other's response before it joins the first one."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await add_hosts(cluster, tmp_path, 3)
+        peers = tuple(member.address for member in cluster.members)
+        await cluster.member(0).map("shop").set_many(COUNTERS)
+        await asyncio.gather(*map(cluster.remove_member, range(3)))
+        cluster.partition([1], [2])
+
+        async def read(index: int, delay: float) -> object:
+            await cluster.sleep(delay)
+            return await (await cluster.restart(index, peers=peers)).map("shop").get_many(COUNTERS)
+
+        assert [COUNTERS] * 3 == await asyncio.gather(*map(read, range(3), (0.0, 4.0, 4.0)))
+
+    run_cluster(scenario, size=0, partition_count=16, replica_count=1, join_timeout=5.0)
+
+
 def test_a_host_without_peers_and_entries_that_outlasts_a_full_stop_waits_for_the_dumps(
     tmp_path: Path,
 ) -> None:
