@@ -125,7 +125,7 @@ class Leaving:
     async def hand_over(self) -> DrainReceipt:
         """Migrate all replicas within `config.leave_timeout`, then leave the cluster.
 
-        1. Flush the write-behind queues, and wait until the members that stay have enough memory.
+        1. Flush the write-behind queues, and wait until the members that stay serve and have enough memory.
         2. Announce the leave, so that the coordinator moves the partitions. Serve until they have moved.
         3. Dump the entries that no member took.
         4. Stop serving, and wait until the backups have all acknowledged writes.
@@ -142,6 +142,7 @@ class Leaving:
         self._dumps.is_closing = True
         # Flush the write-behind queues for up to half of the time. The rest moves with its partition.
         await self._behind.flush((started_at + deadline) / 2, is_last_chance=False)
+        await self._dumps.until_starters_serve((clock.monotonic() + deadline) / 2)
         await self._until_capacity((clock.monotonic() + deadline) / 2)
         self._announce()
         relied_on = await self._until_taken(deadline)

@@ -104,6 +104,9 @@ PROGRESS_INTERVAL: Final = 0.05
 
 PROGRESS_TIMEOUT: Final = 1.0
 
+STARTERS_TIMEOUT: Final = 1.0
+"""Seconds after its start during which a member postpones its leave for others that are still starting."""
+
 LOADED_LIFETIME: Final = 60.0
 """Maximum seconds for which a loaded dump is kept. After that, its entries are too stale to load again."""
 
@@ -280,6 +283,9 @@ class Dumps:
         """The start, until this member serves. It stays if the member leaves before."""
         self._opening: asyncio.Task[None] | None = None
         """Continues the start after `open` has returned."""
+        self._served_at = -math.inf
+        self._starters: set[MemberId] = set()
+        """Members that were still starting at `_served_at`. Siblings without other hosts need no wait."""
         self._members_changed = asyncio.Event()
         self._version_at_leave: float = math.inf
         """Version of the table at which this member began to leave."""
@@ -655,7 +661,8 @@ class Dumps:
                 " use SyncCache.start() or `async with`",
                 now - start.absent_deadline + self._config.join_timeout,
             )
-        self._stage, self._start = Stage.SERVING, None
+        self._stage, self._start, self._served_at = Stage.SERVING, None, now
+        self._starters = set() if self._is_only_host else start.starters
         self._kept = [(now, dump) for _, dump in self._kept]
         self._replication.set_awaiting_dumps(awaits=False)
         self._replication.partitions.expects_dumps = False
@@ -885,6 +892,20 @@ class Dumps:
         return {
             one.id for one, response in responses if response is not None and response.is_closing
         }
+
+    async def until_starters_serve(self, deadline: float) -> None:
+        """Wait for the members that have started together with this one.
+
+        They rely on this member's shares until they see it serve with their table. A leave changes the
+        table, so they would wait for these shares until `join_timeout`.
+        """
+        deadline = min(deadline, self._served_at + STARTERS_TIMEOUT)
+        while self._starters and self._clock.monotonic() < deadline:
+            starters = [one for one in self._others() if one.id in self._starters]
+            responses = await asyncio.gather(*map(self._query, starters))
+            if not any(one is not None and one.stage is Stage.STARTING for one in responses):
+                return
+            await asyncio.sleep(PROGRESS_INTERVAL)
 
     def begin_leave(self) -> None:
         """Record that this member begins to leave: from now on other leavers may write dumps."""

@@ -59,6 +59,8 @@ class Start:
         """Whether a member of this cluster serves and stays, so that the partitions here may serve, too."""
         self.saw_dumping = False
         """Whether a member has dumped during this start. The other leavers then lack its entries."""
+        self.starters: set[MemberId] = set()
+        """The other members that were starting in the last round."""
         self._saw_migrating = False
         """Whether a companion migrates its entries here, so that this cluster is the one that has them."""
         self._version_at_leave: float = math.inf
@@ -124,6 +126,7 @@ class Start:
         """
         assert not self.is_over, "a member that serves does not start again"
         self.saw_dumping |= last_loss > self._version_at_leave
+        self.starters = {one for one, it in self._responses.items() if it.stage is Stage.STARTING}
         members, self._responses = {**self._responses, self._me: mine}, {}
         lacks_response = any(other not in members for other in others)
         self.phase = self._next(

@@ -843,3 +843,30 @@ def test_an_owner_without_a_dump_stops_serving_before_it_leaves() -> None:
             assert (False, None) == (closing.done(), leaving.read_here("k", None))
 
     run_cluster(scenario, size=2, partition_count=4)
+
+
+@pytest.mark.parametrize("leaver_count", [1, 3])
+def test_a_host_that_leaves_as_soon_as_it_serves_delays_no_start(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, leaver_count: int
+) -> None:
+    """The others may never see it serve, because it leaves between two of their requests."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await add_hosts(cluster, tmp_path, 3)
+        peers = tuple(member.address for member in cluster.members)
+        await cluster.member(0).map("shop").set_many(COUNTERS)
+        await asyncio.gather(*map(cluster.remove_member, range(3)))
+
+        async def run_briefly(index: int) -> None:
+            await cluster.restart(index, peers=peers)
+            if index < leaver_count:
+                await cluster.remove_member(index)
+
+        await asyncio.gather(*map(run_briefly, range(3)))
+        await asyncio.gather(*(cluster.restart(one, peers=peers) for one in range(leaver_count)))
+
+        assert COUNTERS == await cluster.member(0).map("shop").get_many(COUNTERS)
+
+    run_cluster(scenario, world="simulated", size=0, partition_count=16)
+
+    assert "dumps.incomplete" not in caplog.text
