@@ -115,6 +115,12 @@ class Leaving:
         run_at_once(self._dump())
         self._has_dumped = True
 
+    def dump_cancelled_start(self) -> None:
+        """Dump the entries that a starting member has taken over. This never suspends."""
+        self._dumps.is_urgent = True
+        self._through.invalidate_unfinished()
+        run_at_once(self._dumps.give_up_start())
+
     def dump_without_loop(self) -> None:
         """Write the dump that the close of the event loop has prevented or interrupted."""
         if not self._has_dumped and self._remaining_with_data():

@@ -63,7 +63,6 @@ from cache.cluster.topics.service import TopicCounts
 from cache.cluster.topics.topic import Topic, TopicPattern
 from cache.cluster.transport.base import Transport
 from cache.cluster.work_link import WorkLink
-from cache.coroutines import run_at_once
 from cache.durations import DEFAULT
 from cache.errors import ClosedError, ConfigError
 from cache.file_locks import HAS_FILE_LOCKS
@@ -563,8 +562,7 @@ class Node:
         is_starting, self._state = self._state is _State.STARTING, _State.CLOSED
         try:
             if is_starting and self._holds_entries() and not self._services.leaving.has_tasks:
-                self._services.dumps.is_urgent = True
-                run_at_once(self._services.dumps.give_up_start())
+                self._services.leaving.dump_cancelled_start()
             await cancel_and_wait(self._starting)
         finally:
             await self._release()
