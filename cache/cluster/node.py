@@ -530,13 +530,7 @@ class Node:
         because the members that migrated them here may be gone.
         """
         if self._state is _State.STARTING and self._starting and self._holds_entries():
-            self._guard.check()
-            self._services.dumps.is_closing = True
-            try:
-                await asyncio.wait(self._starting)
-            except asyncio.CancelledError:
-                await self.abort()
-                raise
+            await self._finish_start()
         if self._state is _State.SERVING:
             with suppress(ClosedError):  # A concurrent call stopped the node.
                 await self.drain()
@@ -544,6 +538,18 @@ class Node:
             await self.abort()
         if self._state is _State.CLOSED:  # Another task may still be stopping the node.
             await self._closed.wait()
+
+    async def _finish_start(self) -> None:
+        """Wait for the running start of a node that closes. A cancellation stops the node."""
+        self._guard.check()
+        self._services.dumps.is_closing = True
+        try:
+            await asyncio.wait(self._starting)
+        except asyncio.CancelledError:
+            # At the end of the event loop, `abort` dumps only if the node does not serve yet.
+            must_drain = self._state is _State.SERVING and not self._services.leaving.has_tasks
+            await (self.close() if must_drain else self.abort())
+            raise
 
     def _holds_entries(self) -> bool:
         if self._built is None or not self._built.partitions.table.held_by(self._id):

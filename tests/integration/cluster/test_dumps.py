@@ -1329,6 +1329,44 @@ def test_a_start_keeps_what_it_took_over_when_its_event_loop_ends(
     assert KEYS == asyncio.run(read())
 
 
+def test_a_cancelled_start_dumps_when_its_event_loop_ends_as_it_begins_to_serve(
+    folder: Path,
+) -> None:
+    """The cancellation makes `close` wait for the start, which the end of the loop then interrupts."""
+    config = ClusterConfig.local(partition_count=8, dump_dir=str(folder))
+    loading, loaded, serving = asyncio.Event(), asyncio.Event(), asyncio.Event()
+
+    async def bring(self: service.Dumps) -> None:
+        loading.set()
+        await loaded.wait()
+
+    async def stall(self: Node) -> None:
+        serving.set()
+        await asyncio.Event().wait()
+
+    async def take_over() -> None:
+        [old] = await filled([Node(config.with_changes(dump_dir=None))])
+        node = Node(config.with_changes(peers=(old.address,)))
+        with (
+            patch.object(service.Dumps, "_bring", bring),
+            patch.object(Node, "_open_resp_port", stall),
+        ):
+            starting = asyncio.ensure_future(node.start())
+            await loading.wait()
+            assert (await old.drain()).complete
+            starting.cancel()
+            loaded.set()
+            await serving.wait()
+
+    async def read() -> Mapping[Key, object]:
+        async with Node(config) as after:
+            return await after.map("shop").get_many(KEYS)
+
+    asyncio.run(take_over())
+
+    assert KEYS == asyncio.run(read())
+
+
 INTERRUPTED = """
 import asyncio, sys
 from cache import SyncCache
