@@ -8,6 +8,7 @@ from typing import Final
 import msgspec
 
 from cache.cluster.dumps.rules import Runs
+from cache.cluster.ids import MemberId
 from cache.cluster.wire.messages import SecondsRemaining, WireMessage
 
 UNSETTLED: Final = -1
@@ -69,3 +70,5 @@ class StartProgress(WireMessage, frozen=True, tag=56):
     """The earlier runs, according to the dump whose age is `downtime`."""
     version_at_leave: int | None = None
     """Version of the table at which the member began to leave. Partitions lost later may be in a dump."""
+    joiners: tuple[MemberId, ...] = ()
+    """The nodes that have just requested to join through the member."""

@@ -107,6 +107,9 @@ PROGRESS_TIMEOUT: Final = 1.0
 STARTERS_TIMEOUT: Final = 1.0
 """Seconds after its start during which a member postpones its leave for others that are still starting."""
 
+JOIN_GRACE: Final = 2 * JOIN_SECONDS
+"""Maximum seconds by which joins extend a start. A host's own member joins first, and then its worker."""
+
 LOADED_LIFETIME: Final = 60.0
 """Maximum seconds for which a loaded dump is kept. After that, its entries are too stale to load again."""
 
@@ -625,7 +628,8 @@ class Dumps:
     async def _run_round(self, start: Start) -> None:
         """Request the others' progress, send the found dumps, and advance the start."""
         self._loop_ran_at = self._clock.monotonic()
-        start.grace = JOIN_SECONDS if self._membership.joining() else 0.0
+        is_in_time = self._clock.monotonic() < start.absent_deadline
+        start.grace = JOIN_GRACE if is_in_time or await self._is_any_joining() else 0.0
         is_late = self._clock.monotonic() >= start.absent_deadline + start.grace
         await self._query_others(is_late=is_late)
         self.find()  # After the requests, because members that are gone by now have dumped.
@@ -644,6 +648,18 @@ class Dumps:
             )
         if not start.is_over:
             await asyncio.sleep(PROGRESS_INTERVAL)
+
+    async def _is_any_joining(self) -> bool:
+        """Return whether a node has just requested to join any member, and is no data member here yet.
+
+        Lite members count on both sides. A host's own member receives the requests of other hosts, and its
+        own request precedes that of its worker.
+        """
+        local = self._membership.local().id
+        others = [one for one in self._membership.members() if one.id != local]
+        responses = await asyncio.gather(*map(self._fetch_progress, others))
+        joiners = [name for one in (self._progress(), *responses) if one for name in one.joiners]
+        return not all(one and one.holds_data for one in map(self._membership.member, joiners))
 
     def _is_stuck(self, start: Start) -> bool:
         """Return whether this member closes, and too few members are left to take its dumps."""
@@ -772,6 +788,7 @@ class Dumps:
             is_closing=self.is_closing,
             runs=history.runs,
             version_at_leave=int(self._version_at_leave) if is_leaving else None,
+            joiners=tuple(self._membership.joiners()),
         )
 
     def _on_fetch_progress(self, message: FetchProgress, peer: Peer) -> Reply:
@@ -811,7 +828,7 @@ class Dumps:
             ):
                 self._history = self._history_of_dumps([one for one in responses if one.is_loading])
 
-    async def _query(self, member: Member) -> StartProgress | None:
+    async def _fetch_progress(self, member: Member) -> StartProgress | None:
         try:
             response = await self._replication.rpc.call(
                 member.address, FetchProgress(), timeout=PROGRESS_TIMEOUT
@@ -820,6 +837,12 @@ class Dumps:
             logger.debug("dumps.no_progress member=%s error=%s", member.id, error)
             return None
         assert isinstance(response, StartProgress)
+        return response
+
+    async def _query(self, member: Member) -> StartProgress | None:
+        """Fetch the progress of a data member, and pass it to the start."""
+        if (response := await self._fetch_progress(member)) is None:
+            return None
         self._awaited.merge(response.awaited, self._clock.monotonic())
         self._awaited.mark_found(response.dumps)
         if self._start is not None:

@@ -69,7 +69,7 @@ class Start:
         self.known = tuple(known)
         self.absent_deadline = absent_deadline
         self.grace = 0.0
-        """Seconds by which all deadlines are postponed while a process is in the middle of its join."""
+        """Seconds by which all deadlines are postponed. It is 0 once no further process is expected."""
         self._companions = set(self.known)
         """Members that cannot have formed another cluster."""
         self._partition_count = partition_count

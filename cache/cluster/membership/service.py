@@ -219,14 +219,10 @@ class MembershipService:
         """Return the member with this id, even if it is dead, or None."""
         return self._swim.view.members.get(member)
 
-    def joining(self) -> dict[MemberId, float]:
-        """Return the nodes that are about to become members, with the instant until which each may."""
+    def joiners(self) -> dict[MemberId, float]:
+        """Return the nodes that have just requested to join, with the instant until which each may."""
         now = self._clock.monotonic()
-        return {
-            one: until
-            for one, until in self._joining_until.items()
-            if now < until and self.member(one) is None
-        }
+        return {one: until for one, until in self._joining_until.items() if now < until}
 
     def dead_addresses(self, listed: Collection[MemberId]) -> list[Address]:
         """Return the addresses of dead members; see `MemberList.dead_addresses`."""
@@ -595,7 +591,7 @@ class MembershipService:
             self._metrics.counter("member.not_admitted").add()
             return JoinVerdict("foreign")
         if message.join and peer.member is not None:
-            self._joining_until = self.joining()
+            self._joining_until = self.joiners()
             self._joining_until[peer.member] = self._clock.monotonic() + JOIN_SECONDS
         if not self._joined and message.join:
             return Looking(member=self.local().id)

@@ -235,6 +235,30 @@ def test_hosts_that_start_in_time_are_awaited_while_a_broken_link_delays_their_j
     run_cluster(scenario, size=0, partition_count=16, replica_count=1, join_timeout=5.0)
 
 
+def test_a_late_host_is_awaited_while_its_host_member_and_its_worker_join_in_turn(
+    tmp_path: Path,
+) -> None:
+    """Only host members receive join requests, and a broken link delays both joins of a late host."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await add_hosts(cluster, tmp_path, 3)
+        for _ in range(3):
+            await cluster.add_member(data=False, dump_lifetime=None)
+        peers = tuple(member.address for member in cluster.members[3:])
+        await cluster.member(0).map("shop").set_many(COUNTERS)
+        await asyncio.gather(*map(cluster.remove_member, range(6)))
+        cluster.partition([1, 4], [2, 5])
+
+        async def read(index: int, delay: float) -> object:
+            await cluster.sleep(delay)
+            await cluster.restart(index + 3, peers=peers)
+            return await (await cluster.restart(index, peers=peers)).map("shop").get_many(COUNTERS)
+
+        assert [COUNTERS] * 3 == await asyncio.gather(*map(read, range(3), (0.0, 4.5, 4.5)))
+
+    run_cluster(scenario, size=0, partition_count=16, replica_count=1, join_timeout=5.0)
+
+
 def test_a_host_without_peers_and_entries_that_outlasts_a_full_stop_waits_for_the_dumps(
     tmp_path: Path,
 ) -> None:
