@@ -108,16 +108,16 @@ class Leaving:
         """Write the dump of an interrupted `hand_over`. This never suspends, so nothing can cancel it."""
         if self._has_dumped:
             return
-        self._dumps.is_urgent = True
+        self._dumps.writer.is_urgent = True
         if not self._has_announced:
-            self._dumps.measure()
+            self._dumps.writer.measure()
             self._announce()
         run_at_once(self._dump())
         self._has_dumped = True
 
     def dump_cancelled_start(self) -> None:
         """Dump the entries that a starting member has taken over. This never suspends."""
-        self._dumps.is_urgent = True
+        self._dumps.writer.is_urgent = True
         self._through.invalidate_unfinished()
         run_at_once(self._dumps.give_up_start())
 
@@ -195,7 +195,7 @@ class Leaving:
         This precedes the announcement, because the coordinator then moves the entries to any member.
         """
         clock, config = self._replication.clock, self._replication.config
-        footprint = self._dumps.measure()
+        footprint = self._dumps.writer.measure()
         if footprint.members_needed(config, replaced=footprint.member_count) == 1:
             return
         before: set[MemberId] = set()

@@ -282,7 +282,7 @@ class Node:
         services.dumps.prepare()
         services.membership.may_form_cluster = not self._is_beside_port
         # A sibling, or a member that loads dumps, may stall briefly. Wait for it, because it has the data.
-        has_data = self._finder.is_only_host or services.dumps.others_load()
+        has_data = self._finder.is_only_host or services.dumps.folder.is_busy()
         hand_over_time = self.config.leave_timeout if has_data else 0.0
         has_begun = await services.membership.join(self.config.join_timeout + hand_over_time)
         services.consensus.start()
@@ -586,7 +586,7 @@ class Node:
                 steps.push_async_callback(self._transport.close)
                 steps.push_async_callback(self._rpc.close)
             if self._built is not None:
-                steps.callback(self._services.dumps.close)
+                steps.callback(self._services.dumps.folder.unlock)
             steps.push_async_callback(self._abort_host_member)
             if self._http is not None:
                 steps.push_async_callback(self._http.close)

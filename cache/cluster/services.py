@@ -24,7 +24,10 @@ from cache.cluster.consistent.shared_group import SharedGroup
 from cache.cluster.discovery.finder import Finder
 from cache.cluster.discovery.hosts import majority_of
 from cache.cluster.discovery.siblings import Siblings, host_label
-from cache.cluster.dumps.service import Dumps, dump_folder
+from cache.cluster.dumps.folder import DumpFolder, dump_folder
+from cache.cluster.dumps.loading import DumpLoader
+from cache.cluster.dumps.service import Dumps
+from cache.cluster.dumps.writing import DumpWriter
 from cache.cluster.entry_events.owner import EventOwner
 from cache.cluster.environment import Environment
 from cache.cluster.ids import Address, MemberId
@@ -423,17 +426,18 @@ def _dumps(
     replication: ReplicationService,
     repair: Repair,
 ) -> Dumps:
-    return Dumps(
+    folder = DumpFolder(
         config=context.config,
-        folder=dump_folder(context.config, context.environment, context.finder),
+        path=dump_folder(context.config, context.environment, context.finder),
         is_only_host=context.finder.is_only_host,
         boot=context.environment.clock_origin,
         clock=context.environment.clock,
-        membership=membership,
         replication=replication,
-        repair=repair,
         metrics=context.metrics,
     )
+    loader = DumpLoader(folder, replication, repair)
+    writer = DumpWriter(folder, membership, replication, context.metrics)
+    return Dumps(folder, loader, writer, membership, replication, repair)
 
 
 def _timekeeping(

@@ -46,7 +46,7 @@ DUMP_MUTATIONS: Final[tuple[Mutation, ...]] = (
     ),
     Mutation(
         "dumps: one that was read goes at once",
-        "Dumps._keep",
+        "DumpFolder.keep",
         instead("append", "self._remove(dump.path, dump.file)"),
         _restart("test_a_member_that_ends_before_it_serves_loses_nothing"),
     ),

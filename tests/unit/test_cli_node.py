@@ -182,7 +182,7 @@ async def test_a_signal_interrupts_the_start_unless_the_node_has_taken_over_entr
             config.with_changes(peers=(old.address,)), as_json=False, stop_at_eof=False
         )
         with (
-            patch.object(Dumps, "_bring", bring),
+            patch.object(Dumps, "_send_found", bring),
             patch.object(asyncio.get_running_loop(), "add_signal_handler", handlers.__setitem__),
         ):
             running = asyncio.ensure_future(new._main())

@@ -35,7 +35,7 @@ from cache.cluster import (
     StoreConfig,
 )
 from cache.cluster.discovery.standbys import Standbys
-from cache.cluster.dumps import file, service
+from cache.cluster.dumps import file, service, writing
 from cache.cluster.dumps.rules import DeleteHistory
 from cache.cluster.environment import Environment
 from cache.cluster.hlc import wall_of
@@ -487,7 +487,7 @@ async def test_a_disk_that_cannot_be_read_is_a_warning(
         found = file.open_locked(path)
         return Failing(found, readable) if found is not None and path == bad else found
 
-    monkeypatch.setattr(service, "open_locked", open_locked)
+    monkeypatch.setattr("cache.cluster.dumps.folder.open_locked", open_locked)
     async with AsyncExitStack() as stack:
         if joins:
             await stack.enter_async_context(worker(folder, data=False))
@@ -520,7 +520,7 @@ async def test_a_dump_whose_first_line_is_damaged_is_left_alone_with_a_warning(
     damaged.write_bytes(content)
 
     async with worker(folder) as after:
-        after._services.dumps.find()
+        after._services.dumps.folder.find()
         assert 0 == await after.map("shop").size()
 
     [warning] = [one.getMessage() for one in caplog.records if "dumps." in one.msg]
@@ -539,7 +539,7 @@ async def test_a_dump_of_another_user_is_left_alone_with_a_warning(
     monkeypatch.setattr(file, "_is_ours", lambda status: False)
 
     async with worker(folder, dump_dir=str(folder / "dumps")) as after:
-        after._services.dumps.find()
+        after._services.dumps.folder.find()
         assert 0 == await after.map("shop").size()
 
     [warning] = [one.getMessage() for one in caplog.records if "dumps." in one.msg]
@@ -621,7 +621,7 @@ async def test_a_disk_that_fails_is_a_warning(
             raise OSError(errno.ENOSPC, "No space left on device")
         written(target, record)
 
-    monkeypatch.setattr(service, "append", append)
+    monkeypatch.setattr(writing, "append", append)
     full = worker(folder)
     await full.start()
     await full.map("shop").set_many(KEYS)
@@ -651,7 +651,7 @@ async def test_a_full_disk_after_a_complete_migration_reports_no_loss(
 ) -> None:
     """The dump would have been empty, because another host has all entries."""
     leaver, other = await filled([host(folder, ports, index) for index in range(2)])
-    monkeypatch.setattr(service, "append", Mock(side_effect=OSError(errno.ENOSPC, "full")))
+    monkeypatch.setattr(writing, "append", Mock(side_effect=OSError(errno.ENOSPC, "full")))
 
     await leaver.drain()
     found = await other.map("shop").get_many(KEYS)
@@ -702,7 +702,7 @@ async def test_a_full_disk_brings_no_deleted_key_back(
     def append(target: Any, record: Any) -> None:  # Any: as the real one
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr(service, "append", append)
+    monkeypatch.setattr(writing, "append", append)
     await full.drain()
 
     assert [] == dumps(folder)
@@ -1228,7 +1228,7 @@ async def test_a_member_that_stops_during_its_start_keeps_what_it_took_over(
         loading.set()
         await loaded.wait()
 
-    monkeypatch.setattr(service.Dumps, "_bring", bring)
+    monkeypatch.setattr(service.Dumps, "_send_found", bring)
     if ending == "failed":
         monkeypatch.setattr(SharedPort, "open", AsyncMock(side_effect=ConfigError("no port")))
     node = worker(folder, partition_count=8, resp_bind="127.0.0.1:0")
@@ -1273,7 +1273,7 @@ async def test_a_cancelled_start_keeps_what_it_took_over_unless_it_is_cancelled_
         "cache": ClusterCache(joining, "shop"),
         "app": app,
     }
-    with patch.object(service.Dumps, "_bring", bring):
+    with patch.object(service.Dumps, "_send_found", bring):
         starting = asyncio.ensure_future(kinds[kind].__aenter__())
         await loading.wait()
     assert 0 == (await old.drain()).dumped
@@ -1311,7 +1311,7 @@ def test_a_start_keeps_what_it_took_over_when_its_event_loop_ends(
     async def take_over() -> None:
         [old] = await filled([Node(config)])
         delays: dict[str, tuple[type, str, object]] = {
-            "loading": (service.Dumps, "_bring", stall),
+            "loading": (service.Dumps, "_send_found", stall),
             "opening resp_bind": (Node, "_open_resp_port", stall),
             "meeting the port's holder": (Node, "members", members),
         }
@@ -1348,7 +1348,7 @@ def test_a_cancelled_start_dumps_when_its_event_loop_ends_as_it_begins_to_serve(
         [old] = await filled([Node(config.with_changes(dump_dir=None))])
         node = Node(config.with_changes(peers=(old.address,)))
         with (
-            patch.object(service.Dumps, "_bring", bring),
+            patch.object(service.Dumps, "_send_found", bring),
             patch.object(Node, "_open_resp_port", stall),
         ):
             starting = asyncio.ensure_future(node.start())
@@ -1379,7 +1379,7 @@ async def bring(self):
         await asyncio.sleep(0.01)
     await asyncio.sleep(0.2)  # The start outlasts the main thread.
 
-Dumps._bring = bring
+Dumps._send_found = bring
 kind, url = sys.argv[1:]
 (SyncCache.open(url) if kind == "cache" else SyncApp(App(url))).start()
 """
@@ -1541,9 +1541,9 @@ async def test_a_worker_that_is_closed_while_it_waits_for_room_evicts_nothing(fo
         return node._built is not None and node._built.dumps._start is not None
 
     await eventually(is_waiting, within=15.0, what="the wait for members")
-    dump = node._services.dumps._found[0]
+    dump = node._services.dumps.folder.found[0]
     block = next(dump.blocks())
-    await node._services.dumps._bring_block(block, dump.written_at)
+    await node._services.dumps._loader._send_block(block, dump.written_at, lambda: False)
     await node.close()
     await asyncio.gather(starting, return_exceptions=True)
 
@@ -1720,7 +1720,7 @@ async def test_a_dump_reaches_its_owners_although_a_block_exceeds_a_frame(
         (path,) = dumps(folder)
         path.rename(Siblings("shop", folder).folder() / path.name)
         assert first.id == second.partition_table().rows[0].owner
-        second._services.dumps.find()
+        second._services.dumps.folder.find()
 
         async def is_loaded() -> bool:
             return not dumps(folder)

@@ -170,7 +170,7 @@ async def stall(self):
 async def take_over():
     await (old := Node(ClusterConfig.local(partition_count=8))).start()
     await old.map("shop").set("n", 1)
-    Dumps._bring = stall
+    Dumps._send_found = stall
     opening = asyncio.create_task(cache.open(f"{URL}&peers={old.address}").open())
     await loading.wait()
     print((await old.drain()).complete, opening.done())
@@ -216,7 +216,7 @@ shop, loop = member(), asyncio.new_event_loop()
 """
 
 INTERRUPTED_LEAVE: Final = """
-import cache, cache.cluster.dumps.service as module
+import cache, cache.cluster.dumps.writing as module
 
 module.os = os
 

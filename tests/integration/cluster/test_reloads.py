@@ -14,6 +14,8 @@ import pytest
 
 from cache.cluster import ClusterConfig
 from cache.cluster.dumps.file import dumps_in
+from cache.cluster.dumps.folder import Dump, DumpFolder
+from cache.cluster.dumps.loading import DumpLoader
 from cache.cluster.dumps.service import LOADED_LIFETIME, Dumps
 from cache.cluster.opened import ClusterCache
 from cache.cluster.partitions.table import Row
@@ -95,7 +97,7 @@ def test_two_hosts_with_every_partition_wait_for_the_last_write_of_the_third(
 
         assert {4, 5, 6} == set(await asyncio.gather(*map(count, range(3))))
         for index in range(3):
-            node_of(cluster, index)._services.dumps.close()
+            node_of(cluster, index)._services.dumps.folder.unlock()
 
     run_cluster(scenario, world="simulated", size=0, partition_count=8)
 
@@ -198,17 +200,19 @@ def test_a_host_that_stalls_while_it_loads_is_awaited_beyond_join_timeout(tmp_pa
         await cluster.member(1).map("shop").incr("n")
         for index in range(2):
             await cluster.remove_member(index)
-        bring = Dumps._bring_one
+        send = DumpLoader.send
 
-        async def stall_and_bring(dumps: Dumps, dump: Any) -> int:  # Any: a private class
+        async def stall_and_send(
+            loader: DumpLoader, dump: Dump, *rest: Any
+        ) -> int:  # Any: passed on
             if dump.path.parent.name == "1":
                 await cluster.sleep(0.5)
                 cluster.cut(1, 0)
                 await cluster.sleep(1.3)
                 cluster.heal()
-            return await bring(dumps, dump)
+            return await send(loader, dump, *rest)
 
-        with patch.object(Dumps, "_bring_one", stall_and_bring):
+        with patch.object(DumpLoader, "send", stall_and_send):
             assert [2, 3] == await count_at_starts(cluster, 0, 1)
 
     run_cluster(scenario, size=0, partition_count=1, join_timeout=3.0)
@@ -576,7 +580,7 @@ def test_hosts_below_the_member_quorum_keep_their_dumps(tmp_path: Path, delay: f
 
         assert 101 == await counting
         for index in range(2):
-            node_of(cluster, index)._services.dumps.close()
+            node_of(cluster, index)._services.dumps.folder.unlock()
 
     run_cluster(scenario, size=0, partition_count=2, member_quorum=2, **SHORT_TIMEOUTS)
 
@@ -592,7 +596,7 @@ def test_hosts_below_the_write_quorum_load_their_dumps(tmp_path: Path) -> None:
 
         await asyncio.gather(*(cluster.restart(index, peers=peers) for index in range(2)))
         for index in range(2):
-            node_of(cluster, index)._services.dumps.close()
+            node_of(cluster, index)._services.dumps.folder.unlock()
 
         shop = cluster.member(0).map("shop")
         assert COUNTERS == await shop.get_many(COUNTERS)
@@ -600,7 +604,7 @@ def test_hosts_below_the_write_quorum_load_their_dumps(tmp_path: Path) -> None:
             await shop.set("n", 1)
 
     quorum = {"replica_count": 3, "write_quorum": 3, **SHORT_TIMEOUTS}
-    with patch("cache.cluster.dumps.service.BROUGHT_COUNT", 1):
+    with patch("cache.cluster.dumps.loading.SENT_COUNT", 1):
         run_cluster(scenario, size=0, partition_count=4, **quorum)
 
 
@@ -616,7 +620,9 @@ def test_the_last_host_keeps_its_loaded_dump_until_the_member_quorum_is_met(tmp_
         await cluster.restart(0, peers=peers)
         await cluster.sleep(LOADED_LIFETIME + 2.0)
 
-        node_of(cluster, 0)._services.dumps.close()  # A simulated kill releases no file lock.
+        node_of(
+            cluster, 0
+        )._services.dumps.folder.unlock()  # A simulated kill releases no file lock.
         await cluster.kill(0)
         await asyncio.gather(*(cluster.restart(index, peers=peers) for index in range(2)))
 
@@ -661,7 +667,7 @@ def test_a_host_waits_again_if_the_quorum_is_lost_before_its_dump_is_loaded(tmp_
         peers = tuple(member.address for member in cluster.members)
         await asyncio.gather(*map(cluster.remove_member, range(2)))
 
-        with patch.object(Dumps, "_bring", AsyncMock()) as bring:
+        with patch.object(Dumps, "_send_found", AsyncMock()) as bring:
             first = asyncio.ensure_future(cluster.restart(0, peers=peers))
             await cluster.sleep(2.0)
             second = asyncio.ensure_future(cluster.restart(1, peers=peers, dump_dir=None))
@@ -674,7 +680,7 @@ def test_a_host_waits_again_if_the_quorum_is_lost_before_its_dump_is_loaded(tmp_
         await asyncio.gather(first, cluster.restart(1, peers=peers))
         assert 101 == await cluster.member(0).map("shop").incr("n")
         for index in range(2):
-            node_of(cluster, index)._services.dumps.close()
+            node_of(cluster, index)._services.dumps.folder.unlock()
 
     run_cluster(scenario, size=0, partition_count=2, member_quorum=2, **SHORT_TIMEOUTS)
 
@@ -752,7 +758,7 @@ def test_a_host_without_a_dump_waits_for_the_dump_that_meets_its_member_quorum(
             await cluster.restart(0, peers=peers)
         await cluster.sleep(12.0)
 
-        with patch.object(Dumps, "_bring", AsyncMock()):
+        with patch.object(Dumps, "_send_found", AsyncMock()):
             second = asyncio.ensure_future(cluster.restart(1, peers=peers))
             await cluster.sleep(0.3)
             counting = asyncio.ensure_future(cluster.member(0).map("shop").incr("n"))
@@ -774,12 +780,12 @@ async def crash_after_loading(
     await cluster.member(0).map("shop").set_many(COUNTERS)
     await cluster.remove_member(1)  # The dump of host 0 gets partitions that host 1 will own again.
     await asyncio.gather(*map(cluster.remove_member, (0, 2)))
-    with patch.object(Dumps, "_keep", autospec=True, side_effect=Dumps._keep) as keep:
+    with patch.object(DumpFolder, "keep", autospec=True, side_effect=DumpFolder.keep) as keep:
         starts = [asyncio.ensure_future(cluster.restart(index, peers=peers)) for index in (0, 1)]
         await cluster.sleep(0.7)
-    readers = {call.args[0]._folder.name: call.args[0] for call in keep.call_args_list}
+    readers = {call.args[0].path.name: call.args[0] for call in keep.call_args_list}
     assert {"0", "1"} == readers.keys()
-    readers["1"].close()  # A simulated kill releases no file lock.
+    readers["1"].unlock()  # A simulated kill releases no file lock.
     assert starts[1].cancel()
     return starts[0], peers
 

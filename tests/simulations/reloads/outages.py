@@ -22,7 +22,7 @@ from typing import Any, BinaryIO, Final
 from unittest.mock import patch
 
 from cache.cluster import ClusterConfig, Node
-from cache.cluster.dumps import file, service
+from cache.cluster.dumps import file, writing
 from cache.cluster.opened import ClusterCache
 from cache.errors import CacheError, NoQuorumError
 from cache.testing.sim.world import ProcessKilledError, SimProcess, World
@@ -51,8 +51,8 @@ def run(seed: int, folder: Path, outage_count: int) -> list[str]:
     world = World(seed)
     hosts = _Hosts(world, folder)
     with (
-        patch.object(service, "open_locked", hosts.tracked(file.open_locked)),
-        patch.object(service, "create", hosts.tracked(file.create)),
+        patch("cache.cluster.dumps.folder.open_locked", hosts.tracked(file.open_locked)),
+        patch.object(writing, "create", hosts.tracked(file.create)),
     ):
         try:
             record(world, hosts.run(outage_count), folder)

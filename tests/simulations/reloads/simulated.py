@@ -120,7 +120,7 @@ class _Deployment:
         process, node = self._running[self._places[0]]
         await process.run(self._read_all(node))
         for _, node in self._running.values():
-            node._services.dumps.close()  # The end of a simulated process closes no real file.
+            node._services.dumps.folder.unlock()  # The end of a simulated process closes no real file.
 
     async def _replace(
         self, place: tuple[str, int], signals: float, pauses: float, count: int

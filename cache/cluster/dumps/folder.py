@@ -1,0 +1,303 @@
+"""Finds and locks the dumps in a member's folder, and removes them when they are no longer needed."""
+
+from __future__ import annotations
+
+import logging
+import os
+import tempfile
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import BinaryIO, Final
+
+from cache.clock import Clock
+from cache.cluster.config import ClusterConfig
+from cache.cluster.discovery.finder import Finder
+from cache.cluster.dumps.awaited import AwaitedDumps
+from cache.cluster.dumps.file import (
+    FIRST_LINE,
+    READ,
+    TOO_OLD,
+    WAITING,
+    Block,
+    End,
+    Evicted,
+    Header,
+    Record,
+    age_of,
+    dumps_in,
+    is_dump,
+    open_locked,
+    records,
+)
+from cache.cluster.dumps.messages import Share, StartProgress
+from cache.cluster.dumps.rules import DeleteHistory, Runs, reach_at_start
+from cache.cluster.environment import Environment
+from cache.cluster.replication.service import ReplicationService
+from cache.errors import ConfigError
+from cache.file_owners import check_owners
+from cache.forks import watch
+from cache.metrics import Metrics
+
+logger = logging.getLogger(__name__)
+
+NO_DUMP: Final = (
+    f"it does not begin with {FIRST_LINE!r}; it is damaged, or another version or program wrote it"
+)
+
+
+@dataclass(slots=True)
+class Dump:
+    """A dump that this member has locked."""
+
+    path: Path
+    file: BinaryIO
+    header: Header
+    written_at: float
+    """The instant of writing, on this member's monotonic clock."""
+    shares: Sequence[Share] = ()
+    """Read from the last record. A torn dump has none, unless no other host could complete it."""
+    evicted: list[Evicted] = field(default_factory=list)
+    """Collected by `blocks`. They apply last, because a watermark would stop the dump's own old entries."""
+
+    def blocks(self) -> Iterator[Block]:
+        """Yield the blocks of the dump from its beginning."""
+        self.evicted.clear()
+        for record in _read(self.path, self.file):
+            if isinstance(record, Block):
+                yield record
+            elif isinstance(record, Evicted):
+                self.evicted.append(record)
+            elif isinstance(record, End):
+                self.shares = [Share(record.whole), *record.shares]
+
+
+def _read(path: Path, file: BinaryIO) -> Iterator[Record]:
+    """Yield the records of a dump, from the beginning; warn if its end cannot be reached."""
+    reason = "its writer was killed, or it is damaged"
+    try:
+        file.seek(0)
+        for record in records(file):
+            yield record
+            if isinstance(record, End):
+                return
+    except OSError as error:
+        reason = str(error)
+    else:
+        if not is_dump(path, FIRST_LINE):
+            return
+    logger.warning(
+        "dumps.torn path=%s reason=%r: %d of %d bytes were read, the other entries are lost",
+        *(path, reason, file.tell(), os.fstat(file.fileno()).st_size),
+    )
+
+
+def dump_folder(config: ClusterConfig, environment: Environment, finder: Finder) -> Path | None:
+    """Return the folder for a member's dumps, or None if the member uses no dumps."""
+    if config.dump_lifetime is None or not config.data:
+        return None
+    if finder.dump_folder is not None:
+        return finder.dump_folder
+    if config.dump_dir is not None:
+        return Path(config.dump_dir)
+    if config.data_dir is not None and environment.has_folders:
+        return Path(config.data_dir)
+    return None
+
+
+class DumpFolder:
+    """The dumps that this member has locked, and what their headers say about the last run.
+
+    A dump is `found`, then `kept` once it is loaded, and finally removed. Only one process locks it.
+
+    Args:
+        path: the folder; None if this member has none.
+        is_only_host: whether all members are siblings, because this host has no address for other hosts.
+        boot: identifies the origin of the monotonic clock; see `Environment.clock_origin`.
+        clock: the machine's clock, because the cluster's agreed time is unknown at the next start.
+    """
+
+    def __init__(
+        self,
+        *,
+        config: ClusterConfig,
+        path: Path | None,
+        is_only_host: bool,
+        boot: str,
+        clock: Clock,
+        replication: ReplicationService,
+        metrics: Metrics,
+    ) -> None:
+        self.path = path
+        self.is_only_host = is_only_host
+        self.boot = boot
+        self.clock = clock
+        self.found: list[Dump] = []
+        """Locked dumps that are not loaded yet."""
+        self.kept: list[tuple[float, Dump]] = []
+        """Loaded dumps that are still kept, each with the instant since which it has been served."""
+        self.names: list[str] = []
+        self.shares: list[Share] = []
+        """The names and shares of the dumps that were found, until this member serves."""
+        self.owned: set[int] = set()
+        """Partitions that the writers of the dumps owned."""
+        self.awaited = AwaitedDumps()
+        self.last_run: list[str] = []
+        """Names of the other dumps that the found ones mention."""
+        self._ignored: set[Path] = set()
+        """Files that this member cannot load. It examines each of them once."""
+        self._config = config
+        self._lifetime = config.dump_lifetime or 0.0
+        self._replication = replication
+        self._loaded = metrics.counter("dumps.entries_loaded")
+        watch(self, DumpFolder.unlock)
+
+    def check(self) -> None:
+        """Raise `ConfigError` if a configured folder is not writable, or another user could replace it."""
+        config, folder = self._config, self.path
+        if folder is not None and (given := config.dump_dir or config.data_dir) is not None:
+            name = "data_dir" if config.dump_dir is None else "dump_dir"
+            try:
+                folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+                check_owners(folder)
+                tempfile.TemporaryFile(dir=folder).close()
+            except OSError as error:
+                raise ConfigError(
+                    f"{name}={given!r}: no dump can be written there ({error}); make it a folder that"
+                    " this user may write to, or turn dumps off with dump_lifetime=None (in a URL: none)"
+                ) from error
+
+    def find(self) -> None:
+        """Lock the dumps that wait in the folder; remove those that are too old."""
+        if self.path is None:
+            return
+        paths: list[Path] = []
+        with suppress(OSError):  # The folder may not exist yet.
+            paths = sorted(self.path.iterdir())
+        for path in paths:
+            if path.suffix not in (WAITING, READ) or path in self._ignored:
+                continue
+            try:
+                file = open_locked(path)
+            except OSError as error:
+                self._ignore(path, error)
+            else:
+                if file is not None:
+                    self._open_dump(path, file)
+
+    def _open_dump(self, path: Path, file: BinaryIO) -> None:
+        """Queue a locked file for loading if it is a usable dump; otherwise remove or ignore it."""
+        self.awaited.mark_found([path.stem])
+        header = next(_read(path, file), None)
+        age = age_of(file, header, self.boot, self.clock)
+        expected = (self._config.cluster_name, self._config.partition_count)
+        if age > self._lifetime and is_dump(path):
+            logger.warning(TOO_OLD, path, age, self._lifetime)
+            self._remove(path, file)
+            return
+        if not isinstance(header, Header):
+            if is_dump(path, FIRST_LINE):  # Its entries may also be on other hosts.
+                self.names.append(path.stem)
+                self._remove(path, file)
+                return
+            self._ignore(path, NO_DUMP)
+        elif (header.cluster, header.partition_count) != expected:
+            theirs = f"cluster_name={header.cluster!r} and partition_count={header.partition_count}"
+            self._ignore(path, f"it has {theirs}, this member has other settings")
+        else:
+            self.names.append(path.stem)
+            self._replication.hlc.observe(header.hlc, self._replication.clock.wall())
+            # This machine's clock may be behind that of hosts that start later. After a reboot the
+            # age depends on that clock, and could put every member's versions ahead.
+            if header.is_of_boot(self.boot):
+                self._replication.hlc.next_timestamp(header.agreed + age)
+            self.owned.update(header.owned)
+            self.last_run += header.others
+            self.awaited.merge(header.awaited, self.clock.monotonic())
+            shares = [Share(header.owned)] if self.is_only_host else []
+            self.found.append(Dump(path, file, header, self.clock.monotonic() - age, shares))
+            return
+        file.close()
+
+    def _ignore(self, path: Path, reason: object) -> None:
+        """Ignore a file from now on, and log the reason."""
+        self._ignored.add(path)
+        logger.warning("dumps.ignored path=%s: not loaded, because %s", path, reason)
+
+    def is_busy(self) -> bool:
+        """Return whether another process of this folder has dumps that it loads, or has loaded."""
+        mine = {*self._ignored, *(dump.path for dump in self.found)}
+        return self.path is not None and any(one not in mine for one in dumps_in(self.path))
+
+    def members_needed(self) -> int:
+        """Return the number of members that held the dumped entries, or 1 if they fit into this one."""
+        sizes = [dump.header.footprint for dump in self.found]
+        needs = [one.members_needed(self._config, replaced=one.member_count) for one in sizes]
+        return max(needs, default=1)
+
+    def delete_history(self, others: Sequence[StartProgress] = ()) -> DeleteHistory:
+        """Return the delete history of a cluster that starts now with the dumps here and of `others`."""
+        now = self.clock.monotonic()
+        found = [
+            (now - one.written_at, one.header.remembered, one.header.runs) for one in self.found
+        ]
+        found += [(one.downtime, one.before - one.downtime, one.runs) for one in others]
+        downtime, _, runs = min(found, default=(0.0, 0.0, Runs()))
+        return DeleteHistory(now, reach_at_start(one[:2] for one in found), downtime, runs)
+
+    def valid_dumps(self, history: DeleteHistory) -> list[Dump]:
+        """Return the found dumps that are still valid, and remove the others."""
+        now = self.clock.monotonic()
+        reach = history.reach(now, self._config.tombstone_lifetime)
+        for dump in [dump for dump in self.found if now - dump.written_at > reach]:
+            # A host that handed over everything loses nothing.
+            if any(isinstance(record, Block) for record in _read(dump.path, dump.file)):
+                logger.warning(
+                    "dumps.outlived path=%s age=%.0f: removed unread, because the cluster kept running"
+                    " without it and may have discarded the tombstones of later deletes",
+                    *(dump.path, now - dump.written_at),
+                )
+            self.found.remove(dump)
+            self._remove(dump.path, dump.file)
+        return list(self.found)
+
+    def keep(self, dump: Dump, count: int, history: DeleteHistory) -> None:
+        """Keep a dump that was loaded until others have its entries."""
+        self.found.remove(dump)
+        self._loaded.add(count)
+        self.shares += dump.shares
+        age = self.clock.monotonic() - dump.written_at
+        logger.info("dumps.loaded path=%s entries=%d age=%.1f", dump.path, count, age)
+        if history.began_stale(dump.written_at - dump.header.remembered):
+            logger.warning(
+                "dumps.stale_start path=%s: the cluster began with the much older dump of another host, so"
+                " keys that were deleted in between may be back. Clear the maps for which that matters",
+                dump.path,
+            )
+        with suppress(OSError):
+            dump.path = dump.path.rename(dump.path.with_suffix(READ))
+        self.kept.append((self.clock.monotonic(), dump))
+
+    def load_again(self) -> None:
+        """Queue the loaded dumps again."""
+        self.found += [dump for _, dump in self.kept]
+        self.kept, self.shares = [], []
+
+    def discard(self) -> None:
+        """Remove the loaded dumps, because other members or a new dump have their entries."""
+        while self.kept:
+            _, dump = self.kept.pop()
+            self._remove(dump.path, dump.file)
+
+    def _remove(self, path: Path, file: BinaryIO) -> None:
+        with suppress(OSError):
+            path.unlink()
+        file.close()
+
+    def unlock(self) -> None:
+        """Unlock all dumps, so that another member can load them. Idempotent."""
+        for dump in (*self.found, *(dump for _, dump in self.kept)):
+            dump.file.close()
+        self.found.clear()
+        self.kept.clear()

@@ -1,0 +1,230 @@
+"""Loads the entries of a dump: into this member's own replicas, or by sending them to their owners."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Iterator, Sequence
+from typing import Final
+
+import msgspec
+
+from cache.cluster.config.maps import INTENTS, QUEUE
+from cache.cluster.dumps.file import Block, Evicted
+from cache.cluster.dumps.folder import Dump, DumpFolder
+from cache.cluster.dumps.rules import DeleteHistory
+from cache.cluster.hlc import creation_timestamp
+from cache.cluster.replication.budget import Placed
+from cache.cluster.replication.entries import entries_of, for_each
+from cache.cluster.replication.evictions import victims_of
+from cache.cluster.replication.messages import EntryRecord, Offer, OperationRecord
+from cache.cluster.replication.repair import Repair
+from cache.cluster.replication.sending import FRAME_RESERVE_BYTES
+from cache.cluster.replication.service import ReplicationService
+from cache.cluster.wire.messages import NEVER
+from cache.errors import CacheError
+
+logger = logging.getLogger(__name__)
+
+SENT_BYTES: Final = 1024 * 1024
+SENT_COUNT: Final = 256
+"""Limits on the bytes and the blocks in flight to their owners. Most blocks are small, and each waits for the
+confirmation of all replicas.
+"""
+
+RETRY_INTERVAL: Final = 0.05
+"""Seconds between two attempts to send a block."""
+
+
+class DumpLoader:
+    """Loads the dumps that `folder` has found."""
+
+    def __init__(self, folder: DumpFolder, replication: ReplicationService, repair: Repair) -> None:
+        self._config = replication.config
+        self._clock = folder.clock
+        self._is_only_host = folder.is_only_host
+        self._replication = replication
+        self._repair = repair
+
+    async def fill(self, dump: Dump, history: DeleteHistory) -> int:
+        """Store a dump in this member's replicas, which own nothing yet; return the number of entries."""
+        count = 0
+        for block in self._blocks_of(dump, history):
+            count += self._put(block, dump.written_at)
+            await asyncio.sleep(0)
+        for evicted in dump.evicted:
+            self._evict(evicted)
+            await asyncio.sleep(0)
+        return count
+
+    async def send(self, dump: Dump, history: DeleteHistory, is_paused: Callable[[], bool]) -> int:
+        """Send a dump to the owners of its partitions; return the number of entries.
+
+        Raises:
+            CacheError: an owner did not accept a block within `operation_timeout`, or before `is_paused()`.
+        """
+        count = size = 0
+        some: list[Block] = []
+        for block in self._blocks_of(dump, history):
+            some.append(block)
+            size += sum(map(len, block.keys)) + sum(map(len, filter(None, block.values)))
+            if size >= SENT_BYTES or len(some) >= SENT_COUNT:
+                count += await self._send_blocks(some, dump.written_at, is_paused)
+                some, size = [], 0
+        count += await self._send_blocks(some, dump.written_at, is_paused)
+        for start in range(0, len(dump.evicted), SENT_COUNT):
+            batch = dump.evicted[start : start + SENT_COUNT]
+            await asyncio.gather(
+                *(self._send_block(one, dump.written_at, is_paused) for one in batch)
+            )
+        return count
+
+    def _blocks_of(self, dump: Dump, history: DeleteHistory) -> Iterator[Block]:
+        """Yield the blocks of a dump. An entry expires if it exceeds a frame or its map's `max_idle`.
+
+        If other hosts may start later, the tombstones that are later than any valid dump are renewed.
+        """
+        after, lifetime = history.runs.history_timestamp, self._config.tombstone_lifetime
+        for block in dump.blocks():
+            if not self._is_only_host:
+                _renew_tombstones(block, after, lifetime)
+            _expire_large(block, self._config.limits.frame_bytes_max - FRAME_RESERVE_BYTES)
+            age, policies = self._clock.monotonic() - dump.written_at, self._replication.policies
+            if idle := {name for name in block.maps if age >= policies.of(name).max_idle}:
+                _expire_idle(block, idle)
+            yield block
+
+    def _put(self, block: Block, written_at: float) -> int:
+        """Store the entries of a block in this member's replica; return their number."""
+        replication, now = self._replication, self._clock.monotonic()
+        if not replication.hlc.observe(max(block.hlcs), replication.clock.wall()):
+            return 0  # Damaged: they would beat every write from now on.
+        entries = entries_of(
+            block.values,
+            block.hlcs,
+            block.origins,
+            self._ttls_left(block, written_at),
+            now=now,
+            tombstone_lifetime=self._config.tombstone_lifetime,
+        )
+        replica, start = replication.replica_of(block.partition), 0
+        if replica.watermarks():
+            rows = zip(_map_names(block), block.keys, entries, strict=True)
+            entries = [replica.screen(*row, now) for row in rows]
+        for name, count in zip(block.maps, block.counts, strict=True):
+            end = start + count
+            replica.fill(name, block.keys[start:end], entries[start:end])
+            start = end
+        replication.remember(replica, _operations(block, now - written_at))
+        replication.budget.evict(block.partition, replica, self._placed, names=block.maps)
+        return len(entries)
+
+    def _evict(self, evicted: Evicted) -> None:
+        replication = self._replication
+        if replication.hlc.observe(evicted.evictions.hlc, replication.clock.wall()):
+            replica = replication.replica_of(evicted.partition)
+            for victim in victims_of(evicted.evictions, replica):
+                replica.drop(victim)
+            replication.budget.accounts.clear()
+
+    def _placed(self) -> Placed:
+        replication, partitions = self._replication, range(self._config.partition_count)
+        return [(one, replication.replica_of(one), (replication.member,)) for one in partitions]
+
+    def _ttls_left(self, block: Block, written_at: float) -> Sequence[float]:
+        """Return the seconds that entries have left. Downtime does not count for tombstones."""
+        if block.ttls == [NEVER]:
+            return block.ttls
+        age = self._clock.monotonic() - written_at
+
+        def left(value: bytes | None, ttl: float) -> float:
+            return ttl if value is None or ttl == NEVER else max(0.0, ttl - age)
+
+        return list(map(left, block.values, for_each(block.ttls, len(block.keys))))
+
+    async def _send_blocks(
+        self, blocks: Sequence[Block], written_at: float, is_paused: Callable[[], bool]
+    ) -> int:
+        await asyncio.gather(*(self._send_block(block, written_at, is_paused) for block in blocks))
+        return sum(len(block.keys) for block in blocks)
+
+    async def _send_block(
+        self, block: Block | Evicted, written_at: float, is_paused: Callable[[], bool]
+    ) -> None:
+        """Send a block to its owner, with retries because partitions move while members start."""
+        deadline = self._clock.monotonic() + self._config.operation_timeout
+        while True:
+            try:
+                return await self._repair.bring(self._offer(block, written_at))
+            except CacheError:
+                if self._clock.monotonic() >= deadline or is_paused():
+                    raise
+            await asyncio.sleep(RETRY_INTERVAL)
+
+    def _offer(self, block: Block | Evicted, written_at: float) -> Offer:
+        if isinstance(block, Evicted):
+            return Offer(block.partition, [], [], block.evictions)
+        size = len(block.keys)
+        columns = zip(
+            *(_map_names(block), block.keys, block.values, block.hlcs),
+            *(for_each(block.origins, size), for_each(self._ttls_left(block, written_at), size)),
+            strict=True,
+        )
+        operations = _operations(block, self._clock.monotonic() - written_at)
+        return Offer(block.partition, [EntryRecord(*one) for one in columns], operations)
+
+
+def _expire_large(block: Block, bytes_max: int) -> None:
+    """Expire the entries that cannot be replicated, because their partition would get no backup.
+
+    Writes that wait for a store stay, because nothing else has them.
+    """
+    if max(map(len, block.keys)) + max(map(len, filter(None, block.values)), default=0) > bytes_max:
+        block.ttls[:] = for_each(block.ttls, len(block.keys))
+        for index, name in enumerate(_map_names(block)):
+            size = len(block.keys[index]) + len(block.values[index] or b"")
+            if size > bytes_max and not name.startswith((QUEUE, INTENTS)):
+                block.values[index], block.ttls[index] = b"", 0.0
+                logger.warning(
+                    "dumps.too_large map=%r bytes=%d: discarded, see limits.frame_bytes_max",
+                    *(name, size),
+                )
+
+
+def _expire_idle(block: Block, maps: set[str]) -> None:
+    """Expire the entries of these maps, with a version just below their own.
+
+    They replace older versions, but not a replica of the same one, which another host may have kept in use.
+    """
+    block.ttls[:] = for_each(block.ttls, len(block.keys))
+    block.origins[:] = for_each(block.origins, len(block.keys))
+    for index, name in enumerate(_map_names(block)):
+        if name in maps and block.values[index] is not None:
+            block.ttls[index], block.origins[index] = 0.0, max(0, block.origins[index] - 1)
+
+
+def _renew_tombstones(block: Block, after: int, lifetime: float) -> None:
+    """Give the tombstones whose timestamps are later than `after` their full lifetime."""
+    if None in block.values:
+        block.ttls[:] = for_each(block.ttls, len(block.keys))
+        for index, origin in enumerate(for_each(block.origins, len(block.keys))):
+            if (
+                block.values[index] is None
+                and creation_timestamp(block.hlcs[index], origin) > after
+            ):
+                block.ttls[index] = lifetime
+
+
+def _map_names(block: Block) -> list[str]:
+    """Return the name of the map of each entry."""
+    pairs = zip(block.maps, block.counts, strict=True)
+    return [name for name, count in pairs for _ in range(count)]
+
+
+def _operations(block: Block, age: float) -> list[OperationRecord]:
+    """Return the operations that may still be retried `age` seconds after the dump was written."""
+    return [
+        msgspec.structs.replace(one, ttl=one.ttl - age)
+        for one in block.done
+        if one.ttl is not None and one.ttl > age
+    ]

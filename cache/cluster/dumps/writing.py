@@ -1,0 +1,208 @@
+"""Writes the dump of a leaving member, and records which partitions the next start may rely on."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from typing import Final
+
+from cache.cluster.dumps.file import WAITING, Block, End, Evicted, Header, append, create
+from cache.cluster.dumps.folder import DumpFolder
+from cache.cluster.dumps.footprint import Footprint, footprint_of
+from cache.cluster.dumps.messages import Share, Stage
+from cache.cluster.dumps.rules import DeleteHistory
+from cache.cluster.ids import GENERATION_SEPARATOR, MemberId
+from cache.cluster.membership.members import Member
+from cache.cluster.membership.service import MembershipService
+from cache.cluster.partitions.table import Table
+from cache.cluster.replication.chunks import Cutter
+from cache.cluster.replication.evictions import evictions_of
+from cache.cluster.replication.replica import PartitionReplica
+from cache.cluster.replication.service import ReplicationService
+from cache.metrics import Metrics
+
+logger = logging.getLogger(__name__)
+
+BLOCK_BYTES: Final = 256 * 1024
+"""Bytes written or read in one iteration of the event loop: approximately a millisecond of work."""
+
+
+class DumpWriter:
+    """Follows the table while this member leaves, and writes its replicas to `folder`."""
+
+    def __init__(
+        self,
+        folder: DumpFolder,
+        membership: MembershipService,
+        replication: ReplicationService,
+        metrics: Metrics,
+    ) -> None:
+        self.is_urgent = False
+        """Whether the event loop is ending, so that a dump must be written without a pause."""
+        self.version_at_leave: float = math.inf
+        """Version of the table at which this member began to leave."""
+        self.this_run: set[str] = set()
+        """Names of the dumps of the other members since this one began to leave."""
+        self._config = replication.config
+        self._folder = folder
+        self._membership = membership
+        self._replication = replication
+        self._footprint = Footprint()
+        """Measured when this member begins to leave."""
+        self._held: dict[int, set[str]] = {}
+        """Partitions held completely at some time in the leave, with the dumps that may have later writes."""
+        self._written = metrics.counter("dumps.entries_written")
+
+    def measure(self) -> Footprint:
+        """Estimate the size of the cluster's entries, and keep the result for this member's dump."""
+        replication = self._replication
+        table = replication.partitions.table
+        self._footprint = footprint_of(replication.member, table, replication.replicas)
+        return self._footprint
+
+    def begin_leave(self) -> None:
+        """Follow the table from now on."""
+        partitions = self._replication.partitions
+        self.version_at_leave = partitions.table.id.version
+        if self._folder.path is not None:
+            partitions.subscribe(lambda old, new: self._follow(new))
+            # `Repair` follows a table earlier, so `Ownership.skipped` is up to date for this subscriber.
+            partitions.subscribe(self._note_leavers)
+            self._follow(partitions.table)
+
+    def _follow(self, table: Table) -> None:
+        """Record the replicas of this leaving member. Stop serving if one replaces a dumped partition."""
+        if not self._folder.is_only_host:
+            self.this_run.update(
+                _dump_name(member.id) for member in other_data_members(self._membership)
+            )
+        for partition, row in enumerate(table.rows):
+            if self._replication.member not in row.replicas:
+                continue
+            if row.lost > self.version_at_leave:
+                self._replication.set_awaiting_dumps(awaits=True)
+            else:
+                self._held.setdefault(partition, set())
+
+    def _note_leavers(self, old: Table, new: Table) -> None:
+        """Record the replicas that leave a full stop before this backup. Stop serving if it is promoted.
+
+        A backup may lack acknowledged writes: under a lower write quorum, or because the table that removed
+        it has not arrived. Its own dump must therefore not count as the latest one. The same holds for a
+        backup that was promoted after a crash, until it has queried the other replicas.
+        """
+        if not all(member.leaving for member in other_data_members(self._membership)):
+            return
+        me, gone = self._replication.member, old.addresses.keys() - new.addresses.keys()
+        left = {one for one in gone if (member := self._membership.member(one)) and member.leaving}
+        for partition, names in self._held.items():
+            row, ownership = old.rows[partition], self._replication.owned.get(partition)
+            ahead = left.intersection(row.replicas)
+            if row.owner == me:
+                ahead.intersection_update(ownership.skipped if ownership else ())
+            if ahead:
+                names.update(map(_dump_name, ahead))
+                if ownership is not None:
+                    self._replication.set_awaiting_dumps(awaits=True)
+
+    def _holdings(self, stage: Stage) -> tuple[list[int], End]:
+        """Return the partitions that this host owns, and the last record of this member's dump."""
+        table, me = self._replication.partitions.table, self._replication.member
+        if (
+            self._folder.is_only_host
+        ):  # All dumps are in this folder, so the next start waits for nobody.
+            everything = list(range(len(table.rows)))
+            return everything, End(everything)
+        owned = [p for p in table.owned_by(me) if p in self._held and not self._held[p]]
+        shares: dict[tuple[tuple[str, ...], str | None], list[int]] = {}
+        for partition in sorted(self._held):
+            row = table.rows[partition]
+            if stage is Stage.DUMPING and me in row.replicas:
+                names = (*map(_dump_name, row.replicas), *sorted(self._held[partition]))
+                shares.setdefault((names, None), []).append(partition)
+            if row.owner not in (me, None):
+                shares.setdefault(((), row.owner), []).append(partition)
+        return owned, End(
+            [], [Share(held, list(dumps), heir) for (dumps, heir), held in shares.items()]
+        )
+
+    async def write(
+        self, replicas: Mapping[int, PartitionReplica], history: DeleteHistory, stage: Stage
+    ) -> int | None:
+        """Replace the loaded dumps with a new one; return its number of entries, or None if the disk fails.
+
+        Args:
+            replicas: empty if other members have taken everything.
+            history: the delete history to pass on.
+            stage: `DUMPING` if this member has stopped serving, so that its replicas are final.
+        """
+        folder, clock, awaited = self._folder.path, self._folder.clock, self._folder.awaited
+        assert folder is not None
+        self._folder.discard()  # Older dumps must go even if the new one cannot be written.
+        now, count = clock.monotonic(), 0
+        name = _dump_name(self._replication.member)
+        owned, end = self._holdings(stage)
+        timestamp = self._replication.hlc.last
+        remembered, runs = history.to_pass_on(now, self._config.tombstone_lifetime, timestamp)
+        header = Header(
+            cluster=self._config.cluster_name,
+            partition_count=self._config.partition_count,
+            boot=self._folder.boot,
+            monotonic=now,
+            wall=clock.wall(),
+            remembered=remembered,
+            owned=[] if awaited.is_waiting(now) else owned,
+            others=sorted(self.this_run),
+            awaited=awaited.report(now),
+            footprint=self._footprint if replicas else Footprint(),
+            hlc=timestamp,
+            runs=runs,
+            agreed=self._replication.clock.wall(),
+        )
+        try:
+            with create(folder, name) as file:
+                append(file, header)
+                for partition, replica in list(replicas.items()):
+                    for block in _blocks(partition, replica, now):
+                        append(file, block)
+                        count += len(block.keys)
+                        if not self.is_urgent:
+                            await asyncio.sleep(0)
+                    # An incomplete replica also lacks entries that were never evicted.
+                    for evictions in evictions_of(replica) if partition in self._held else ():
+                        append(file, Evicted(partition, evictions))
+                append(file, end)
+        except OSError as error:
+            with suppress(OSError):
+                (folder / f"{name}{WAITING}").unlink()
+            effect = "the next start here may not wait for the hosts that have the entries"
+            if replicas:
+                effect = "the entries of this member are lost"
+            logger.warning("dumps.not_written folder=%s error=%s: %s", folder, error, effect)
+            return None
+        self._written.add(count)
+        return count
+
+
+def _blocks(partition: int, replica: PartitionReplica, now: float) -> Iterator[Block]:
+    """Yield the entries of a replica, tombstones included. Their times to live count from `now`."""
+    cutter = Cutter(replica, replica.everything(), BLOCK_BYTES)
+    done = replica.operations.to_pass_on(now)
+    while (cut := cutter.cut(partition, 0, now)) is not None:
+        columns = (cut.keys, cut.values, cut.hlcs, cut.origins, cut.ttls)
+        yield Block(partition, cut.maps, cut.counts, *columns, done)
+        done = []
+
+
+def _dump_name(member: MemberId) -> str:
+    """Return the name of a member's dump, without the suffix."""
+    return member.replace(GENERATION_SEPARATOR, ".")
+
+
+def other_data_members(membership: MembershipService) -> list[Member]:
+    """Return the live members that hold data, except this one."""
+    local = membership.local().id
+    return [one for one in membership.members() if one.id != local and one.holds_data]
