@@ -348,7 +348,8 @@ class HostedGroup:
         known = self.witness.known.hex()
         logger.error(
             "raft.two_groups group=%s known=%s other=%s: members were started apart from each other "
-            "with an expected_size that is too small; restart those of one group without their data",
+            "with an expected_size that is too small, or one outlived a group that was lost; restart "
+            "those of one group without their data",
             self.name,
             known,
             uuid.hex(),
