@@ -66,6 +66,13 @@ class Transport(Protocol):
         ...
 
 
+def abort_stream(stream: asyncio.Transport) -> None:
+    """Abort a stream that may have closed already."""
+    # asyncio raises if `close` had to wait for the buffer, and the stream has closed since.
+    with suppress(AttributeError):
+        stream.abort()
+
+
 def reset_stream(stream: asyncio.Transport) -> None:
     """Abort a stream by a TCP reset, which also discards the bytes that the kernel has yet to deliver.
 
@@ -79,4 +86,4 @@ def reset_stream(stream: asyncio.Transport) -> None:
         # uvloop closes the socket of a cancelled connect without marking the stream, and raises ValueError.
         with suppress(OSError, ValueError):
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, NO_LINGER)
-    stream.abort()
+    abort_stream(stream)

@@ -21,7 +21,7 @@ from cache.cluster.ids import Address, MemberId
 from cache.cluster.loop_guard import LoopGuard
 from cache.cluster.scope import Scope
 from cache.cluster.transport.backlog import Backlog, within_descriptors
-from cache.cluster.transport.base import Transport
+from cache.cluster.transport.base import Transport, abort_stream
 from cache.cluster.transport.connection import Connection, ConnectionContext, Ending
 from cache.cluster.transport.detours import Detours
 from cache.cluster.transport.handshake import NONCE_BYTES, Handshake, Side, derive_key, new_hello
@@ -345,7 +345,7 @@ class RpcEndpoint:
             await asyncio.wait(writing, timeout=CLOSE_TIME)
         for connection in connections:
             if connection.stream is not None:
-                connection.stream.abort()
+                abort_stream(connection.stream)
 
     def _connect(self, to: Address) -> Link:
         link = self._links[to] = self._dial(to, None)

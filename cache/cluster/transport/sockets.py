@@ -24,7 +24,7 @@ from cache.cluster.config import TlsConfig
 from cache.cluster.ids import Address, format_address, parse_address
 from cache.cluster.scope import Scope
 from cache.cluster.transport.backlog import within_descriptors
-from cache.cluster.transport.base import PacketHandler, ProtocolFactory, StreamPaths
+from cache.cluster.transport.base import PacketHandler, ProtocolFactory, StreamPaths, abort_stream
 from cache.cluster.transport.inherited import HasDescriptor, let_go
 from cache.cluster.transport.tls import TlsContexts
 from cache.forks import watch
@@ -315,7 +315,7 @@ class SocketTransport:
             for server in servers:
                 server.close()
             for stream in list(self._streams):
-                stream.abort()
+                abort_stream(stream)
             self._streams.clear()
         for _ in range(CLOSING_ITERATIONS):
             await asyncio.sleep(0)

@@ -16,7 +16,7 @@ from typing import Final, cast
 
 from cache.asyncio_cleanup import time_limit
 from cache.cluster.ids import Address
-from cache.cluster.transport.base import Transport, reset_stream
+from cache.cluster.transport.base import Transport, abort_stream, reset_stream
 from cache.cluster.transport.connection import Connection
 from cache.cluster.transport.link import CONNECT_TIMEOUT
 from cache.cluster.transport.seals import Opener
@@ -99,4 +99,4 @@ async def relay(
     finally:
         caller.connection_lost(None)
         if onward is not None:
-            onward.abort()
+            abort_stream(onward)

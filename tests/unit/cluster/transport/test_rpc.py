@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import socket
 from typing import Any
 
 import pytest
@@ -728,3 +729,26 @@ def test_heartbeat_kinds_are_distinct() -> None:
     ]
 
     assert kinds == [1, 2, 3, 4, 5, 6]
+
+
+async def test_close_flushes_a_reply_that_exceeds_the_buffer_of_the_socket(
+    endpoints: Endpoints,
+) -> None:
+    """The stream closes itself after the last byte, and the endpoint then aborts it."""
+    caller, server = await _pair(endpoints)
+    closing: list[asyncio.Future[None]] = []
+
+    def answer_and_close(request: Drain, peer: Peer) -> Value:
+        for connection in server.rpc._inbound:
+            assert connection.stream is not None
+            sock = connection.stream.get_extra_info("socket")
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1 << 16)
+        closing.append(asyncio.ensure_future(server.rpc.close()))
+        return Value(value=bytes(1 << 20))
+
+    server.rpc.register(Drain, answer_and_close)
+
+    await asyncio.gather(
+        caller.rpc.call(server.address, Drain(), timeout=5), return_exceptions=True
+    )
+    await closing[0]

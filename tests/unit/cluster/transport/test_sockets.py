@@ -217,3 +217,18 @@ async def test_ipv6() -> None:
 
     assert side.packets == [(side.address, b"six")]
     await side.transport.close()
+
+
+async def test_close_accepts_a_stream_that_has_flushed_its_buffer_after_its_own_close(
+    sides: tuple[_Side, _Side],
+) -> None:
+    """A transport of asyncio raises `AttributeError` if it is aborted in that state."""
+    first, second = sides
+    peer = RawPeer()
+    stream = await first.transport.connect(second.address, lambda: peer)
+    while not stream.get_write_buffer_size():
+        stream.write(bytes(1 << 20))
+    stream.close()
+    await eventually(lambda: peer.lost)
+
+    await first.transport.close()
