@@ -7,7 +7,11 @@ from pathlib import Path
 from typing import Any
 
 from cache.cluster.consistent.caller import GroupCaller
-from cache.cluster.consistent.earlier_log import reject_earlier_log, reject_other_folder
+from cache.cluster.consistent.earlier_log import (
+    reject_earlier_log,
+    reject_other_folder,
+    reject_other_host_folder,
+)
 from cache.cluster.consistent.group import Group
 from cache.cluster.consistent.shared_group import SharedGroup
 from cache.cluster.membership.service import MembershipService
@@ -72,6 +76,8 @@ class ConsensusService:
         """Return the group that holds the object `name`."""
         if self._unchecked_folder is not None:
             if self._log_link is not None:
+                if self._peers:
+                    reject_other_host_folder(self._unchecked_folder, self._log_link)
                 reject_other_folder(self._unchecked_folder, self._log_link)
             reject_earlier_log(self._unchecked_folder, self._peers, self._host_name)
             self._unchecked_folder = None

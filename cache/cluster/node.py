@@ -24,7 +24,9 @@ from cache.cluster.cluster_events import ClusterEvents
 from cache.cluster.config import ClusterConfig
 from cache.cluster.config.checks import port_choices
 from cache.cluster.consistent.consistent import Consistent
+from cache.cluster.consistent.earlier_log import folder_in_use, record_host_folder
 from cache.cluster.discovery.finder import Finder
+from cache.cluster.discovery.siblings import Siblings
 from cache.cluster.discovery.standbys import Standbys
 from cache.cluster.environment import Environment, member_name, store_of
 from cache.cluster.feed import COUNT_MAX
@@ -363,8 +365,15 @@ class Node:
         # Once this node has joined, the host member can join through it without waiting for other hosts.
         joined = self._state is _State.SERVING
         peers = (self._address,) if joined else await self._finder.find()
+        siblings, folder = self.config.discovery, self._finder.log_folder
+        if isinstance(siblings, Siblings) and folder is not None:
+            # The host has one log, even if this process has another `data_dir` than its users.
+            folder = folder_in_use(folder, siblings.log_link())
+            config = config.with_changes(data_dir=str(folder / str(config.name)))
         node = Node(config.with_changes(peers=peers), environment=self._given_environment)
         await node.start()
+        if isinstance(siblings, Siblings) and folder is not None:
+            record_host_folder(folder, siblings.log_link())
         if self._is_beside_port and (self._draining.locked() or self._drain_result):
             node._services.membership.announce_leaving()
         return node

@@ -81,10 +81,38 @@ def reject_other_folder(folder: Path, link: Path) -> None:
         if not link.exists():
             folder.mkdir(mode=0o700, parents=True, exist_ok=True)
             link.symlink_to(folder.resolve())
+    _reject_other_target(folder, link)
+
+
+def folder_in_use(folder: Path, link: Path) -> Path:
+    """Return the folder to which `link` points, or `folder` if this host has used no log yet."""
+    with suppress(OSError):
+        return link.resolve(strict=True)
+    return folder
+
+
+def record_host_folder(folder: Path, link: Path) -> None:
+    """Record that the host member runs on `folder`, whether or not anybody uses its log."""
+    with suppress(OSError):  # The log reports a faulty disk itself.
+        _host_link(link).unlink(missing_ok=True)
+        _host_link(link).symlink_to(folder.resolve())
+
+
+def reject_other_host_folder(folder: Path, link: Path) -> None:
+    """Raise `UnavailableError` if a process with another `data_dir` has started the host member."""
+    _reject_other_target(folder, _host_link(link))
+
+
+def _host_link(link: Path) -> Path:
+    return link.with_suffix(".host-link")
+
+
+def _reject_other_target(folder: Path, link: Path) -> None:
     with suppress(OSError):
         if link.exists() and not (folder.exists() and link.samefile(folder)):
             raise UnavailableError(
                 f"this host keeps its consistent structures in {link.readlink()}; with a second log, locks"
-                " would have two holders and counters would restart. Undo the change of `data_dir`, or stop"
-                f" all processes and either move that folder to {folder} or remove it"
+                " would have two holders and counters would restart. Give every cache and `App` of this name"
+                " the same `data_dir`. Undo a change of `data_dir`, or stop all processes and either move"
+                f" that folder to {folder} or remove it"
             )

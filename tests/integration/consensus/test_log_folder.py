@@ -1,0 +1,43 @@
+"""Siblings with `peers` keep one Raft log on their host, even if their `data_dir` differs."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+import cache
+from cache.cluster import ClusterConfig, Node, Siblings
+from cache.durable import App
+from cache.errors import UnavailableError
+from tests.ports import free_port
+
+
+async def test_an_app_does_not_store_its_work_outside_its_data_dir(tmp_path: Path) -> None:
+    """The cache starts first and runs the host's member, whose log a reboot would remove."""
+    url = (
+        f"cluster://siblings/shop?directory={tmp_path}/run&peers=127.0.0.1:{free_port()}"
+        "&secret=a-secret-of-this-test&partition_count=8"
+    )
+    async with cache.open(url):
+        with pytest.raises(UnavailableError, match="the same `data_dir`"):
+            async with App(f"{url}&data_dir={tmp_path}/disk"):
+                pass
+
+
+async def test_a_sibling_without_data_dir_runs_the_host_member_on_the_log_in_use(
+    tmp_path: Path,
+) -> None:
+    plain = ClusterConfig.local(
+        discovery=Siblings("shop", tmp_path / "run"),
+        peers=(f"127.0.0.1:{free_port()}",),
+        secret="a-secret-of-this-test",
+        partition_count=8,
+        operation_timeout=30,
+    )
+    durable = plain.with_changes(data_dir=str(tmp_path / "disk"))
+    async with Node(durable) as first:
+        await first.consistent.counter("orders").add(5)
+
+    async with Node(plain), Node(durable) as second:
+        assert await second.consistent.counter("orders").get() == 5
