@@ -4,7 +4,8 @@ A lone request is not delayed: it is sent at once if no other is pending and the
 Large values are sent one by one, because batching them saves nothing and makes each wait for all.
 Reads of large values queue here, so that their replies fill neither the stream nor the owner's memory.
 
-When a store fails a batch of reads, each key is resent separately. The router handles all other failures.
+When a store fails a batch of reads, or its keys exceed a frame, each key is resent separately.
+The router handles all other failures.
 """
 
 from __future__ import annotations
@@ -40,6 +41,7 @@ from cache.codec import largest_size, total_size
 from cache.errors import (
     CacheError,
     ClosedError,
+    CodecError,
     IndeterminateError,
     NotOwnerError,
     RejectedError,
@@ -216,9 +218,9 @@ class Reads(_Gatherer[tuple[Address, str]]):
         if (
             len(rows) > 1
             and not response.cancelled()
-            and isinstance(response.exception(), StoreError)
+            and isinstance(response.exception(), (StoreError, CodecError))
         ):
-            for row in rows:  # One key's failed load must not fail the reads of other callers.
+            for row in rows:  # One key's load or length must not fail the reads of other callers.
                 single = _Batch(batch.address, batch.opened_at)
                 single.partitions, single.keys = [batch.partitions[row]], [batch.keys[row]]
                 single.waiters = [batch.waiters[row]]

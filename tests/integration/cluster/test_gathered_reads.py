@@ -164,3 +164,19 @@ async def test_a_crowd_reads_large_values_a_few_at_a_time() -> None:
             assert 0 == owner.stats().readings["rpc.failures"]
             assert 0 == lite.stats().readings["rpc.overloads"]
             assert set(KEYS[:10]) == set(await files.get_many(KEYS[:11]))
+
+
+@cluster_test(
+    "simulated",
+    size=2,
+    partition_count=1,
+    limits=LimitsConfig(key_bytes_max=4096, value_bytes_max=1024, frame_bytes_max=80_000),
+)
+async def test_long_keys_are_read_although_together_they_exceed_a_frame(
+    cluster: TestCluster,
+) -> None:
+    values = {f"{number:04000}": number for number in range(100)}
+    users = cluster.member(1 - await cluster.owner_of(0)).map("users")
+    await users.set_many(values)
+
+    assert values == await users.get_many(list(values))
