@@ -45,6 +45,7 @@ from cache.cluster.replication.service import ReplicationService
 from cache.cluster.replication.transit import expiring_keys, is_expiring
 from cache.cluster.transport.failures import exception_to_failure
 from cache.cluster.transport.rpc import Peer
+from cache.cluster.wire.encoding import encode_message
 from cache.cluster.wire.messages import Failure
 from cache.cluster.wire.registry import Reply
 from cache.errors import (
@@ -284,9 +285,13 @@ class Holder:
 
     def _on_fetch_versions(self, message: FetchVersions, peer: Peer) -> Reply:
         self._check_partition(message.partition)
-        return Versions(
+        reply = Versions(
             versions=self._replication.replica_of(message.partition).versions(message.buckets)
         )
+        bytes_max = self._replication.config.limits.frame_bytes_max - FRAME_RESERVE_BYTES
+        if len(message.buckets) > 1 and len(encode_message(reply)) > bytes_max:
+            raise RemoteProtocolError("the versions exceed a frame; request fewer buckets")
+        return reply
 
     def _on_fetch_entries(self, message: FetchEntries, peer: Peer) -> Reply:
         self._check_partition(message.partition)

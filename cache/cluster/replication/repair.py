@@ -54,7 +54,13 @@ from cache.cluster.replication.transit import TRANSIT_MAX, is_expiring
 from cache.cluster.transport.rpc import Peer
 from cache.cluster.waiters import wait_for_event
 from cache.cluster.wire.registry import Reply
-from cache.errors import CacheError, NotOwnerError, UnavailableError
+from cache.errors import (
+    CacheError,
+    CodecError,
+    NotOwnerError,
+    RemoteProtocolError,
+    UnavailableError,
+)
 from cache.metrics import Metrics
 
 logger = logging.getLogger(__name__)
@@ -400,7 +406,13 @@ class Repair:
         self, partition: int, buckets: list[int], address: Address
     ) -> list[KeyVersion]:
         message = FetchVersions(partition=partition, buckets=buckets)
-        response = await self._rpc.call(address, message, timeout=CALL_TIMEOUT)
+        try:
+            response = await self._rpc.call(address, message, timeout=CALL_TIMEOUT)
+        except RemoteProtocolError:  # The reply would exceed a frame.
+            if not (half := len(buckets) // 2):
+                raise
+            first = await self._versions(partition, buckets[:half], address)
+            return first + await self._versions(partition, buckets[half:], address)
         assert isinstance(response, Versions)
         return response.versions
 
@@ -410,7 +422,12 @@ class Repair:
         while requested := list(keys[start : start + count]):
             message = FetchEntries(partition=ownership.partition, keys=requested)
             sent_at = self._clock.monotonic()
-            response = await self._rpc.call(address, message, timeout=CALL_TIMEOUT)
+            try:
+                response = await self._rpc.call(address, message, timeout=CALL_TIMEOUT)
+            except CodecError:  # The request would exceed a frame.
+                if not (count := len(requested) // 2):
+                    raise
+                continue
             assert isinstance(response, Entries)
             transit = self._clock.monotonic() - sent_at - self._replication.round_trips.to(address)
             is_first_delay, was_late = transit > TRANSIT_MAX and not was_late, transit > TRANSIT_MAX

@@ -103,6 +103,25 @@ def test_a_side_may_write_more_than_a_frame_holds(writer: int, count: int, size_
     run_cluster(scenario, size=2, partition_count=1, limits=SMALL_FRAMES)
 
 
+@pytest.mark.parametrize("writer", [0, 1])
+def test_a_split_heals_although_its_keys_exceed_a_frame(writer: int) -> None:
+    """The keys fit neither into one reply with versions, nor into one request for entries."""
+    values = {f"{number:0900}": number for number in range(300)}
+
+    async def scenario(cluster: TestCluster) -> None:
+        cluster.partition([0], [1])
+        await _sees(cluster, [1, 1])
+        await cluster.member(writer).map("users").set_many(values)
+
+        cluster.heal()
+        await cluster.wait_for_convergence(2, timeout=10)
+
+        for key in values:
+            assert [0, 1] == await cluster.copies("users", key)
+
+    run_cluster(scenario, size=2, partition_count=1, limits=SMALL_FRAMES)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("writer", [0, 1])
 def test_a_split_heals_over_a_narrow_link(writer: int) -> None:
