@@ -33,6 +33,8 @@ def explain_outage(host: RaftHost, name: str) -> str:
     if status.leader and not group.is_established:
         return f"it is new, and serves once {host.config.expected_size} members have stored it"
     voters = status.members.voters
+    if not voters:
+        return f"this member's replica is still empty, and no leader fills it{remedy}"
     gone = [voter for voter in voters if voter in group.gone]
     dead = [one for one in voters if one not in gone and host.directory.member_of(one) is None]
     text = f"{len(voters)} voters, unreachable: {dead or 'none'}, their log lost: {gone or 'none'}"

@@ -132,7 +132,10 @@ async def _goes_on(cluster: TestCluster, clients: GroupClients) -> None:
 
 
 async def _says_lost(cluster: TestCluster, replicas: list[Replica]) -> list[str]:
-    """Every member rejects calls in time. Members with a replica give the reason."""
+    """Every member rejects calls in time. Members with a replica give the remedy, and one gives the reason.
+
+    A replica with another configuration may still hope for a voter that is only unreachable.
+    """
     logs = [replica.log for replica in replicas]
 
     async def add(node: Node) -> str:
@@ -150,7 +153,8 @@ async def _says_lost(cluster: TestCluster, replicas: list[Replica]) -> list[str]
         for member in cluster.members:
             texts[member.index] = await member.run(add)
         told = [texts[m.index] for m in cluster.members if (await m.raft()).replica in logs]
-        return all(LOST_TEXT in text for text in told)
+        is_reported = not told or any(LOST_TEXT in text for text in told)
+        return is_reported and all("consistent.give_up(" in text for text in told)
 
     try:
         await cluster.eventually(
