@@ -369,6 +369,7 @@ class Node:
         if isinstance(siblings, Siblings) and folder is not None:
             # The host has one log, even if this process has another `data_dir` than its users.
             folder = folder_in_use(folder, siblings.log_link())
+            folder.mkdir(mode=0o700, parents=True, exist_ok=True)
             config = config.with_changes(data_dir=str(folder / str(config.name)))
         node = Node(config.with_changes(peers=peers), environment=self._given_environment)
         await node.start()

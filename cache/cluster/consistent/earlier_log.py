@@ -113,6 +113,6 @@ def _reject_other_target(folder: Path, link: Path) -> None:
             raise UnavailableError(
                 f"this host keeps its consistent structures in {link.readlink()}; with a second log, locks"
                 " would have two holders and counters would restart. Give every cache and `App` of this name"
-                " the same `data_dir`. Undo a change of `data_dir`, or stop all processes and either move"
-                f" that folder to {folder} or remove it"
+                " the same `data_dir`. Undo a change of `data_dir`, or stop all processes and either"
+                f" remove that folder or move it to {folder}, which must not exist yet"
             )

@@ -211,7 +211,6 @@ class SiblingsPresence(Presence, StreamPaths):
                 config.peers,
             )
         config = settings_of_process(config, place)
-        self._log_folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._host_member = settings_of_host(config, place, self._log_folder)
         return config
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from pathlib import Path
 
 import pytest
@@ -41,3 +42,26 @@ async def test_a_sibling_without_data_dir_runs_the_host_member_on_the_log_in_use
 
     async with Node(plain), Node(durable) as second:
         assert await second.consistent.counter("orders").get() == 5
+
+
+async def test_the_log_can_be_moved_to_the_folder_that_the_error_names(tmp_path: Path) -> None:
+    """Like `mv`, `shutil.move` would put the log inside that folder if the rejected start had created it."""
+    siblings = Siblings("shop", tmp_path / "run")
+    plain = ClusterConfig.local(
+        discovery=siblings,
+        peers=(f"127.0.0.1:{free_port()}",),
+        secret="a-secret-of-this-test",
+        partition_count=8,
+        operation_timeout=30,
+    )
+    durable = plain.with_changes(data_dir=str(tmp_path / "disk"))
+    async with Node(plain) as node:
+        await node.consistent.counter("orders").add(5)
+    async with Node(durable) as node:
+        with pytest.raises(UnavailableError, match="change of `data_dir`"):
+            await node.consistent.counter("orders").get()
+
+    shutil.move(siblings.log_folder(None), siblings.log_folder(durable.data_dir))
+
+    async with Node(durable) as node:
+        assert await node.consistent.counter("orders").get() == 5

@@ -197,7 +197,7 @@ async def test_the_log_of_a_host_never_looks_old(place: Path) -> None:
     await presence.listening(HERE)
     assert presence.host_member is not None
     log = Path(presence.host_member.data_dir or "") / "records.sqlite"
-    log.parent.mkdir()
+    log.parent.mkdir(parents=True)
     log.touch()
     os.utime(log, (0, 0))
 
