@@ -38,7 +38,7 @@ from cache.cluster.replication.messages import (
     ReplicateEach,
     Versions,
 )
-from cache.cluster.replication.operations import Numbers, fitted
+from cache.cluster.replication.operations import Numbers, fitted, fitting_count
 from cache.cluster.replication.replica import PartitionReplica, apply_plain
 from cache.cluster.replication.sending import CONFIRM_TIMEOUT, FRAME_RESERVE_BYTES
 from cache.cluster.replication.service import ReplicationService
@@ -69,6 +69,7 @@ class Holder:
     ) -> None:
         self._replication = replication
         self._handover = handover
+        self._bytes_max = replication.config.limits.frame_bytes_max - FRAME_RESERVE_BYTES
         self._fences: dict[int, int] = {}
         """Latest accepted epoch of each partition. Requests with an older epoch are rejected."""
         self._awaited: dict[tuple[int, int], int] = {}
@@ -288,8 +289,7 @@ class Holder:
         reply = Versions(
             versions=self._replication.replica_of(message.partition).versions(message.buckets)
         )
-        bytes_max = self._replication.config.limits.frame_bytes_max - FRAME_RESERVE_BYTES
-        if len(message.buckets) > 1 and len(encode_message(reply)) > bytes_max:
+        if len(message.buckets) > 1 and len(encode_message(reply)) > self._bytes_max:
             raise RemoteProtocolError("the versions exceed a frame; request fewer buckets")
         return reply
 
@@ -298,14 +298,17 @@ class Holder:
         replica = self._replication.replica_of(message.partition)
         chunk_bytes, now = self._replication.config.chunk_bytes, self._replication.clock.monotonic
         entries: list[EntryRecord] = next(chunks(replica, message.keys, chunk_bytes, now), [])
-        return Entries(entries=entries, operations=self._operations(replica, entries))
+        operations = self._operations(replica, entries)
+        left = [one for one in operations if one.id > message.after_operation]
+        left.sort(key=lambda one: one.id)
+        count = fitting_count(left, entries, self._bytes_max)
+        return Entries(entries=entries, operations=left[:count], has_more=count < len(left))
 
     def _operations(
         self, replica: PartitionReplica, entries: list[EntryRecord]
     ) -> list[OperationRecord]:
         """Return the operations on these entries, with their large results if they fit into a reply."""
-        bytes_max = self._replication.config.limits.frame_bytes_max - FRAME_RESERVE_BYTES
-        return fitted(replica.operations.about(entries), entries, bytes_max)
+        return fitted(replica.operations.about(entries), entries, self._bytes_max)
 
 
 def _without(message: ReplicateEach, rejected: Mapping[int, Failure]) -> Numbers:

@@ -201,6 +201,8 @@ class FetchEntries(WireMessage, frozen=True, tag=48):
 
     partition: int
     keys: list[tuple[str, bytes]]
+    after_operation: int = -1
+    """The requester already has the operations up to this id; see `Entries.has_more`."""
 
 
 class Entries(WireMessage, frozen=True, tag=49):
@@ -208,7 +210,9 @@ class Entries(WireMessage, frozen=True, tag=49):
 
     entries: list[EntryRecord]
     operations: list[OperationRecord]
-    """Operation records for the keys of `entries`."""
+    """Operation records for the keys of `entries`, in the order of their ids."""
+    has_more: bool = False
+    """Whether further operations did not fit into the frame."""
 
 
 class Evictions(WireMessage, frozen=True):

@@ -357,6 +357,18 @@ def fitted(
     return operations if size <= bytes_max else list(map(_without_large_result, operations))
 
 
+def fitting_count(
+    operations: Sequence[OperationRecord], entries: Sequence[EntryRecord], bytes_max: int
+) -> int:
+    """Return how many of the first operations fit into `bytes_max` with `entries`. The first always does."""
+    size = sum(len(entry.key) + len(entry.value or b"") for entry in entries)
+    for count, operation in enumerate(operations):
+        size += _size(operation)
+        if count and size > bytes_max:
+            return count
+    return len(operations)
+
+
 def _without_large_result(operation: OperationRecord) -> OperationRecord:
     if operation.result is None or _size(operation) <= LARGE_RESULT_BYTES:
         return operation

@@ -423,12 +423,11 @@ class Repair:
             message = FetchEntries(partition=ownership.partition, keys=requested)
             sent_at = self._clock.monotonic()
             try:
-                response = await self._rpc.call(address, message, timeout=CALL_TIMEOUT)
+                response = await self._entries(message, address)
             except CodecError:  # The request would exceed a frame.
                 if not (count := len(requested) // 2):
                     raise
                 continue
-            assert isinstance(response, Entries)
             transit = self._clock.monotonic() - sent_at - self._replication.round_trips.to(address)
             is_first_delay, was_late = transit > TRANSIT_MAX and not was_late, transit > TRANSIT_MAX
             if is_first_delay and any(is_expiring(one.value, one.ttl) for one in response.entries):
@@ -439,6 +438,21 @@ class Repair:
             received = len(requested) if last is None else requested.index((last.map, last.key)) + 1
             start += received
             count = min(2 * received, self._config.limits.batch_keys_max)
+
+    async def _entries(self, message: FetchEntries, address: Address) -> Entries:
+        """Fetch one chunk of entries with all their operations, which may take several replies."""
+        first = reply = await self._rpc.call(address, message, timeout=CALL_TIMEOUT)
+        assert isinstance(first, Entries)
+        assert isinstance(reply, Entries)
+        operations = list(first.operations)
+        while reply.has_more:
+            rest = FetchEntries(message.partition, message.keys, operations[-1].id)
+            reply = await self._rpc.call(address, rest, timeout=CALL_TIMEOUT)
+            assert isinstance(reply, Entries)
+            if _versions_of(reply) != _versions_of(first):
+                raise UnavailableError("the entries changed while their operations were fetched")
+            operations += reply.operations
+        return Entries(first.entries, operations)
 
     def _merge(
         self,
@@ -649,6 +663,10 @@ class Repair:
                 for start in range(0, len(victims), EVICTED_MAX)
             ]
             await asyncio.gather(*(write.future for write in writes if write is not None))
+
+
+def _versions_of(reply: Entries) -> list[tuple[str, bytes, int, int]]:
+    return [(one.map, one.key, one.hlc, one.origin) for one in reply.entries]
 
 
 class _Unequal(NamedTuple):

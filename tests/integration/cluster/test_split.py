@@ -4,6 +4,7 @@ import pytest
 
 from cache.cluster import LimitsConfig
 from cache.testing import TestCluster, cluster_test, run_cluster
+from tests.integration.inside import node_of, run_on
 
 
 async def _sees(cluster: TestCluster, sizes: list[int]) -> None:
@@ -118,6 +119,33 @@ def test_a_split_heals_although_its_keys_exceed_a_frame(writer: int) -> None:
 
         for key in values:
             assert [0, 1] == await cluster.copies("users", key)
+
+    run_cluster(scenario, size=2, partition_count=1, limits=SMALL_FRAMES)
+
+
+@pytest.mark.parametrize("writer", [0, 1])
+def test_a_split_heals_although_the_operations_on_a_key_exceed_a_frame(writer: int) -> None:
+    """The records of a caller's last pipeline stay for minutes, and move with the entry of their key."""
+    key, count = "k" * 900, 300
+
+    async def scenario(cluster: TestCluster) -> None:
+        async def increment() -> None:
+            async with node_of(cluster, writer).map("users").pipeline() as pipeline:
+                for _ in range(count):
+                    pipeline.incr(key)
+
+        cluster.partition([0], [1])
+        await _sees(cluster, [1, 1])
+        await run_on(cluster, writer, increment)
+
+        cluster.heal()
+        await cluster.wait_for_convergence(2, timeout=10)
+
+        for index in (0, 1):
+            assert count == await cluster.member(index).map("users").get(key)
+            assert count == len(
+                node_of(cluster, index)._services.replication.replicas[0].operations
+            )
 
     run_cluster(scenario, size=2, partition_count=1, limits=SMALL_FRAMES)
 
