@@ -379,6 +379,10 @@ def _settle_reads(
 
 def _settle_writes(writings: Sequence[Waiter], response: asyncio.Future[Reply]) -> bool:
     """Pass each write its outcome; return whether all succeeded."""
+    if not response.cancelled() and isinstance(error := response.exception(), CodecError):
+        # The keys together exceed a frame, so nothing was sent. The router retries each by itself.
+        _fail(writings, UnavailableError(str(error)))
+        return False
     if _pass_error(writings, response):
         return False
     reply = response.result()

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from cache import accelerated
+from cache.cluster.config import LimitsConfig
 from cache.cluster.maps.messages import Outcomes, SetMany
 from cache.cluster.node import Node
 from cache.cluster.replication.entries import Entry
@@ -367,3 +368,21 @@ async def test_large_values_go_alone_among_small_ones(cluster: TestCluster) -> N
     await run_on(cluster, 0, write)
 
     assert values == await cluster.member(1).map("users").get_many(values)
+
+
+@cluster_test(
+    "simulated",
+    size=2,
+    partition_count=1,
+    limits=LimitsConfig(key_bytes_max=4096, value_bytes_max=1024, frame_bytes_max=80_000),
+)
+async def test_long_keys_are_written_although_together_they_exceed_a_frame(
+    cluster: TestCluster,
+) -> None:
+    values = {f"{number:04000}": number for number in range(100)}
+    caller = 1 - await cluster.owner_of(0)
+
+    outcomes = await set_together(cluster, caller, values)
+
+    assert [] == [one for one in outcomes if isinstance(one, BaseException)]
+    assert values == await cluster.member(caller).map("users").get_many(list(values))
