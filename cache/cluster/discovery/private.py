@@ -53,7 +53,8 @@ def make_private_folder(path: Path) -> None:
         if reason is not None:
             raise ConfigError(
                 f"siblings folder {str(path)!r} {reason}; it is not used, because another user could"
-                " read or forge what is in it. Remove it, or give Siblings(directory=…) another place"
+                " read or forge what is in it. Remove it, or give Siblings(directory=…) another place."
+                " If only its mode has changed, as by Kubernetes' fsGroup, `chmod -R go=` keeps its data"
             ) from None
     except FileNotFoundError:
         if path.parent.is_dir():

@@ -50,7 +50,7 @@ def test_a_folder_open_to_others_is_refused(place: Path, mode: int) -> None:
     (place / "open").mkdir()
     (place / "open").chmod(mode)
 
-    _refused(lambda: make_private_folder(place / "open"), "open to others")
+    _refused(lambda: make_private_folder(place / "open"), "open to others.*chmod -R go=")
 
 
 def test_a_link_is_refused(place: Path) -> None:
