@@ -107,6 +107,7 @@ def test_an_operation_outlasts_one_generation_and_not_two() -> None:
     operations.rotate()
     operations.remember(done(2))
     assert [1, 2] == [operation.id for operation in operations.all()]
+    assert done(1) == operations.get(1)
 
     operations.rotate()
     assert [2] == [operation.id for operation in operations.all()]
