@@ -29,6 +29,9 @@ HEAD_START: Final = 0.1
 RELAYS_AT_ONCE: Final = 3
 """Relays that one search tries. Gossip uses as many for an indirect probe."""
 
+TUNNEL_ROUND_TRIPS: Final = 6
+"""Round trips that a search adds to `CONNECT_TIMEOUT`, because a tunnel needs two handshakes."""
+
 DIRECT_INTERVAL: Final = 2.0
 """Seconds between two attempts to replace a tunnel by a direct link."""
 
@@ -72,6 +75,9 @@ class Detours:
                 routes = [route for route in (None, *relays) if route != link.relay]
                 rivals += [self._dial(to, route) for route in routes]
                 winner = await _first_open(rivals, CONNECT_TIMEOUT)
+                if winner is None:
+                    slowest = max(rival.round_trip for rival in rivals)
+                    winner = await _first_open(rivals, TUNNEL_ROUND_TRIPS * slowest)
             is_new = winner is not None and (winner.relay != link.relay or link.ended)
             if winner is not None and is_new and self._needs_route(to):
                 await self._adopt(winner)

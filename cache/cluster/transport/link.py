@@ -95,7 +95,8 @@ class Link(Connection):
         self.on_open: Callable[[], None] = lambda: None
         self.opening_time = 0.0
         """Seconds that the stream and the handshakes took."""
-        self._round_trip = 0.0
+        self.round_trip = 0.0
+        """Estimated seconds of a round trip to the peer or the relay; 0 until the stream is open."""
         self._started_at = context.clock.monotonic()
         self._search_at = self._started_at + SILENCE_BEFORE_SEARCH
         self.address = address
@@ -146,7 +147,7 @@ class Link(Connection):
             async with time_limit(self.context.limits.handshake_timeout):
                 async with time_limit(CONNECT_TIMEOUT):
                     await transport.connect(self.relay or self.address, self._on_accepted)
-                self._round_trip = self.context.clock.monotonic() - self._started_at
+                self.round_trip = self.context.clock.monotonic() - self._started_at
                 await self._opened
         except ConnectionRefusedError as error:
             self.was_refused = True
@@ -271,7 +272,7 @@ class Link(Connection):
         self._last_contact_at = self.context.clock.monotonic()
         self.opening_time = self._last_contact_at - self._started_at
         # A lost packet may have delayed the stream, and a stalled peer the handshake.
-        self._round_trip = min(self._round_trip, self.opening_time - self._round_trip)
+        self.round_trip = min(self.round_trip, self.opening_time - self.round_trip)
         self._send_unsent()
         self._wake_connect()
         self.on_open()
@@ -382,7 +383,7 @@ class Link(Connection):
         elif self._pinged_at is None:
             if now - self._last_contact_at >= SILENCE_BEFORE_PING:
                 self._pinged_at = now
-                self._search_at = now + self._round_trip + SILENCE_BEFORE_SEARCH
+                self._search_at = now + self.round_trip + SILENCE_BEFORE_SEARCH
                 self.ping()
         elif now - self._pinged_at >= SILENCE_AFTER_PING:
             self.context.links_silent.add()

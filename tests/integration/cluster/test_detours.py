@@ -238,3 +238,17 @@ def test_a_leave_goes_round_a_broken_link(replica_count: int, leavers: tuple[int
         assert items == await cluster.member(2).map("users").get_many(list(items))
 
     run_cluster(scene, size=3, partition_count=16, replica_count=replica_count)
+
+
+@cluster_test("simulated", size=3, partition_count=16)
+async def test_a_distant_client_gets_a_tunnel(cluster: TestCluster) -> None:
+    """The two handshakes of a tunnel take longer than a stream may take to open."""
+    client = await cluster.client(operation_timeout=20.0)
+    for index in (0, 1):
+        cluster.link(client.index, index, latency=0.22)
+        cluster.link(index, client.index, latency=0.22)
+    cluster.partition([client.index], [2])
+
+    assert {1} == await _count(client.map("counts"))
+
+    assert client.stats().readings["rpc.tunnels"]
