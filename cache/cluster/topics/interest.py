@@ -62,6 +62,10 @@ class Interest:
             self._set(member, name, 0)
         self._routes.clear()
 
+    def has_announced(self, member: MemberId) -> bool:
+        """Return whether the first announcement of `member` has arrived since it was added."""
+        return self._members.get(member) is not None
+
     def counts_of(self, member: MemberId) -> Mapping[Name, int]:
         """Return the subscriber counts that `member` has announced, by topic or pattern."""
         return self._members.get(member) or {}

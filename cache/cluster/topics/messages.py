@@ -29,6 +29,8 @@ class AnnounceInterest(WireMessage, frozen=True, tag=100):
     """Per name whether it is a pattern of topics."""
     names: list[str]
     counts: list[Annotated[int, msgspec.Meta(ge=0)]]
+    wants_list: bool = False
+    """Whether the sender lacks the receiver's full list. It discards that list when it declares a death."""
 
     def __post_init__(self) -> None:
         require_equal_lengths(self.patterns, self.names, self.counts)

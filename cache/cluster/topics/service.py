@@ -187,6 +187,7 @@ class TopicService:
             patterns=[is_pattern for is_pattern, _ in names],
             names=[text for _, text in names],
             counts=[mine.get(name, 0) for name in names],
+            wants_list=not self.interest.has_announced(member),
         )
         other.is_first = False
         record = self._membership.member(member)
@@ -214,6 +215,9 @@ class TopicService:
             raise RemoteProtocolError(f"more than {NAMES_MAX} topics and patterns")
         announced = zip(names, message.counts, strict=True)
         accepted = self.interest.learn(peer.member, announced, is_first=message.is_first)
+        if message.wants_list:
+            self._others[peer.member].is_first = True
+            self._announce_soon(peer.member)
         return InterestAnnounced(accepted=accepted)
 
     # -- subscribing -------------------------------------------------------------------------------

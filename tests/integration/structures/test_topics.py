@@ -15,7 +15,7 @@ from cache.cluster.topics.outbox import COUNT_MAX
 from cache.cluster.topics.service import BATCHES_MAX, TopicService
 from cache.errors import ClosedError, CodecError, ConfigError, OverloadedError
 from cache.metrics import Metrics
-from cache.testing import TestCluster, cluster_test
+from cache.testing import TestCluster, cluster_test, run_cluster
 from tests.integration.inside import node_of, run_on
 from tests.integration.listening import listen
 
@@ -195,6 +195,22 @@ async def test_both_sides_of_a_split_go_on_and_meet_again(cluster: TestCluster) 
     assert [4] == await publish(cluster, 0, "both")
     for listener in listeners:
         await listener.until(lambda items: items[-1].value == "both")
+
+
+@pytest.mark.parametrize("seed", range(3, 6))
+def test_subscribers_are_counted_again_after_a_death_that_only_one_side_saw(seed: int) -> None:
+    """One member drops another one for a moment while the split heals."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        listeners = [await listen(cluster, index, news) for index in range(4)]
+        cluster.partition([0, 1], [2, 3])
+        await cluster.eventually(partial(_sees, cluster, 2), what="the split")
+        cluster.heal()
+        await cluster.wait_for_convergence()
+
+        await cluster.eventually(partial(_count, cluster, len(listeners)), what="all being told")
+
+    run_cluster(scenario, size=4, seed=seed)
 
 
 async def _sees(cluster: TestCluster, count: int) -> bool:
