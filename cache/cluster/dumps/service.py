@@ -321,10 +321,8 @@ class Dumps:
             return  # Valid dumps could be removed as outdated.
         for dump in self.folder.valid_dumps(self._history):
             try:
-                loss_count, count = (
-                    self._loss_count,
-                    await self._loader.send(dump, self._history, self._is_paused),
-                )
+                loss_count = self._loss_count
+                count = await self._loader.send(dump, self._history, self._is_paused)
                 if loss_count == self._loss_count:
                     self.folder.keep(dump, count, self._history)
             except CacheError as error:  # The next round retries the whole dump.

@@ -111,9 +111,8 @@ class DumpWriter:
     def _holdings(self, stage: Stage) -> tuple[list[int], End]:
         """Return the partitions that this host owns, and the last record of this member's dump."""
         table, me = self._replication.partitions.table, self._replication.member
-        if (
-            self._folder.is_only_host
-        ):  # All dumps are in this folder, so the next start waits for nobody.
+        if self._folder.is_only_host:
+            # All dumps are in this folder, so the next start waits for nobody.
             everything = list(range(len(table.rows)))
             return everything, End(everything)
         owned = [p for p in table.owned_by(me) if p in self._held and not self._held[p]]
