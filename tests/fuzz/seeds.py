@@ -51,6 +51,8 @@ def example(kind: Any, rng: Random) -> Any:  # Any: a type expression, and a val
     """Return a valid value of a field's type."""
     if get_origin(kind) is typing.Annotated:
         kind = get_args(kind)[0]
+    if isinstance(kind, typing.NewType):
+        return example(kind.__supertype__, rng)
     origin, arguments = get_origin(kind), get_args(kind)
     if origin in (types.UnionType, typing.Union):
         return example(rng.choice(arguments), rng)

@@ -48,6 +48,13 @@ def quiet() -> Iterator[None]:
     logging.disable(logging.NOTSET)
 
 
+def test_each_message_has_examples() -> None:
+    """A field of a type that the fuzzer cannot draw fails in the quick suite already."""
+    rng = Random(1)
+    for kind in (*seeds.REQUESTS, *seeds.REPLIES, *seeds.NOTICES, *seeds.GREETINGS, *seeds.PARTS):
+        assert isinstance(seeds.example(kind, rng), kind)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("name", NAMES)
 async def test_valid_inputs_and_fixed_mutations_find_nothing(name: str, tmp_path: Path) -> None:
