@@ -35,6 +35,12 @@ COPYING_MUTATIONS: Final[tuple[Mutation, ...]] = (
         f"{CONFIRMATIONS}::test_a_stray_copy_stays_until_the_coordinator_has_said_that_nobody_needs_it[simulated]",
     ),
     Mutation(
+        "acknowledge an offer before the backups have it",
+        "Repair._on_offer",
+        never("confirmed"),
+        f"{CONFIRMATIONS}::test_an_offer_is_not_acknowledged_before_the_backups_have_it[simulated]",
+    ),
+    Mutation(
         "call a copy complete without the results that make retries safe",
         "Repair._complete_one",
         skip("send_operations"),

@@ -13,8 +13,8 @@ from cache.cluster.ids import MemberId
 from cache.cluster.maps.messages import Modification, Modify, Set
 from cache.cluster.partitions.messages import CaughtUp, TableId
 from cache.cluster.partitions.table import Table
-from cache.cluster.replication.entries import Entry
-from cache.cluster.replication.messages import ReplicatedEach, ReplicateEach
+from cache.cluster.replication.entries import Entry, to_record
+from cache.cluster.replication.messages import Offer, ReplicatedEach, ReplicateEach
 from cache.cluster.transport.rpc import Peer
 from cache.cluster.wire.messages import NEVER
 from cache.codec import encode_key, encode_value
@@ -212,6 +212,27 @@ async def test_a_stray_copy_stays_until_the_coordinator_has_said_that_nobody_nee
     assert 2 == await cluster.member(owner).map("users").get(KEY)
     assert partition in node._services.replication.replicas
     assert cluster.heal() > 0
+
+
+@cluster_test("simulated", size=3, partition_count=8)
+async def test_an_offer_is_not_acknowledged_before_the_backups_have_it(
+    cluster: TestCluster,
+) -> None:
+    """The sender then drops its copy or deletes its dump, and the owner may die in the next moment."""
+    partition, owner, (holder,) = await placed(cluster)
+    sender = 3 - owner - holder
+    copy = node_of(cluster, holder)._services.replication.replicas[partition]
+    held = copy.entry("users", encode_key(KEY))
+    assert held is not None
+    later = Entry(encode_value(2), held.hlc + 1, 7, FOR_EVER)
+    offer = Offer(partition, [to_record("users", encode_key(KEY), later, 0.0)], [])
+    cluster.link(owner, holder, latency=0.05)
+
+    async def backup_after_the_offer() -> bytes | None:
+        await node_of(cluster, sender)._services.repair.bring(offer)
+        return copy.get("users", encode_key(KEY), 0.0)
+
+    assert later.value == await run_on(cluster, sender, backup_after_the_offer)
 
 
 # -- reads -----------------------------------------------------------------------------------------
