@@ -54,7 +54,7 @@ def fail(message: str, code: int) -> NoReturn:
 
 
 def run(work: Coroutine[Any, Any, T]) -> T:  # Any: asyncio's own parameters
-    """Run a command's coroutine; turn the library's errors into exit codes."""
+    """Run a command's coroutine; turn errors of the library and of the system into exit codes."""
     from cache.errors import CacheError
 
     # The library's log would only repeat the error message.
@@ -66,7 +66,9 @@ def run(work: Coroutine[Any, Any, T]) -> T:  # Any: asyncio's own parameters
         admission.addHandler(handler)
     try:
         return asyncio.run(work)
-    except CacheError as error:
+    except BrokenPipeError:
+        raise  # Click exits quietly when the reader of the output has gone.
+    except (CacheError, OSError) as error:
         fail(str(error) or type(error).__name__, exit_code(error))
     except KeyboardInterrupt:
         fail("interrupted", INTERRUPTED)

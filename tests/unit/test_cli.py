@@ -203,6 +203,7 @@ def test_help_loads_nothing_heavy() -> None:
         (ConfigError("x"), 2),
         (CodecError("x"), 2),
         (JoinRefusedError("x"), 3),
+        (OSError("x"), 3),
         (NoQuorumError("x"), 4),
         (UnavailableError("x"), 4),
         (WrongTypeError("x"), 4),
@@ -212,7 +213,7 @@ def test_help_loads_nothing_heavy() -> None:
     ],
 )
 def test_the_exit_code_says_whether_it_was_applied(
-    fake: type[FakeClient], error: CacheError, code: int
+    fake: type[FakeClient], error: Exception, code: int
 ) -> None:
     """2 usage, 3 no connection, 4 rejected, 5 unknown."""
     fake.results["set"] = error
