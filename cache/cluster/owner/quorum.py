@@ -41,12 +41,15 @@ async def read_quorum(replication: ReplicationService, message: Get) -> Reply:
         )
     records = [record for response in responses for record in response.entries]
     ownership = replication.serve(message.partition)
-    held = ownership.replica.entry(message.map, message.key)
-    newer = [r for r in records if held is None or (r.hlc, r.origin) > held.version]
-    if newer:
-        replication.apply_records(ownership.replica, newer)
-    now = replication.clock.monotonic()
-    reply = Value(value=ownership.replica.get(message.map, message.key, now))
+    replica, now = ownership.replica, replication.clock.monotonic()
+    held = replica.entry(message.map, message.key)
+    for record in records:
+        is_newer = held is None or (record.hlc, record.origin) > held.version
+        if is_newer and replication.hlc.observe(record.hlc, replication.clock.wall()):
+            # The key may have been overwritten and evicted since the backup responded.
+            entry = replica.screen(message.map, message.key, replication.received(record, now), now)
+            replica.apply(message.map, message.key, entry)
+    reply = Value(value=replica.get(message.map, message.key, now))
     return await confirmed(once_committed(replication, message, reply), None)
 
 

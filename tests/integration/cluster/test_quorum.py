@@ -5,7 +5,7 @@ import itertools
 
 import pytest
 
-from cache.cluster import LimitsConfig
+from cache.cluster import LimitsConfig, MapPolicy
 from cache.cluster.replication.repair import SETTLE_TIMEOUT
 from cache.errors import NoQuorumError
 from cache.testing import TestCluster, cluster_test, run_cluster
@@ -137,6 +137,35 @@ async def test_more_quorum_reads_than_a_link_takes_are_retried(cluster: TestClus
     await users.set_many(entries)
 
     assert entries == await users.get_many(list(entries))
+
+
+@cluster_test(
+    "simulated",
+    size=3,
+    replica_count=3,
+    write_quorum=2,
+    read_quorum=2,
+    partition_count=1,
+    maps={"users": MapPolicy(max_entries=4)},
+)
+async def test_a_quorum_read_restores_nothing_whose_replacement_was_evicted(
+    cluster: TestCluster,
+) -> None:
+    """The response of a slow backup arrives after the key was overwritten and evicted."""
+    owner = await cluster.owner_of(0)
+    users = cluster.member(owner).map("users")
+    await users.set("ada", "old")
+    cluster.link((owner + 1) % 3, owner, latency=0.2)
+
+    reading = asyncio.ensure_future(users.get("ada"))
+    await cluster.sleep(0.01)
+    await users.set("ada", "new")
+    for number in range(8):
+        await users.set(number, number)
+    assert not reading.done()
+    await reading
+
+    assert await users.get("ada") is None
 
 
 @pytest.mark.slow
