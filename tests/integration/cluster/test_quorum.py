@@ -5,10 +5,10 @@ import itertools
 
 import pytest
 
-from cache.cluster import LimitsConfig, MapPolicy
+from cache.cluster import LimitsConfig, MapPolicy, StoreConfig
 from cache.cluster.replication.repair import SETTLE_TIMEOUT
 from cache.errors import NoQuorumError
-from cache.testing import TestCluster, cluster_test, run_cluster
+from cache.testing import RecordingStore, TestCluster, cluster_test, run_cluster
 from tests.integration.inside import forbid_tunnels, node_of, run_on
 
 LATE = 2.0
@@ -166,6 +166,21 @@ async def test_a_quorum_read_restores_nothing_whose_replacement_was_evicted(
     await reading
 
     assert await users.get("ada") is None
+
+
+def test_a_key_that_expires_during_a_quorum_read_is_loaded() -> None:
+    """A read-through map reports a miss only if the store lacks the row."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        owner = await cluster.owner_of(0)
+        users = cluster.member(owner).map("users")
+        await users.set("ada", 1, ttl=0.1)
+        cluster.link(1 - owner, owner, latency=0.2)
+
+        assert await users.get("ada") == 1
+
+    stores = {"users": StoreConfig(store=RecordingStore())}
+    run_cluster(scenario, size=2, read_quorum=2, partition_count=1, stores=stores)
 
 
 @pytest.mark.slow
