@@ -30,6 +30,9 @@ LOWER_QUORUM_PART: Final = 0.2
 STRICT_QUORUM_PART: Final = 0.1
 """Fractions of the schedules whose `write_quorum` is below, or equal to, `replica_count`."""
 
+READ_QUORUM_PART: Final = 0.15
+"""Fraction of the schedules with backups in which a read also queries one of them."""
+
 JUMPS: Final = (-10 * 86_400.0, -3600.0, -60.0, 0.8, 5.0, 2 * 86_400.0)
 """Seconds by which a wall clock jumps."""
 
@@ -167,6 +170,8 @@ def draw(seed: int) -> Schedule:
     quorum_rng = Random(f"quorum/{seed}")
     config |= _draw_quorum(quorum_rng, copies)
     copies = config["replica_count"]
+    if copies > 1 and Random(f"reads/{seed}").random() < READ_QUORUM_PART:
+        config["read_quorum"] = 2
     kinds = [kind for kind in KINDS if rng.random() < 0.35]
     kinds = [kind for kind in kinds if copies > 1 or kind not in ("kill", "restart")]
     kinds = kinds or ["pause" if copies == 1 else "kill"]
