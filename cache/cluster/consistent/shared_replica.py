@@ -187,7 +187,7 @@ class SharedReplica:
         self._ahead = 0.0
         """Seconds that the log's time is ahead of the clock."""
         self._is_old = False
-        """Whether the open file predates a reboot, which makes it read-only."""
+        """Whether the open file seems to predate a reboot, so that this process only reads and ends it."""
         self._leaps = True
         """Whether the next file skips indexes, to stay above those of a log that is unreadable here."""
         self._is_read = False
@@ -329,7 +329,8 @@ class SharedReplica:
 
     def _batch(self, operations: tuple[Operation, ...]) -> tuple[int, bytes]:
         number, state = next(self._numbers), self.state
-        batch = Batch(self._writer, number, self.now(), state.index, state.flushed, operations)
+        time = state.time if self._is_old else self.now()
+        batch = Batch(self._writer, number, time, state.index, state.flushed, operations)
         return number, _ENCODER.encode(batch)
 
     def _append(self, number: int) -> None:
@@ -403,7 +404,7 @@ class SharedReplica:
                 batch.may_be_applied = True
         try:
             has_ended = self._apply(records)
-            if self._is_old and (has_ended or is_all):
+            if self._is_old and has_ended:
                 self._check_tail()
         except DamagedError as error:
             self._report_damage(str(error))
@@ -414,8 +415,11 @@ class SharedReplica:
             raise self._halt_on("an entry", error) from error
         finally:
             self._on_changed(self.state.machine.take_changed())
-        if has_ended or (is_all and self._is_old):
+        if has_ended:
             self._phase = _Phase.ENDED
+            return False
+        if is_all and self._is_old:
+            self._end_file()  # A process with another clock or boot id may still write to it.
             return False
         if is_all and self._log.is_sealed:
             logger.warning("shared_log.mended %s is damaged; the next file replaces it", self.path)

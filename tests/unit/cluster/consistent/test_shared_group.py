@@ -404,6 +404,26 @@ def test_leases_expire_after_a_reboot_without_a_boot_id(tmp_path: Path) -> None:
     play(tmp_path, scene)
 
 
+@pytest.mark.parametrize(("offset", "boot"), [(-100.0, "one"), (100.0, "one"), (0.0, "hidden")])
+def test_processes_that_disagree_about_a_reboot_share_one_counter(
+    tmp_path: Path, offset: float, boot: str
+) -> None:
+    """A process with another clock or boot id takes a file in use for one from before a reboot."""
+
+    async def scene(machine: Machine) -> None:
+        other = Machine(tmp_path, machine.clock, boot)
+        other.offset = offset
+        try:
+            counters = [one.process().counter("n") for one in (machine, other)]
+            values = [await counter.add() for _ in range(10) for counter in counters]
+        finally:
+            await other.kill_all()
+
+        assert list(range(1, 21)) == values
+
+    play(tmp_path, scene)
+
+
 def test_tokens_rise_though_the_folder_is_lost_with_all_processes(tmp_path: Path) -> None:
     """By the wall clock."""
 
