@@ -143,7 +143,7 @@ Record = Header | Block | Evicted | End
 _FLAGS: Final = (
     getattr(os, "O_CLOEXEC", 0) | getattr(os, "O_NOFOLLOW", 0) | getattr(os, "O_BINARY", 0)
 )
-_READ_FLAGS: Final = os.O_RDONLY | _FLAGS | getattr(os, "O_NONBLOCK", 0)
+_READ_FLAGS: Final = _FLAGS | getattr(os, "O_NONBLOCK", 0)
 """Without O_NONBLOCK, a FIFO with the name of a dump would block the event loop."""
 _ENCODER: Final = msgspec.msgpack.Encoder()
 _DECODER: Final = msgspec.msgpack.Decoder(Record)
@@ -187,10 +187,10 @@ def open_locked(path: Path) -> BinaryIO | None:
     """Open and lock a file. Return None if another process has locked it, or if it is gone.
 
     Raises:
-        OSError: the file cannot be read, or belongs to another user.
+        OSError: the file cannot be read and written, or belongs to another user.
     """
     try:
-        file = _open(path)
+        file = _open(path, os.O_RDWR)  # NFS grants an exclusive lock only with write access.
     except FileNotFoundError:
         return None
     try:
@@ -210,9 +210,9 @@ def open_locked(path: Path) -> BinaryIO | None:
     return None
 
 
-def _open(path: Path) -> BinaryIO:
+def _open(path: Path, access: int = os.O_RDONLY) -> BinaryIO:
     # Unlike `os.fdopen`, `open` closes the descriptor if the path turns out to be a folder.
-    return open(path, "rb", opener=lambda name, _: os.open(name, _READ_FLAGS))
+    return open(path, "rb", opener=lambda name, _: os.open(name, access | _READ_FLAGS))
 
 
 def _is_ours(status: os.stat_result) -> bool:

@@ -114,6 +114,14 @@ def test_a_dump_is_locked_until_its_writer_closes_it(tmp_path: Path) -> None:
     first.close()
 
 
+def test_a_dump_can_be_locked_on_nfs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """NFS emulates `flock` with a byte-range lock, which needs a file that is open for writing."""
+    fcntl = pytest.importorskip("fcntl")
+    monkeypatch.setattr(fcntl, "flock", fcntl.lockf)
+
+    assert [HEADER, *BLOCKS, END] == read(write(tmp_path))
+
+
 def test_a_dump_that_went_meanwhile_is_not_claimed(tmp_path: Path) -> None:
     """Its reader removed it between another's look at the folder and its lock."""
     path = write(tmp_path)
