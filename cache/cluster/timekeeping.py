@@ -131,6 +131,8 @@ class Timekeeping:
             return
         assert isinstance(response, ClocksCompared)
         halfway = (self._clock.monotonic() - requested_at) / 2
+        if halfway > CALL_TIMEOUT and self._has_met_other_member:
+            return  # This member has stalled, so the age of the response is unknown.
         ahead = self._clock.ahead_of(response.steady + halfway)
         # After a merge, the new coordinator may still use its own wrong clock.
         if response.has_voted or not self._has_met_other_member:

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import logging
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
 from cache.cluster import StoreConfig
+from cache.cluster.membership.messages import CompareClocks
 from cache.testing import RecordingStore, TestCluster, cluster_test, run_cluster
 from tests.integration.inside import node_of
 
@@ -91,6 +93,25 @@ async def test_the_latest_write_wins_after_a_split_whoever_has_a_wrong_clock(
     await cluster.wait_for_convergence()
 
     assert "later" == await cluster.member(2).map("users").get("ada")
+
+
+@cluster_test("simulated", size=3, replica_count=2)
+async def test_a_pause_during_a_comparison_makes_no_clock_wrong(cluster: TestCluster) -> None:
+    """The pause is no part of the round trip, so half of it would count as the clock's error."""
+    rpc, told = node_of(cluster, 2)._rpc, Told()
+    cluster.link(0, 2, latency=0.02)
+    with patch.object(rpc, "call", wraps=rpc.call) as call:
+        while not any(type(one.args[1]) is CompareClocks for one in call.call_args_list):
+            await cluster.sleep(0.005)
+    logging.getLogger("cache.cluster.timekeeping").addHandler(told)
+
+    await cluster.pause(2)
+    await cluster.sleep(3.0)
+    await cluster.resume(2)
+    await cluster.sleep(COMPARED)
+
+    logging.getLogger("cache.cluster.timekeeping").removeHandler(told)
+    assert [] == told.texts
 
 
 @cluster_test("simulated", size=1, replica_count=2)
