@@ -181,3 +181,9 @@ def test_an_age_is_that_of_the_clock_that_knows_it(
 ) -> None:
     """The monotonic clock includes suspended time, but resets at a reboot."""
     assert age == HEADER.age(boot, Clocks(monotonic, wall))
+
+
+def test_a_new_dump_can_be_recognized_before_its_first_record(tmp_path: Path) -> None:
+    """Its writer may be killed at once, and only a recognized file is removed."""
+    with create(tmp_path, "ada"):
+        assert is_dump(tmp_path / f"ada{WAITING}")
