@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final
 
 import msgspec
@@ -15,6 +15,7 @@ from cache.cluster.dumps.folder import Dump, DumpFolder
 from cache.cluster.dumps.rules import DeleteHistory
 from cache.cluster.hlc import creation_timestamp
 from cache.cluster.replication.budget import Placed
+from cache.cluster.replication.chunks import OVERHEAD_BYTES, halves
 from cache.cluster.replication.entries import entries_of, for_each
 from cache.cluster.replication.evictions import victims_of
 from cache.cluster.replication.messages import EntryRecord, Offer, OperationRecord
@@ -32,6 +33,9 @@ SENT_COUNT: Final = 256
 confirmation of all replicas.
 """
 
+BATCH_SECONDS: Final = 1.5
+"""Seconds that a batch should take at most. A batch that exceeds the timeout of a call would never arrive."""
+
 RETRY_INTERVAL: Final = 0.05
 """Seconds between two attempts to send a block."""
 
@@ -45,6 +49,10 @@ class DumpLoader:
         self._is_only_host = folder.is_only_host
         self._replication = replication
         self._repair = repair
+        self._batch_bytes = self._config.chunk_bytes
+        """Size of the next batch. It follows the speed of the last one."""
+        self._batch_bytes_max = SENT_BYTES
+        """Half the size of the last batch that failed. Speed alone misleads, because owners differ in it."""
 
     async def fill(self, dump: Dump, history: DeleteHistory) -> int:
         """Store a dump in this member's replicas, which own nothing yet; return the number of entries."""
@@ -63,21 +71,21 @@ class DumpLoader:
         Raises:
             CacheError: an owner did not accept a block within `operation_timeout`, or before `is_paused()`.
         """
-        count = size = 0
-        some: list[Block] = []
-        for block in self._blocks_of(dump, history):
-            some.append(block)
-            size += sum(map(len, block.keys)) + sum(map(len, filter(None, block.values)))
-            if size >= SENT_BYTES or len(some) >= SENT_COUNT:
-                count += await self._send_blocks(some, dump.written_at, is_paused)
-                some, size = [], 0
-        count += await self._send_blocks(some, dump.written_at, is_paused)
-        for start in range(0, len(dump.evicted), SENT_COUNT):
-            batch = dump.evicted[start : start + SENT_COUNT]
+        sizes: list[int] = []
+
+        def offers_of_blocks() -> Iterator[Offer]:
+            for block in self._blocks_of(dump, history):
+                sizes.append(len(block.keys))
+                yield _offer_of(block)
+
+        await self._send_in_batches(offers_of_blocks(), dump.written_at, is_paused)
+        offers = [Offer(one.partition, [], [], one.evictions) for one in dump.evicted]
+        for start in range(0, len(offers), SENT_COUNT):
+            batch = offers[start : start + SENT_COUNT]
             await asyncio.gather(
-                *(self._send_block(one, dump.written_at, is_paused) for one in batch)
+                *(self._send_offer(one, dump.written_at, is_paused) for one in batch)
             )
-        return count
+        return sum(sizes)
 
     def _blocks_of(self, dump: Dump, history: DeleteHistory) -> Iterator[Block]:
         """Yield the blocks of a dump. An entry expires if it exceeds a frame or its map's `max_idle`.
@@ -115,7 +123,7 @@ class DumpLoader:
             end = start + count
             replica.fill(name, block.keys[start:end], entries[start:end])
             start = end
-        replication.remember(replica, _operations(block, now - written_at))
+        replication.remember(replica, _operations(block.done, now - written_at))
         replication.budget.evict(block.partition, replica, self._placed, names=block.maps)
         return len(entries)
 
@@ -142,36 +150,82 @@ class DumpLoader:
 
         return list(map(left, block.values, for_each(block.ttls, len(block.keys))))
 
-    async def _send_blocks(
-        self, blocks: Sequence[Block], written_at: float, is_paused: Callable[[], bool]
-    ) -> int:
-        await asyncio.gather(*(self._send_block(block, written_at, is_paused) for block in blocks))
-        return sum(len(block.keys) for block in blocks)
+    def _parts(self, offer: Offer) -> Iterator[tuple[Offer, int]]:
+        """Yield an offer in parts with their sizes. Only a part with a single entry exceeds a batch."""
+        size = sum(OVERHEAD_BYTES + len(one.key) + len(one.value or b"") for one in offer.entries)
+        if size <= self._batch_bytes or len(offer.entries) == 1:
+            yield offer, size
+        else:
+            for half in halves(offer):
+                yield from self._parts(half)
 
-    async def _send_block(
-        self, block: Block | Evicted, written_at: float, is_paused: Callable[[], bool]
+    async def _send_in_batches(
+        self, offers: Iterable[Offer], written_at: float, is_paused: Callable[[], bool]
     ) -> None:
-        """Send a block to its owner, with retries because partitions move while members start."""
+        batch: list[Offer] = []
+        size = 0
+        for offer in offers:
+            for part, part_bytes in self._parts(offer):
+                batch.append(part)
+                size += part_bytes
+                if size >= self._batch_bytes or len(batch) >= SENT_COUNT:
+                    await self._send_batch(batch, size, written_at, is_paused)
+                    batch, size = [], 0
+        if batch:
+            await self._send_batch(batch, size, written_at, is_paused)
+
+    async def _send_batch(
+        self, offers: Sequence[Offer], size: int, written_at: float, is_paused: Callable[[], bool]
+    ) -> None:
+        """Send offers of `size` bytes at once, or in smaller batches if that fails."""
+        began_at, bytes_min = self._clock.monotonic(), self._config.chunk_bytes
+        try:
+            await asyncio.gather(*(self._send_offer(one, written_at, is_paused) for one in offers))
+        except CacheError:
+            if self._batch_bytes <= bytes_min or is_paused():
+                raise
+            self._batch_bytes, self._batch_bytes_max = bytes_min, min(SENT_BYTES, size // 2)
+            await self._send_in_batches(offers, written_at, is_paused)
+        else:
+            # The lower bound lets a batch double at most.
+            seconds = max(self._clock.monotonic() - began_at, BATCH_SECONDS / 2)
+            fitting = int(size * BATCH_SECONDS / seconds)
+            self._batch_bytes = max(bytes_min, min(fitting, self._batch_bytes_max))
+
+    async def _send_offer(
+        self, offer: Offer, written_at: float, is_paused: Callable[[], bool]
+    ) -> None:
+        """Send an offer to its owner, with retries because partitions move while members start."""
         deadline = self._clock.monotonic() + self._config.operation_timeout
         while True:
             try:
-                return await self._repair.bring(self._offer(block, written_at))
+                return await self._repair.bring(_aged(offer, self._clock.monotonic() - written_at))
             except CacheError:
                 if self._clock.monotonic() >= deadline or is_paused():
                     raise
             await asyncio.sleep(RETRY_INTERVAL)
 
-    def _offer(self, block: Block | Evicted, written_at: float) -> Offer:
-        if isinstance(block, Evicted):
-            return Offer(block.partition, [], [], block.evictions)
-        size = len(block.keys)
-        columns = zip(
-            *(_map_names(block), block.keys, block.values, block.hlcs),
-            *(for_each(block.origins, size), for_each(self._ttls_left(block, written_at), size)),
-            strict=True,
-        )
-        operations = _operations(block, self._clock.monotonic() - written_at)
-        return Offer(block.partition, [EntryRecord(*one) for one in columns], operations)
+
+def _offer_of(block: Block) -> Offer:
+    """Return a block as an offer whose times to live still count from the writing of the dump."""
+    size = len(block.keys)
+    columns = zip(
+        *(_map_names(block), block.keys, block.values, block.hlcs),
+        *(for_each(block.origins, size), for_each(block.ttls, size)),
+        strict=True,
+    )
+    return Offer(block.partition, [EntryRecord(*one) for one in columns], block.done)
+
+
+def _aged(offer: Offer, age: float) -> Offer:
+    """Return an offer as it is `age` seconds later. Downtime does not count for tombstones."""
+    entries = [
+        one
+        if one.value is None or one.ttl == NEVER
+        else msgspec.structs.replace(one, ttl=max(0.0, one.ttl - age))
+        for one in offer.entries
+    ]
+    return Offer(offer.partition, entries, _operations(offer.operations, age), offer.evictions)
 
 
 def _expire_large(block: Block, bytes_max: int) -> None:
@@ -221,10 +275,10 @@ def _map_names(block: Block) -> list[str]:
     return [name for name, count in pairs for _ in range(count)]
 
 
-def _operations(block: Block, age: float) -> list[OperationRecord]:
+def _operations(done: Sequence[OperationRecord], age: float) -> list[OperationRecord]:
     """Return the operations that may still be retried `age` seconds after the dump was written."""
     return [
         msgspec.structs.replace(one, ttl=one.ttl - age)
-        for one in block.done
+        for one in done
         if one.ttl is not None and one.ttl > age
     ]

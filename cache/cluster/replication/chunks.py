@@ -60,15 +60,21 @@ def in_frames(offer: Offer, bytes_max: int) -> Iterator[Offer]:
     ):
         yield offer
     elif len(entries) > 1:
-        first, second = entries[: len(entries) // 2], entries[len(entries) // 2 :]
-        of_first = without_keys(operations, [(one.map, one.key) for one in second])
-        taken = {one.id for one in of_first}
-        of_second = [one for one in operations if one.id not in taken]
-        yield from in_frames(Offer(partition, first, of_first), bytes_max)
-        yield from in_frames(Offer(partition, second, of_second), bytes_max)
+        for half in halves(offer):
+            yield from in_frames(half, bytes_max)
     else:
         for some in [some for some, _ in in_chunks(operations, free_bytes // 2)] or [[]]:
             yield Offer(partition, entries, fitted(some, entries, bytes_max))
+
+
+def halves(offer: Offer) -> tuple[Offer, Offer]:
+    """Split the entries of an offer. An operation stays with the entry of its key."""
+    middle = len(offer.entries) // 2
+    first, second = offer.entries[:middle], offer.entries[middle:]
+    of_first = without_keys(offer.operations, [(one.map, one.key) for one in second])
+    taken = {one.id for one in of_first}
+    of_second = [one for one in offer.operations if one.id not in taken]
+    return Offer(offer.partition, first, of_first), Offer(offer.partition, second, of_second)
 
 
 class Cutter:

@@ -35,7 +35,7 @@ from cache.cluster import (
     StoreConfig,
 )
 from cache.cluster.discovery.standbys import Standbys
-from cache.cluster.dumps import file, service, writing
+from cache.cluster.dumps import file, loading, service, writing
 from cache.cluster.dumps.rules import DeleteHistory
 from cache.cluster.environment import Environment
 from cache.cluster.hlc import wall_of
@@ -1542,8 +1542,8 @@ async def test_a_worker_that_is_closed_while_it_waits_for_room_evicts_nothing(fo
 
     await eventually(is_waiting, within=15.0, what="the wait for members")
     dump = node._services.dumps.folder.found[0]
-    block = next(dump.blocks())
-    await node._services.dumps._loader._send_block(block, dump.written_at, lambda: False)
+    offer = loading._offer_of(next(dump.blocks()))
+    await node._services.dumps._loader._send_offer(offer, dump.written_at, lambda: False)
     await node.close()
     await asyncio.gather(starting, return_exceptions=True)
 

@@ -6,6 +6,7 @@ import asyncio
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
+from itertools import permutations
 from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock, patch
@@ -606,6 +607,36 @@ def test_hosts_below_the_write_quorum_load_their_dumps(tmp_path: Path) -> None:
     quorum = {"replica_count": 3, "write_quorum": 3, **SHORT_TIMEOUTS}
     with patch("cache.cluster.dumps.loading.SENT_COUNT", 1):
         run_cluster(scenario, size=0, partition_count=4, **quorum)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("host_count", "partition_count"), [(2, 1), (3, 16)])
+def test_dumps_are_loaded_over_narrow_links(
+    host_count: int, partition_count: int, tmp_path: Path
+) -> None:
+    """Each dump takes longer to cross a link than a call may take."""
+    values = {f"key-{number}": bytes(2000) for number in range(600)}
+    hosts = range(host_count)
+
+    async def are_loaded() -> bool:
+        return not any(dumps_in(tmp_path / str(index)) for index in hosts)
+
+    async def scenario(cluster: TestCluster) -> None:
+        await add_hosts(cluster, tmp_path, host_count)
+        await cluster.member(0).map("shop").set_many(values)
+        peers = tuple(member.address for member in cluster.members)
+        await asyncio.gather(*map(cluster.remove_member, hosts))
+        for source, target in permutations(hosts, 2):
+            cluster.link(source, target, bandwidth=40_000)
+
+        await asyncio.gather(*(cluster.restart(index, peers=peers) for index in hosts))
+        await cluster.eventually(are_loaded, within=90.0, what="the loading of the dumps")
+        for source, target in permutations(hosts, 2):
+            cluster.mend(source, target)
+
+        assert values == await cluster.member(0).map("shop").get_many(values)
+
+    run_cluster(scenario, size=0, partition_count=partition_count)
 
 
 def test_the_last_host_keeps_its_loaded_dump_until_the_member_quorum_is_met(tmp_path: Path) -> None:
