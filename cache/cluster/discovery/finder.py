@@ -14,7 +14,7 @@ from cache.cluster.discovery.base import Discovery, Presence
 from cache.cluster.discovery.standbys import Standbys
 from cache.cluster.ids import Address
 from cache.cluster.transport.base import StreamPaths
-from cache.errors import CacheError
+from cache.errors import CacheError, ConfigError
 from cache.metrics import Metrics
 
 logger = logging.getLogger(__name__)
@@ -90,8 +90,15 @@ class Finder:
         return self.stream_paths is not None and self.host_member is None
 
     def hold_starts(self, known: Collection[Address]) -> bool:
-        """Keep other processes of this host from starting; see `Presence.hold_starts`."""
-        return self._presence.hold_starts(known)
+        """Keep other processes of this host from starting; see `Presence.hold_starts`.
+
+        An error counts as False, because it must not prevent the dump.
+        """
+        try:
+            return self._presence.hold_starts(known)
+        except (OSError, ConfigError) as error:
+            logger.debug("discovery.starts_not_held presence=%r error=%r", self._presence, error)
+            return False
 
     @property
     def log_folder(self) -> Path | None:

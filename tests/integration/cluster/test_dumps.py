@@ -34,6 +34,7 @@ from cache.cluster import (
     Siblings,
     StoreConfig,
 )
+from cache.cluster.discovery.register import Register
 from cache.cluster.discovery.standbys import Standbys
 from cache.cluster.dumps import file, loading, service, writing
 from cache.cluster.dumps.rules import DeleteHistory
@@ -685,6 +686,22 @@ async def test_a_folder_that_another_user_created_first_stops_the_start(
     with pytest.raises(ConfigError, match="belongs to user 65534"):
         async with worker(folder, **{field: str(shared / "theirs")}):
             pass
+
+
+@pytest.mark.parametrize("error", [OSError(errno.EROFS, "read-only"), ConfigError("not private")])
+async def test_a_fault_of_the_siblings_folder_prevents_no_dump(
+    folder: Path, error: Exception
+) -> None:
+    """The dumps are on another disk."""
+    first = worker(folder, dump_dir=str(folder / "volume"))
+    await first.start()
+    await first.map("shop").set_many(KEYS)
+
+    with patch.object(Register, "try_lock", side_effect=error):
+        assert (await first.drain()).complete
+
+    async with worker(folder, dump_dir=str(folder / "volume")) as after:
+        assert KEYS == await after.map("shop").get_many(KEYS)
 
 
 async def test_a_full_disk_brings_no_deleted_key_back(
