@@ -172,9 +172,12 @@ class DumpFolder:
         """Lock the dumps that wait in the folder; remove those that are too old."""
         if self.path is None:
             return
-        paths: list[Path] = []
-        with suppress(OSError):  # The folder may not exist yet.
+        try:
             paths = sorted(self.path.iterdir())
+        except OSError as error:
+            if not isinstance(error, FileNotFoundError) and self.path not in self._ignored:
+                self._ignore(self.path, error)
+            return
         for path in paths:
             if path.suffix not in (WAITING, READ) or path in self._ignored:
                 continue

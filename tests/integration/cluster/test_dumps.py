@@ -508,6 +508,17 @@ async def test_a_disk_that_cannot_be_read_is_a_warning(
     assert f"{bad} reason='[Errno 5] Input/output error'" in warnings[0]
 
 
+async def test_a_folder_that_cannot_be_listed_is_a_warning(
+    folder: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    with patch.object(Path, "iterdir", side_effect=OSError(errno.EIO, "unreadable")):
+        async with Node(ClusterConfig.local(dump_dir=str(folder))):
+            pass
+
+    [warning] = [one.getMessage() for one in caplog.records if "dumps.ignored" in one.msg]
+    assert f"path={folder}: not loaded, because [Errno 5] unreadable" in warning
+
+
 @pytest.mark.parametrize("place", [0, 14, 15], ids=["name", "version", "end of line"])
 async def test_a_dump_whose_first_line_is_damaged_is_left_alone_with_a_warning(
     folder: Path, place: int, caplog: pytest.LogCaptureFixture
