@@ -17,8 +17,8 @@ CONFIRMATIONS: Final = "tests/integration/cluster/test_confirmations.py"
 COPYING_MUTATIONS: Final[tuple[Mutation, ...]] = (
     Mutation(
         "eviction: merge entries that are older than an evicted one",
-        "Repair._merge",
-        skip("screen"),
+        "PartitionReplica.screen",
+        assign("is_old", "False"),
         "tight campaign",
         first=3,
     ),

@@ -33,12 +33,9 @@ async def read_quorum(replication: ReplicationService, message: Get) -> Reply:
     ownership = replication.serve(message.partition)
     replica, now = ownership.replica, replication.clock.monotonic()
     held = replica.entry(message.map, message.key)
-    for record in records:
-        is_newer = held is None or (record.hlc, record.origin) > held.version
-        if is_newer and replication.hlc.observe(record.hlc, replication.clock.wall()):
-            # The key may have been overwritten and evicted since the backup responded.
-            entry = replica.screen(message.map, message.key, replication.received(record, now), now)
-            replica.apply(message.map, message.key, entry)
+    newer = [one for one in records if held is None or (one.hlc, one.origin) > held.version]
+    for name, key, entry in replication.screened(replica, newer, now):
+        replica.apply(name, key, entry)
     reply = Value(value=replica.get(message.map, message.key, now))
     return await confirmed(once_committed(replication, message, reply), None)
 

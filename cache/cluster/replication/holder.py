@@ -101,7 +101,7 @@ class Holder:
         if not replication.hlc.observe(latest, replication.clock.wall()):
             raise RemoteProtocolError(DAMAGED)
         replica = replication.replica_of(partition)
-        newer = replication.apply_records(replica, entries, observed=True)
+        newer = replication.apply_records(replica, entries)
         for victim in message.evicted:
             replica.drop(victim)
         if message.finished_below:

@@ -470,21 +470,16 @@ class Repair:
         """
         if self._replication.owned.get(ownership.partition) is not ownership:
             return None
-        wall = self._clock.wall()
-        changes = []
+        replica, changes = ownership.replica, []
         overtaken: dict[Key, None] = {}
-        for record in records:
-            if not self._replication.hlc.observe(record.hlc, wall):
-                continue
-            entry = self._replication.received(record, counted_from)
-            entry = ownership.replica.screen(record.map, record.key, entry, counted_from)
-            held = ownership.replica.entry(record.map, record.key)
+        for name, key, entry in self._replication.screened(replica, records, counted_from):
+            held = replica.entry(name, key)
             if held is not None and self.merges.is_merging:
-                self.merges.on_difference(record.map, record.key, held.version, entry.version)
-            if ownership.replica.prevails(record.map, record.key, entry):
-                changes.append((record.map, record.key, entry))
+                self.merges.on_difference(name, key, held.version, entry.version)
+            if replica.prevails(name, key, entry):
+                changes.append((name, key, entry))
             elif held is not None and held.version > entry.version:
-                overtaken[record.map, record.key] = None
+                overtaken[name, key] = None
         self._merge_won.add(len(changes))
         self._merge_lost.add(len(records) - len(changes))
         self.merges.count(

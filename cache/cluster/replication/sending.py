@@ -469,10 +469,13 @@ class Sender:
             (name, key): entry for name, key, entry in pending.changes
         }
         if pending.merging:
-            later = self._replication.apply_records(ownership.replica, newer)
-            overtaken = [(record.map, record.key) for record in later]
-            effective = without_keys(reply.operations, overtaken)
-            self._replication.remember(ownership.replica, effective)
+            replica, overtaken = ownership.replica, []
+            for name, key, entry in self._replication.screened(
+                replica, newer, self._clock.monotonic()
+            ):
+                if not replica.apply(name, key, entry) and replica.is_later(name, key, entry):
+                    overtaken.append((name, key))
+            self._replication.remember(replica, without_keys(reply.operations, overtaken))
         else:
             self._renew_timestamps(ownership, newer)
         for record in newer:

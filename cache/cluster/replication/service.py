@@ -7,7 +7,7 @@ and `upkeep.py` expires entries.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
 from xxhash import xxh3_64_intdigest
@@ -437,24 +437,37 @@ class ReplicationService:
         )
 
     def apply_records(
-        self, replica: PartitionReplica, records: Sequence[EntryRecord], *, observed: bool = False
+        self, replica: PartitionReplica, records: Sequence[EntryRecord]
     ) -> list[EntryRecord]:
-        """Apply records by version; return the later versions that the replica already has.
+        """Apply an owner's records by version; return the later versions that the replica already has.
 
-        `observed` means that the hybrid clock has already accepted their latest timestamp.
+        The hybrid clock must have accepted their latest timestamp.
         """
         now = self.clock.monotonic()
         newer = []
         for record in records:
-            if not observed and not self.hlc.observe(record.hlc, self.clock.wall()):
-                self._absurd.add()
-                continue  # Far in the future: it would beat every write from now on.
             name, key, entry = record.map, record.key, self.received(record, now)
             held = apply_plain(replica, name, key, entry, seed_of(name), xxh3_64_intdigest)
             applied = held is not False or replica.apply(name, key, entry)
             if not applied and replica.is_later(name, key, entry):
                 newer += replica.records_for([(name, key)], now)
         return newer
+
+    def screened(
+        self, replica: PartitionReplica, records: Sequence[EntryRecord], counted_from: float
+    ) -> Iterator[tuple[str, bytes, Entry]]:
+        """Yield the map, key and entry of each record that an owner may take from another replica.
+
+        An entry becomes a tombstone if the owner may have overwritten and evicted it. Times to live count
+        from the instant `counted_from`.
+        """
+        wall = self.clock.wall()
+        for record in records:
+            if self.hlc.observe(record.hlc, wall):
+                name, key, entry = record.map, record.key, self.received(record, counted_from)
+                yield name, key, replica.screen(name, key, entry, counted_from)
+            else:
+                self._absurd.add()  # Far in the future: it would beat every write from now on.
 
     # -- readings ----------------------------------------------------------------------------
 

@@ -8,7 +8,7 @@ from functools import partial
 from itertools import product
 from typing import Any
 
-from cache.cluster import DistributedMap
+from cache.cluster import DistributedMap, MapPolicy
 from cache.cluster.ids import MemberId
 from cache.cluster.maps.messages import Modification, Modify, Set
 from cache.cluster.partitions.messages import CaughtUp, TableId
@@ -233,6 +233,34 @@ async def test_an_offer_is_not_acknowledged_before_the_backups_have_it(
         return copy.get("users", encode_key(KEY), 0.0)
 
     assert later.value == await run_on(cluster, sender, backup_after_the_offer)
+
+
+@cluster_test("simulated", size=2, partition_count=1, maps={"users": MapPolicy(max_entries=4)})
+async def test_a_merge_takes_no_version_from_a_backup_whose_replacement_was_evicted(
+    cluster: TestCluster,
+) -> None:
+    """The backup reports a version that beats the offered one. Meanwhile, the key is written and evicted."""
+    partition, owner, (holder,) = await placed(cluster)
+    node, key = node_of(cluster, owner), encode_key(KEY)
+    copy = node_of(cluster, holder)._services.replication.replicas[partition]
+    held = copy.entry("users", key)
+    assert held is not None
+    copy.apply("users", key, Entry(encode_value("backup"), held.hlc + 2, 7, FOR_EVER))
+    offered = to_record(
+        "users", key, Entry(encode_value("offered"), held.hlc + 1, 7, FOR_EVER), 0.0
+    )
+    cluster.link(holder, owner, latency=0.1)
+
+    async def merge_while_writing() -> object:
+        users = node.map("users")
+        merging = asyncio.ensure_future(
+            node._services.repair.bring(Offer(partition, [offered], []))
+        )
+        await asyncio.sleep(0.01)
+        await asyncio.gather(merging, *(users.set(one, "new") for one in (KEY, *range(8))))
+        return await users.get(KEY)
+
+    assert None is await run_on(cluster, owner, merge_while_writing)
 
 
 # -- reads -----------------------------------------------------------------------------------------
