@@ -197,8 +197,9 @@ class SharedGroup(SessionKeeper):
         self._closed = True
         self._replica.forked()
         self._session_files.end()
-        if self._changes is not None:
-            self._changes.close_in_child()
+        changes, self._changes = self._changes, None  # The child's children run this hook too.
+        if changes is not None:
+            changes.close_in_child()
 
     def _check(self) -> None:
         """Reject a call that cannot be served. The first call starts the maintenance task."""

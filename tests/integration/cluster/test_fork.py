@@ -5,7 +5,10 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
+from pathlib import Path
 from typing import Final
+
+import pytest
 
 PROGRAM: Final = """
 import asyncio, json, os, signal, warnings
@@ -48,6 +51,34 @@ async def main():
 asyncio.run(main())
 """
 
+GRANDCHILD: Final = """
+import asyncio, os, sys, warnings
+warnings.simplefilter("ignore")
+from cache.cluster import ClusterConfig, Node, Siblings
+
+def watches_a_folder():
+    paths = [f"/proc/self/fd/{name}" for name in os.listdir("/proc/self/fd")]
+    return any("inotify" in os.path.realpath(path) for path in paths)
+
+async def main():
+    async with Node(ClusterConfig(discovery=Siblings("shop", sys.argv[1]))) as node:
+        await node.consistent.lock("held").acquire()
+        waiting = asyncio.create_task(node.consistent.lock("held").acquire())
+        while not watches_a_folder():
+            await asyncio.sleep(0)
+        if os.fork() == 0:
+            files = [os.open(os.devnull, os.O_WRONLY) for _ in range(50)]
+            if os.fork() == 0:
+                print([file for file in files if not os.path.exists(f"/proc/self/fd/{file}")], flush=True)
+            else:
+                os.wait()
+            os._exit(0)
+        os.wait()
+        waiting.cancel()
+
+asyncio.run(main())
+"""
+
 
 def test_a_forked_child_refuses_and_its_parent_goes_on() -> None:
     """C85: it would read what is as old as the fork, and its writes nobody would see."""
@@ -61,3 +92,17 @@ def test_a_forked_child_refuses_and_its_parent_goes_on() -> None:
     assert 4 == len(refusals)
     assert "is forked" in refusals[0]
     assert "went on" not in refusals
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has inotify")
+def test_a_grandchild_keeps_the_files_that_the_child_has_opened(tmp_path: Path) -> None:
+    """One of them gets the number of the descriptor with which a waiting call watched the shared log."""
+    run = subprocess.run(
+        [sys.executable, "-c", GRANDCHILD, str(tmp_path)],
+        capture_output=True,
+        text=True,
+        timeout=20,
+        check=True,
+    )
+
+    assert [] == json.loads(run.stdout)
