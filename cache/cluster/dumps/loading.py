@@ -52,7 +52,10 @@ class DumpLoader:
         self._batch_bytes = self._config.chunk_bytes
         """Size of the next batch. It follows the speed of the last one."""
         self._batch_bytes_max = SENT_BYTES
-        """Half the size of the last batch that failed. Speed alone misleads, because owners differ in it."""
+        """Limit of `_batch_bytes`, because owners differ in speed. A failure sets it to half of its batch.
+
+        Each success raises it by one chunk, because the failure may have had another cause than the size.
+        """
 
     async def fill(self, dump: Dump, history: DeleteHistory) -> int:
         """Store a dump in this member's replicas, which own nothing yet; return the number of entries."""
@@ -190,6 +193,7 @@ class DumpLoader:
             # The lower bound lets a batch double at most.
             seconds = max(self._clock.monotonic() - began_at, BATCH_SECONDS / 2)
             fitting = int(size * BATCH_SECONDS / seconds)
+            self._batch_bytes_max = min(SENT_BYTES, self._batch_bytes_max + bytes_min)
             self._batch_bytes = max(bytes_min, min(fitting, self._batch_bytes_max))
 
     async def _send_offer(

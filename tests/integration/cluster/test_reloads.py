@@ -20,7 +20,9 @@ from cache.cluster.dumps.loading import DumpLoader
 from cache.cluster.dumps.service import LOADED_LIFETIME, Dumps
 from cache.cluster.opened import ClusterCache
 from cache.cluster.partitions.table import Row
-from cache.errors import CacheError, NoQuorumError
+from cache.cluster.replication.messages import Offer
+from cache.cluster.replication.repair import Repair
+from cache.errors import CacheError, NoQuorumError, UnavailableError
 from cache.integrations.rate import count_hit
 from cache.testing import TestCluster, run_cluster
 from tests.integration.inside import node_of, run_on
@@ -637,6 +639,39 @@ def test_dumps_are_loaded_over_narrow_links(
         assert values == await cluster.member(0).map("shop").get_many(values)
 
     run_cluster(scenario, size=0, partition_count=partition_count)
+
+
+@pytest.mark.slow
+def test_a_dump_is_loaded_at_full_speed_after_an_early_batch_has_failed(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Small batches would outlast the start, and the hosts would serve without their entries."""
+    values = {f"key-{number}": bytes(10_000) for number in range(600)}
+    calls: dict[Repair, list[float]] = {}
+    bring = Repair.bring
+
+    async def bring_after_outage(repair: Repair, offer: Offer) -> None:
+        instants = calls.setdefault(repair, [])
+        instants.append(asyncio.get_running_loop().time())
+        if len(instants) > 2 and instants[-1] < instants[2] + 6.0:
+            raise UnavailableError("the owner rejects offers for longer than operation_timeout")
+        await bring(repair, offer)
+
+    async def scenario(cluster: TestCluster) -> None:
+        await add_hosts(cluster, tmp_path, 2)
+        await cluster.member(0).map("shop").set_many(values)
+        peers = tuple(member.address for member in cluster.members)
+        await asyncio.gather(*map(cluster.remove_member, range(2)))
+        for source, target in permutations(range(2), 2):
+            cluster.link(source, target, latency=0.04)
+
+        with patch.object(Repair, "bring", bring_after_outage):
+            await asyncio.gather(*(cluster.restart(index, peers=peers) for index in range(2)))
+
+        assert "dumps.incomplete" not in caplog.text
+        assert values == await cluster.member(0).map("shop").get_many(values)
+
+    run_cluster(scenario, size=0, partition_count=16)
 
 
 def test_the_last_host_keeps_its_loaded_dump_until_the_member_quorum_is_met(tmp_path: Path) -> None:
