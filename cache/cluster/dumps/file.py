@@ -166,7 +166,7 @@ def create(folder: Path, name: str) -> BinaryIO:
     try:
         lock(file)
         file.write(FIRST_LINE)
-        file.flush()  # An empty dump of a killed writer would count as a foreign file for ever.
+        file.flush()  # An empty dump of a killed writer would never be removed.
         draft.rename(folder / f"{name}{WAITING}")
     except BaseException:
         with suppress(OSError):

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from typing import Final
 
-from cache.cluster.ids import Address
 from cache.cluster.maps.messages import Get, Value
 from cache.cluster.owner.committed import once_committed
 from cache.cluster.owner.replies import confirmed
@@ -28,7 +28,17 @@ async def read_quorum(replication: ReplicationService, message: Get) -> Reply:
         NotOwnerError: this member does not serve the partition, or stopped during the read.
     """
     ownership = replication.serve(message.partition)
-    responses = await _read_backups(replication, ownership.row, message)
+    needed = replication.config.read_quorum - 1
+    replies = await _read_backups(replication, ownership.row, message)
+    responses = [reply for reply in replies if isinstance(reply, Entries)]
+    if len(responses) < needed:
+        for reply in replies:
+            if isinstance(reply, OverloadedError):
+                raise reply
+        raise NoQuorumError(
+            f"{len(responses) + 1} of read_quorum={needed + 1} replicas responded for partition "
+            f"{message.partition}"
+        )
     records = [record for response in responses for record in response.entries]
     ownership = replication.serve(message.partition)
     replica, now = ownership.replica, replication.clock.monotonic()
@@ -40,33 +50,21 @@ async def read_quorum(replication: ReplicationService, message: Get) -> Reply:
     return await confirmed(once_committed(replication, message, reply), None)
 
 
-async def _read_backups(replication: ReplicationService, row: Row, message: Get) -> list[Entries]:
-    """Query all backups, and return the first responses that complete the quorum."""
-    quorum = replication.config.read_quorum
+async def _read_backups(
+    replication: ReplicationService, row: Row, message: Get
+) -> Sequence[object]:
+    """Return the reply or the error of each backup.
+
+    If the read ended with the fastest backups, its queries would fill the link of a slower one.
+    """
     request = FetchEntries(partition=message.partition, keys=[(message.map, message.key)])
-
-    async def query(address: Address) -> Reply | CacheError:
-        try:
-            return await replication.rpc.call(address, request, timeout=READ_TIMEOUT)
-        except CacheError as error:
-            return error
-
-    addresses = filter(None, map(replication.address_of, row.replicas[1:]))
-    queries = [asyncio.ensure_future(query(address)) for address in addresses]
-    responses: list[Entries] = []
-    overloaded: OverloadedError | None = None
-    try:
-        for arrival in asyncio.as_completed(queries):
-            reply = await arrival
-            if isinstance(reply, Entries):
-                responses.append(reply)
-                if len(responses) + 1 == quorum:
-                    return responses
-            elif isinstance(reply, OverloadedError):
-                overloaded = reply
-    finally:
-        for one in queries:
-            one.cancel()
-    raise overloaded or NoQuorumError(
-        f"{len(responses) + 1} of read_quorum={quorum} replicas responded for partition {message.partition}"
-    )
+    calls = [
+        replication.rpc.call(address, request, timeout=READ_TIMEOUT)
+        for holder in row.replicas[1:]
+        if (address := replication.address_of(holder)) is not None
+    ]
+    replies = await asyncio.gather(*calls, return_exceptions=True)
+    for reply in replies:
+        if isinstance(reply, BaseException) and not isinstance(reply, CacheError):
+            raise reply
+    return replies

@@ -621,7 +621,7 @@ class Repair:
         """Merge an offer into all replicas of a partition, through its owner.
 
         Raises:
-            CacheError: some replicas may lack them; the caller should retry.
+            CacheError: some replicas may lack the entries; the caller should retry.
         """
         table = self._replication.partitions.table
         owner = table.rows[message.partition].owner

@@ -139,27 +139,12 @@ async def test_more_quorum_reads_than_a_link_takes_are_retried(cluster: TestClus
     assert entries == await users.get_many(list(entries))
 
 
-@cluster_test("simulated", size=3, replica_count=3, read_quorum=2, partition_count=1)
-async def test_a_quorum_read_does_not_wait_for_a_backup_beyond_its_quorum(
-    cluster: TestCluster,
-) -> None:
-    owner = await cluster.owner_of(0)
-    users = cluster.member(owner).map("users")
-    await users.set("ada", 1)
-    cluster.link((owner + 1) % 3, owner, latency=0.2)
-
-    reading = asyncio.ensure_future(users.get("ada"))
-    await cluster.sleep(0.1)
-
-    assert 1 == reading.result()
-
-
 @cluster_test(
     "simulated",
     size=3,
     replica_count=3,
     write_quorum=2,
-    read_quorum=3,
+    read_quorum=2,
     partition_count=1,
     maps={"users": MapPolicy(max_entries=4)},
 )
