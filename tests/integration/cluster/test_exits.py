@@ -420,9 +420,14 @@ CHILD: Final = """
 shop = open_shop()
 shop.set_many({key: key for key in range(200)})
 
+async def owned():
+    return shop.cache.node.stats().owned
+
 def work():
+    import asyncio
+
     shop.start()
-    while not shop.cache.node.stats().owned:
+    while not asyncio.run_coroutine_threadsafe(owned(), shop.cache.loop).result():
         shop.get(1)
     with shop.consistent_lock("x"):
         shop.set(200, 200)
