@@ -256,7 +256,7 @@ async def test_a_merge_takes_no_version_from_a_backup_whose_replacement_was_evic
         merging = asyncio.ensure_future(
             node._services.repair.bring(Offer(partition, [offered], []))
         )
-        await asyncio.sleep(0.01)
+        await cluster.sleep(0.01)
         await asyncio.gather(merging, *(users.set(one, "new") for one in (KEY, *range(8))))
         return await users.get(KEY)
 
