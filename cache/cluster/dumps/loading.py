@@ -19,7 +19,7 @@ from cache.cluster.replication.chunks import OVERHEAD_BYTES, halves
 from cache.cluster.replication.entries import entries_of, for_each
 from cache.cluster.replication.evictions import victims_of
 from cache.cluster.replication.messages import EntryRecord, Offer, OperationRecord
-from cache.cluster.replication.repair import Repair
+from cache.cluster.replication.repair import CALL_TIMEOUT, Repair
 from cache.cluster.replication.sending import FRAME_RESERVE_BYTES
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.wire.messages import NEVER
@@ -33,7 +33,7 @@ SENT_COUNT: Final = 256
 confirmation of all replicas.
 """
 
-BATCH_SECONDS: Final = 1.5
+BATCH_SECONDS: Final = 0.3 * CALL_TIMEOUT
 """Seconds that a batch should take at most. A batch that exceeds the timeout of a call would never arrive."""
 
 RETRY_INTERVAL: Final = 0.05
@@ -114,7 +114,7 @@ class DumpLoader:
             block.values,
             block.hlcs,
             block.origins,
-            self._ttls_left(block, written_at),
+            _ttls_left(block, now - written_at),
             now=now,
             tombstone_lifetime=self._config.tombstone_lifetime,
         )
@@ -141,17 +141,6 @@ class DumpLoader:
     def _placed(self) -> Placed:
         replication, partitions = self._replication, range(self._config.partition_count)
         return [(one, replication.replica_of(one), (replication.member,)) for one in partitions]
-
-    def _ttls_left(self, block: Block, written_at: float) -> Sequence[float]:
-        """Return the seconds that entries have left. Downtime does not count for tombstones."""
-        if block.ttls == [NEVER]:
-            return block.ttls
-        age = self._clock.monotonic() - written_at
-
-        def left(value: bytes | None, ttl: float) -> float:
-            return ttl if value is None or ttl == NEVER else max(0.0, ttl - age)
-
-        return list(map(left, block.values, for_each(block.ttls, len(block.keys))))
 
     def _parts(self, offer: Offer) -> Iterator[tuple[Offer, int]]:
         """Yield an offer in parts with their sizes. Only a part with a single entry exceeds a batch."""
@@ -221,12 +210,22 @@ def _offer_of(block: Block) -> Offer:
     return Offer(block.partition, [EntryRecord(*one) for one in columns], block.done)
 
 
+def _ttl_left(value: bytes | None, ttl: float, age: float) -> float:
+    """Return the time to live that is left after `age` seconds. Downtime does not count for tombstones."""
+    return ttl if value is None or ttl == NEVER else max(0.0, ttl - age)
+
+
+def _ttls_left(block: Block, age: float) -> Sequence[float]:
+    if block.ttls == [NEVER]:
+        return block.ttls
+    ttls = for_each(block.ttls, len(block.keys))
+    return [_ttl_left(value, ttl, age) for value, ttl in zip(block.values, ttls, strict=True)]
+
+
 def _aged(offer: Offer, age: float) -> Offer:
-    """Return an offer as it is `age` seconds later. Downtime does not count for tombstones."""
+    """Return an offer as it is `age` seconds later."""
     entries = [
-        one
-        if one.value is None or one.ttl == NEVER
-        else msgspec.structs.replace(one, ttl=max(0.0, one.ttl - age))
+        msgspec.structs.replace(one, ttl=_ttl_left(one.value, one.ttl, age))
         for one in offer.entries
     ]
     return Offer(offer.partition, entries, _operations(offer.operations, age), offer.evictions)
