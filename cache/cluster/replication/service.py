@@ -375,6 +375,8 @@ class ReplicationService:
                 elif row != ownership.row or ownership.frozen:
                     if row.epoch != ownership.epoch:  # A backup may have rejected writes.
                         self.request_repair(partition)
+                        # Another member may have owned the partition in between, and served reads.
+                        ownership.replica.take_over(self.clock.monotonic())
                     ownership.update(row)
             elif ownership is not None:
                 del self.owned[partition]
