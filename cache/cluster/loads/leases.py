@@ -4,7 +4,7 @@ A lease belongs to one attempt, which a token identifies. It ends with the attem
 is gone, or after `LEASE_SECONDS` without a renewal. A write, a delete or a tag invalidation outdates it: the
 waiters retry, and the owner does not store the holder's result.
 
-A lease is valid for one ownership of the partition, because neither leases nor their outdating is replicated.
+A lease is valid for one epoch of the partition, because neither leases nor their outdating is replicated.
 The next owner does not store a value that was loaded under an earlier lease. The caller reloads the key.
 """
 

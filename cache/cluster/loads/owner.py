@@ -19,6 +19,7 @@ from cache.cluster.loads.messages import (
 )
 from cache.cluster.owner.long_poll import LongPoll
 from cache.cluster.owner.replies import Handler, ReplyOrFuture
+from cache.cluster.partitions.table import Table
 from cache.cluster.replication.commits import Commits
 from cache.cluster.replication.ownership import Ownership, after
 from cache.cluster.replication.service import ReplicationService
@@ -48,6 +49,18 @@ class LoadService:
             RenewLoad: self._on_renew,
             EndLoad: self._on_end,
         }
+        replication.on_table(self._on_table)
+
+    def _on_table(self, old: Table, new: Table) -> None:
+        """End the leases of partitions that stay here under a new epoch.
+
+        Another member may have owned such a partition in between. Its deletes of absent keys and its tag
+        invalidations have left no entry that could outdate a lease.
+        """
+        for key in list(self.leases.granted):
+            row = new.rows[key[0]]
+            if row.owner == self._replication.member and row.epoch != old.rows[key[0]].epoch:
+                self.leases.outdate(key)
 
     def sweep(self, now: float) -> None:
         """End the leases that a dead holder or a moved partition has left behind."""

@@ -5,10 +5,17 @@ The larger side of a split does so. An owner that pauses together with the coord
 
 from __future__ import annotations
 
+import asyncio
+from functools import partial
 from typing import Final
 
-from cache.cluster import MapPolicy
-from cache.testing import TestCluster, cluster_test
+import pytest
+
+from cache import Loaded
+from cache.cluster import MapPolicy, MapStore, StoreConfig
+from cache.keys import Key
+from cache.testing import TestCluster, cluster_test, run_cluster
+from tests.integration.inside import node_of, run_on
 
 KEYS: Final = range(24)
 APART: Final = 2
@@ -37,3 +44,48 @@ async def test_an_owner_expires_nothing_that_was_read_at_its_substitute(
     await cluster.sleep(over_at + 5 - cluster.now())
 
     assert len(KEYS) == len(await sessions.get_many(KEYS))
+
+
+class SlowRows(MapStore):
+    """A database that reads its one value at once, and withholds the old one while `is_slow` is set."""
+
+    def __init__(self) -> None:
+        self.value = "old"
+        self.is_slow = True
+
+    async def load(self, key: Key) -> Loaded[str]:
+        value = self.value
+        while value == "old" and self.is_slow:  # noqa: ASYNC110 - the members run on different loops
+            await asyncio.sleep(0.05)
+        return Loaded(value, tags=("rows",))
+
+
+@pytest.mark.sim
+@pytest.mark.parametrize("name", ["computed", "stored"])
+def test_an_owner_stores_no_load_that_was_invalidated_at_its_substitute(name: str) -> None:
+    rows = SlowRows()
+
+    async def scenario(cluster: TestCluster) -> None:
+        here, apart = (node_of(cluster, index).map(name) for index in (0, APART))
+
+        async def load(key: int) -> None:
+            await (
+                here.get(key) if name == "stored" else here.get_or_set(key, partial(rows.load, key))
+            )
+
+        loads = asyncio.gather(*(run_on(cluster, 0, partial(load, key)) for key in KEYS))
+        await cluster.sleep(0.5)
+        cluster.isolate(APART)
+        await cluster.sleep(8)
+        rows.value = "new"
+        await run_on(cluster, APART, partial(apart.invalidate_tags, "rows"))
+
+        cluster.heal()
+        await cluster.wait_for_convergence(3)
+        rows.is_slow = False
+        await loads
+
+        assert {"new"} == set((await cluster.member(0).map(name).get_many(KEYS)).values())
+
+    stores = {"stored": StoreConfig(store=rows, write=None, timeout=30.0)}
+    run_cluster(scenario, partition_count=8, operation_timeout=30.0, stores=stores)
