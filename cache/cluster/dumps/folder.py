@@ -249,17 +249,20 @@ class DumpFolder:
         downtime, _, runs = min(found, default=(0.0, 0.0, Runs()))
         return DeleteHistory(now, reach_at_start(one[:2] for one in found), downtime, runs)
 
+    def is_outlived(self, dump: Dump, history: DeleteHistory) -> bool:
+        """Return whether the cluster may have discarded the tombstone of a key that the dump holds."""
+        now = self.clock.monotonic()
+        return now - dump.written_at > history.reach(now, self._config.tombstone_lifetime)
+
     def valid_dumps(self, history: DeleteHistory) -> list[Dump]:
         """Return the found dumps that are still valid, and remove the others."""
-        now = self.clock.monotonic()
-        reach = history.reach(now, self._config.tombstone_lifetime)
-        for dump in [dump for dump in self.found if now - dump.written_at > reach]:
+        for dump in [dump for dump in self.found if self.is_outlived(dump, history)]:
             # A host that handed over everything loses nothing.
             if any(isinstance(record, Block) for record in _read(dump.path, dump.file)):
                 logger.warning(
-                    "dumps.outlived path=%s age=%.0f: removed unread, because the cluster kept running"
-                    " without it and may have discarded the tombstones of later deletes",
-                    *(dump.path, now - dump.written_at),
+                    "dumps.outlived path=%s age=%.0f: removed before it was loaded, because the cluster"
+                    " kept running without it and may have discarded the tombstones of later deletes",
+                    *(dump.path, self.clock.monotonic() - dump.written_at),
                 )
             self.found.remove(dump)
             self._remove(dump.path, dump.file)

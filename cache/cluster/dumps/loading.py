@@ -23,7 +23,7 @@ from cache.cluster.replication.repair import CALL_TIMEOUT, Repair
 from cache.cluster.replication.sending import FRAME_RESERVE_BYTES
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.wire.messages import NEVER
-from cache.errors import CacheError
+from cache.errors import CacheError, UnavailableError
 
 logger = logging.getLogger(__name__)
 
@@ -68,11 +68,11 @@ class DumpLoader:
             await asyncio.sleep(0)
         return count
 
-    async def send(self, dump: Dump, history: DeleteHistory, is_paused: Callable[[], bool]) -> int:
+    async def send(self, dump: Dump, history: DeleteHistory, must_stop: Callable[[], bool]) -> int:
         """Send a dump to the owners of its partitions; return the number of entries.
 
         Raises:
-            CacheError: an owner did not accept a block within `operation_timeout`, or before `is_paused()`.
+            CacheError: an owner did not accept a block within `operation_timeout`, or `must_stop()` is true.
         """
         sizes: list[int] = []
 
@@ -81,12 +81,12 @@ class DumpLoader:
                 sizes.append(len(block.keys))
                 yield _offer_of(block)
 
-        await self._send_in_batches(offers_of_blocks(), dump.written_at, is_paused)
+        await self._send_in_batches(offers_of_blocks(), dump.written_at, must_stop)
         offers = [Offer(one.partition, [], [], one.evictions) for one in dump.evicted]
         for start in range(0, len(offers), SENT_COUNT):
             batch = offers[start : start + SENT_COUNT]
             await asyncio.gather(
-                *(self._send_offer(one, dump.written_at, is_paused) for one in batch)
+                *(self._send_offer(one, dump.written_at, must_stop) for one in batch)
             )
         return sum(sizes)
 
@@ -152,7 +152,7 @@ class DumpLoader:
                 yield from self._parts(half)
 
     async def _send_in_batches(
-        self, offers: Iterable[Offer], written_at: float, is_paused: Callable[[], bool]
+        self, offers: Iterable[Offer], written_at: float, must_stop: Callable[[], bool]
     ) -> None:
         batch: list[Offer] = []
         size = 0
@@ -161,23 +161,25 @@ class DumpLoader:
                 batch.append(part)
                 size += part_bytes
                 if size >= self._batch_bytes or len(batch) >= SENT_COUNT:
-                    await self._send_batch(batch, size, written_at, is_paused)
+                    await self._send_batch(batch, size, written_at, must_stop)
                     batch, size = [], 0
         if batch:
-            await self._send_batch(batch, size, written_at, is_paused)
+            await self._send_batch(batch, size, written_at, must_stop)
 
     async def _send_batch(
-        self, offers: Sequence[Offer], size: int, written_at: float, is_paused: Callable[[], bool]
+        self, offers: Sequence[Offer], size: int, written_at: float, must_stop: Callable[[], bool]
     ) -> None:
         """Send offers of `size` bytes at once, or in smaller batches if that fails."""
+        if must_stop():
+            raise UnavailableError("the loading of the dump was stopped")
         began_at, bytes_min = self._clock.monotonic(), self._config.chunk_bytes
         try:
-            await asyncio.gather(*(self._send_offer(one, written_at, is_paused) for one in offers))
+            await asyncio.gather(*(self._send_offer(one, written_at, must_stop) for one in offers))
         except CacheError:
-            if self._batch_bytes <= bytes_min or is_paused():
+            if self._batch_bytes <= bytes_min or must_stop():
                 raise
             self._batch_bytes, self._batch_bytes_max = bytes_min, min(SENT_BYTES, size // 2)
-            await self._send_in_batches(offers, written_at, is_paused)
+            await self._send_in_batches(offers, written_at, must_stop)
         else:
             # The lower bound lets a batch double at most.
             seconds = max(self._clock.monotonic() - began_at, BATCH_SECONDS / 2)
@@ -186,7 +188,7 @@ class DumpLoader:
             self._batch_bytes = max(bytes_min, min(fitting, self._batch_bytes_max))
 
     async def _send_offer(
-        self, offer: Offer, written_at: float, is_paused: Callable[[], bool]
+        self, offer: Offer, written_at: float, must_stop: Callable[[], bool]
     ) -> None:
         """Send an offer to its owner, with retries because partitions move while members start."""
         deadline = self._clock.monotonic() + self._config.operation_timeout
@@ -194,7 +196,7 @@ class DumpLoader:
             try:
                 return await self._repair.bring(_aged(offer, self._clock.monotonic() - written_at))
             except CacheError:
-                if self._clock.monotonic() >= deadline or is_paused():
+                if self._clock.monotonic() >= deadline or must_stop():
                     raise
             await asyncio.sleep(RETRY_INTERVAL)
 

@@ -24,9 +24,10 @@ import asyncio
 import logging
 import math
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import Final
 
-from cache.cluster.dumps.folder import DumpFolder
+from cache.cluster.dumps.folder import Dump, DumpFolder
 from cache.cluster.dumps.loading import DumpLoader
 from cache.cluster.dumps.messages import UNSETTLED, FetchProgress, Stage, StartProgress
 from cache.cluster.dumps.rules import DeleteHistory
@@ -322,11 +323,26 @@ class Dumps:
         for dump in self.folder.valid_dumps(self._history):
             try:
                 loss_count = self._loss_count
-                count = await self._loader.send(dump, self._history, self._is_paused)
+                count = await self._loader.send(dump, self._history, partial(self._must_stop, dump))
                 if loss_count == self._loss_count:
                     self.folder.keep(dump, count, self._history)
             except CacheError as error:  # The next round retries the whole dump.
                 logger.info("dumps.put_off path=%s error=%s", dump.path, error)
+
+    def _must_stop(self, dump: Dump) -> bool:
+        """Return whether the start is paused, or the rest of a dump could restore deleted keys.
+
+        No key is deleted while all members wait for the dump, so its age does not count before that ends.
+        """
+        start = self._start
+        is_awaited = (
+            start is not None
+            and not start.is_ordinary_join
+            and self._clock.monotonic() < start.absent_deadline + self._config.leave_timeout
+        )
+        return self._is_paused() or (
+            not is_awaited and self.folder.is_outlived(dump, self._history)
+        )
 
     def _load_again_if_lost(self, old: Table, new: Table) -> None:
         """Queue the loaded dumps again if a member has died with some of their entries.

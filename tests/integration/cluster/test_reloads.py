@@ -642,6 +642,55 @@ def test_dumps_are_loaded_over_narrow_links(
 
 
 @pytest.mark.slow
+def test_a_dump_that_outlives_the_tombstones_while_it_loads_restores_no_deleted_key(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The second host starts in time, but its dump needs longer than `tombstone_lifetime` to arrive."""
+    values = {f"key-{number}": bytes(2000) for number in range(400)}
+
+    async def is_removed() -> bool:
+        return not dumps_in(tmp_path / "1")
+
+    async def scenario(cluster: TestCluster) -> None:
+        await add_hosts(cluster, tmp_path, 2)
+        await cluster.member(0).map("shop").set_many(values)
+        await asyncio.gather(*map(cluster.remove_member, range(2)))
+        shop = (await cluster.restart(0)).map("shop")
+        assert len(values) == await shop.clear()
+        cluster.link(1, 0, bandwidth=40_000)
+
+        await cluster.restart(1)
+        await cluster.eventually(is_removed, what="the removal of the dump")
+
+        assert 0 == await shop.size()
+        assert "dumps.outlived" in caplog.text
+
+    run_cluster(scenario, size=0, partition_count=4, **SHORT_TIMEOUTS)
+
+
+def test_hosts_that_wait_for_a_dump_load_it_beyond_tombstone_lifetime(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """No key is deleted before the cluster serves, so a short lifetime must not cost entries."""
+    values = {f"key-{number}": bytes(2000) for number in range(100)}
+
+    async def scenario(cluster: TestCluster) -> None:
+        await add_hosts(cluster, tmp_path, 2)
+        await cluster.member(0).map("shop").set_many(values)
+        peers = tuple(member.address for member in cluster.members)
+        await asyncio.gather(*map(cluster.remove_member, range(2)))
+        for source, target in permutations(range(2)):
+            cluster.link(source, target, bandwidth=40_000)
+
+        await asyncio.gather(*(cluster.restart(index, peers=peers) for index in range(2)))
+
+        assert len(values) == await cluster.member(0).map("shop").size()
+        assert "dumps.outlived" not in caplog.text
+
+    run_cluster(scenario, size=0, partition_count=4, tombstone_lifetime=2.0)
+
+
+@pytest.mark.slow
 def test_a_dump_is_loaded_at_full_speed_after_an_early_batch_has_failed(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
