@@ -139,6 +139,21 @@ async def test_more_quorum_reads_than_a_link_takes_are_retried(cluster: TestClus
     assert entries == await users.get_many(list(entries))
 
 
+@cluster_test("simulated", size=3, replica_count=3, read_quorum=2, partition_count=1)
+async def test_a_quorum_read_reveals_no_write_that_a_backup_lacks(cluster: TestCluster) -> None:
+    owner = await cluster.owner_of(0)
+    users = cluster.member(owner).map("users")
+    cluster.link(owner, (owner + 1) % 3, latency=0.2)
+    writing = asyncio.ensure_future(users.set("ada", 1))
+    await cluster.sleep(0.01)
+
+    reading = asyncio.ensure_future(users.get("ada"))
+    await cluster.sleep(0.1)
+
+    assert not reading.done()
+    assert [True, 1] == await asyncio.gather(writing, reading)
+
+
 @cluster_test(
     "simulated",
     size=3,
