@@ -668,6 +668,30 @@ def test_a_dump_that_outlives_the_tombstones_while_it_loads_restores_no_deleted_
     run_cluster(scenario, size=0, partition_count=4, **SHORT_TIMEOUTS)
 
 
+def test_a_failed_batch_of_a_dump_is_sent_again(tmp_path: Path) -> None:
+    values = {f"key-{number}": bytes(2000) for number in range(100)}
+    send_offer, attempts = DumpLoader._send_offer, []
+
+    async def fail_once(loader: DumpLoader, *rest: Any) -> None:
+        attempts.append(loader)
+        if attempts.count(loader) == 4:  # The batches have grown by then.
+            raise NoQuorumError("planted")
+        await send_offer(loader, *rest)
+
+    async def scenario(cluster: TestCluster) -> None:
+        await add_hosts(cluster, tmp_path, 2)
+        await cluster.member(0).map("shop").set_many(values)
+        peers = tuple(member.address for member in cluster.members)
+        await asyncio.gather(*map(cluster.remove_member, range(2)))
+
+        await asyncio.gather(*(cluster.restart(index, peers=peers) for index in range(2)))
+
+        assert len(values) == await cluster.member(0).map("shop").size()
+
+    with patch.object(DumpLoader, "_send_offer", fail_once):
+        run_cluster(scenario, size=0, partition_count=4)
+
+
 def test_hosts_that_wait_for_a_dump_load_it_beyond_tombstone_lifetime(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
