@@ -146,7 +146,8 @@ class SocketTransport:
             text += " choose another port, or use siblings_config(APP)"
         elif self._ports:
             first, last = self._ports[0], self._ports[-1]
-            text = f"all ports of port_range={first}-{last} are in use; allow more"
+            text = f"all ports of port_range={first}-{last} are in use; allow more, because"
+            text += " each cache and each App takes one, in scripts and old workers too"
         else:
             text = "no port was free for both packets and streams"
         raise OSError(errno.EADDRINUSE, text, self._bind) from clash

@@ -332,7 +332,7 @@ async def test_a_full_range_of_ports_is_named(folder: Path) -> None:
     url = f"cluster://siblings/shop?directory={folder}&port_range={port}-{port}"
 
     async with cache.open(url):
-        with pytest.raises(OSError, match="all ports of port_range"):
+        with pytest.raises(OSError, match=r"all ports of port_range.* each cache and each App"):
             await cache.open(url).get("k")
 
 
