@@ -62,6 +62,9 @@ BOUND: Final = (
 MEET_INTERVAL: Final = 0.05
 """Seconds between two checks for the member that has the configured port."""
 
+FREE_PORT_INTERVAL: Final = 0.5
+"""Seconds between two starts while `port_range` is full. In a reload, old workers soon free ports."""
+
 NOTHING: Final = CacheStats(
     hits=0, misses=0, sets=0, deletes=0, evictions=0, expired=0, entries=0, bytes=0
 )
@@ -501,17 +504,22 @@ class ClusterCache(OpenedCache[V, Node]):
                 await self._start_node(node)
                 return node
             except OSError as error:
-                if (
-                    error.errno != errno.EADDRINUSE
-                    or error.filename != config.bind
-                    or config.bind.endswith(":0")  # All of `port_range` is in use.
-                    or loop.time() >= deadline
-                ):
+                if error.errno != errno.EADDRINUSE or loop.time() >= deadline:
                     raise
-                with suppress(UnavailableError):  # The process that has the port may be leaving.
-                    return await self._start_beside(config, error)
-            deadline = min(deadline, loop.time() + config.join_timeout)
-            await asyncio.sleep(MEET_INTERVAL)
+                if config.port_range is not None and str(error.filename).endswith(":0"):
+                    timeout, pause = config.leave_timeout, FREE_PORT_INTERVAL
+                    if deadline == math.inf:
+                        logger.warning("cache.awaits_port timeout=%g: %s", timeout, error.strerror)
+                elif error.filename == config.bind and not config.bind.endswith(":0"):
+                    timeout, pause = config.join_timeout, MEET_INTERVAL
+                    with suppress(
+                        UnavailableError
+                    ):  # The process that has the port may be leaving.
+                        return await self._start_beside(config, error)
+                else:
+                    raise
+            deadline = min(deadline, loop.time() + timeout)
+            await asyncio.sleep(pause)
 
     def _check_start(self, starting: Node | None) -> None:
         if starting is not None and starting._built is not None:

@@ -333,7 +333,29 @@ async def test_a_full_range_of_ports_is_named(folder: Path) -> None:
 
     async with cache.open(url):
         with pytest.raises(OSError, match=r"all ports of port_range.* each cache and each App"):
-            await cache.open(url).get("k")
+            await cache.open(f"{url}&leave_timeout=0.1").get("k")
+
+
+async def test_a_new_worker_waits_for_the_port_of_an_old_one(
+    folder: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """A failed start would make gunicorn stop all its workers."""
+    port = free_port()
+    url = f"cluster://siblings/shop?directory={folder}&port_range={port}-{port}&leave_timeout=60"
+
+    async def is_waiting() -> bool:
+        return "cache.awaits_port" in caplog.text
+
+    async def read_in_new_worker() -> object:
+        async with cache.open(url) as new:
+            return await new.get("k")
+
+    async with cache.open(url) as old:
+        await old.set("k", 1)
+        reading = asyncio.create_task(read_in_new_worker())
+        await eventually(is_waiting, within=30, what="the wait for a port")
+
+    assert 1 == await reading
 
 
 async def test_a_host_that_is_not_listed_takes_part_without_a_vote(folder: Path) -> None:
