@@ -34,6 +34,7 @@ from cache.cluster.dumps.file import (
 from cache.cluster.dumps.messages import Share, StartProgress
 from cache.cluster.dumps.rules import DeleteHistory, Runs, reach_at_start
 from cache.cluster.environment import Environment
+from cache.cluster.replication.repair import CALL_TIMEOUT
 from cache.cluster.replication.service import ReplicationService
 from cache.errors import ConfigError
 from cache.file_owners import check_owners
@@ -250,9 +251,10 @@ class DumpFolder:
         return DeleteHistory(now, reach_at_start(one[:2] for one in found), downtime, runs)
 
     def is_outlived(self, dump: Dump, history: DeleteHistory) -> bool:
-        """Return whether the cluster may have discarded the tombstone of a key that the dump holds."""
-        now = self.clock.monotonic()
-        return now - dump.written_at > history.reach(now, self._config.tombstone_lifetime)
+        """Return whether a key of the dump may have lost its tombstone when an offer sent now arrives."""
+        lifetime = self._config.tombstone_lifetime
+        arrives_at = self.clock.monotonic() + min(CALL_TIMEOUT, lifetime / 2)
+        return arrives_at - dump.written_at > history.reach(arrives_at, lifetime)
 
     def valid_dumps(self, history: DeleteHistory) -> list[Dump]:
         """Return the found dumps that are still valid, and remove the others."""

@@ -642,10 +642,14 @@ def test_dumps_are_loaded_over_narrow_links(
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("bandwidth", [20_000, 40_000])
 def test_a_dump_that_outlives_the_tombstones_while_it_loads_restores_no_deleted_key(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
+    bandwidth: int, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The second host starts in time, but its dump needs longer than `tombstone_lifetime` to arrive."""
+    """The second host starts in time, but its dump needs longer than `tombstone_lifetime` to arrive.
+
+    On the slower link, a batch that leaves just before that limit would arrive after it.
+    """
     values = {f"key-{number}": bytes(2000) for number in range(400)}
 
     async def is_removed() -> bool:
@@ -657,7 +661,7 @@ def test_a_dump_that_outlives_the_tombstones_while_it_loads_restores_no_deleted_
         await asyncio.gather(*map(cluster.remove_member, range(2)))
         shop = (await cluster.restart(0)).map("shop")
         assert len(values) == await shop.clear()
-        cluster.link(1, 0, bandwidth=40_000)
+        cluster.link(1, 0, bandwidth=bandwidth)
 
         await cluster.restart(1)
         await cluster.eventually(is_removed, what="the removal of the dump")
