@@ -77,7 +77,7 @@ def run(work: Coroutine[Any, Any, T]) -> T:  # Any: asyncio's own parameters
 
 
 def exit_code(error: Exception) -> int:
-    """Return the exit code for an error of the library."""
+    """Return the exit code for an error of the library or of the system."""
     from cache.errors import CodecError, ConfigError, IndeterminateError, JoinRefusedError
 
     match error:

@@ -332,16 +332,16 @@ class Dumps:
     def _must_stop(self, dump: Dump) -> bool:
         """Return whether the start is paused, or the rest of a dump could restore deleted keys.
 
-        No key is deleted while all members wait for the dump, so its age does not count before that ends.
+        The age of the dump is not checked while all members wait for it, because nobody can delete a key.
         """
         start = self._start
-        is_awaited = (
+        is_cluster_waiting = (
             start is not None
             and not start.is_ordinary_join
-            and self._clock.monotonic() < start.absent_deadline + self._config.leave_timeout
+            and self._clock.monotonic() < start.busy_deadline
         )
         return self._is_paused() or (
-            not is_awaited and self.folder.is_outlived(dump, self._history)
+            not is_cluster_waiting and self.folder.is_outlived(dump, self._history)
         )
 
     def _load_again_if_lost(self, old: Table, new: Table) -> None:

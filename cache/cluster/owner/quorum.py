@@ -55,7 +55,7 @@ async def _read_backups(
 ) -> Sequence[object]:
     """Return the reply or the error of each backup.
 
-    If the read ended with the fastest backups, its queries would fill the link of a slower one.
+    The read waits for every backup, because unawaited queries would fill the link of a slow one.
     """
     request = FetchEntries(partition=message.partition, keys=[(message.map, message.key)])
     calls = [

@@ -122,7 +122,7 @@ class MapBookkeeping:
             self._wheel.add("", key, used_at + self.rules.max_idle)
 
     def take_over(self, live: Iterable[bytes], now: float) -> None:
-        """Count every entry as used now, because this member has become the owner."""
+        """Count every entry as used now, because another owner may have served reads."""
         if self._is_idle_bounded:
             self._used = dict.fromkeys(live, now)
             self._rebuild_wheel()

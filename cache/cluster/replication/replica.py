@@ -617,7 +617,7 @@ class PartitionReplica:
         return math.inf if bookkeeping is None else bookkeeping.rules.max_idle * NEAR_SHARE
 
     def take_over(self, now: float) -> None:
-        """Start tracking uses, because this member has become the owner."""
+        """Restart all idle times, because this member owns the partition under a new epoch."""
         for map_name, bookkeeping in self.bookkeeping.items():
             entries = self._maps[map_name]
             bookkeeping.take_over([key for key in entries if entries[key].value is not None], now)
