@@ -47,17 +47,23 @@ async def test_an_owner_expires_nothing_that_was_read_at_its_substitute(
 
 
 class SlowRows(MapStore):
-    """A database that reads its one value at once, and withholds the old one while `is_slow` is set."""
+    """A database that reads its one value at once, and withholds the old one until `release`."""
 
     def __init__(self) -> None:
         self.value = "old"
-        self.is_slow = True
+        self._withheld: list[asyncio.Future[None]] = []
 
     async def load(self, key: Key) -> Loaded[str]:
         value = self.value
-        while value == "old" and self.is_slow:  # noqa: ASYNC110 - the members run on different loops
-            await asyncio.sleep(0.05)
+        if value == "old":
+            self._withheld.append(asyncio.get_running_loop().create_future())
+            await self._withheld[-1]
         return Loaded(value, tags=("rows",))
+
+    def release(self) -> None:
+        """Let the withheld loads return, each on the loop of its member."""
+        for one in self._withheld:
+            one.get_loop().call_soon_threadsafe(one.set_result, None)
 
 
 @pytest.mark.sim
@@ -82,7 +88,7 @@ def test_an_owner_stores_no_load_that_was_invalidated_at_its_substitute(name: st
 
         cluster.heal()
         await cluster.wait_for_convergence(3)
-        rows.is_slow = False
+        rows.release()
         await loads
 
         assert {"new"} == set((await cluster.member(0).map(name).get_many(KEYS)).values())
