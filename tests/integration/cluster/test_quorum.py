@@ -4,9 +4,11 @@ import asyncio
 import itertools
 
 import pytest
+from msgspec.structs import replace
 
 from cache.cluster import LimitsConfig, MapPolicy, StoreConfig
 from cache.cluster.replication.repair import SETTLE_TIMEOUT
+from cache.codec import encode_key, encode_value
 from cache.errors import NoQuorumError
 from cache.testing import RecordingStore, TestCluster, cluster_test, run_cluster
 from tests.integration.inside import forbid_tunnels, node_of, run_on
@@ -181,6 +183,24 @@ async def test_a_quorum_read_restores_nothing_whose_replacement_was_evicted(
     await reading
 
     assert await users.get("ada") is None
+
+
+@cluster_test("simulated", size=2, read_quorum=2, partition_count=1)
+async def test_a_quorum_read_returns_the_later_version_of_a_backup(cluster: TestCluster) -> None:
+    owner = await cluster.owner_of(0)
+    users = cluster.member(owner).map("users")
+    await users.set("ada", "old")
+    replication = node_of(cluster, 1 - owner)._services.replication
+
+    def overwrite_on_the_backup() -> None:
+        replica, now = replication.replica_of(0), replication.clock.monotonic()
+        [record] = replica.records_for([("users", encode_key("ada"))], now)
+        later = replace(record, value=encode_value("new"), hlc=record.hlc + 1)
+        replication.apply_records(replica, [later])
+
+    await run_on(cluster, 1 - owner, overwrite_on_the_backup)
+
+    assert "new" == await users.get("ada")
 
 
 def test_a_key_that_expires_during_a_quorum_read_is_loaded() -> None:
