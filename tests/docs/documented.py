@@ -156,13 +156,19 @@ async def _lifespan(names: Names) -> None:
 
 
 def _django_settings(_: Names) -> None:
-    import_module("django.conf").settings.configure(ALLOWED_HOSTS=["*"])
+    # The reader has added an option to LOCATION. The application must still open only one member.
+    caches = {"default": {"LOCATION": "cluster://siblings/shop?dump_lifetime=1h"}}
+    import_module("django.conf").settings.configure(ALLOWED_HOSTS=["*"], CACHES=caches)
 
 
 def _django(names: Names) -> None:
     memory = {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}
     settings = import_module("django.conf").settings
-    settings.DATABASES, settings.CACHES = {"default": memory}, names["CACHES"]
+    settings.DATABASES = {"default": memory}
+    default = settings.CACHES["default"]
+    assert default["LOCATION"].startswith(names["CACHES"]["default"]["LOCATION"])
+    default["BACKEND"] = names["CACHES"]["default"]["BACKEND"]
+    assert names["shop"] is names["SyncCache"].shared(default["LOCATION"])
     import_module("django").setup()
     request = import_module("django.test").RequestFactory().get("/")
     assert names["show"](request, "apple").content == b'{"price": 3}'
