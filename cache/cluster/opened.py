@@ -499,27 +499,39 @@ class ClusterCache(OpenedCache[V, Node]):
         self._members.setdefault(loop, WeakSet()).add(self)
         deadline = math.inf
         while True:
-            node = Node(config, environment=self._environment)
+            try:
+                return await self._start_in_range(config)
+            except OSError as error:
+                if (
+                    error.errno != errno.EADDRINUSE
+                    or error.filename != config.bind
+                    or config.bind.endswith(":0")  # All of `port_range` is in use.
+                    or loop.time() >= deadline
+                ):
+                    raise
+                with suppress(UnavailableError):  # The process that has the port may be leaving.
+                    return await self._start_beside(config, error)
+            deadline = min(deadline, loop.time() + config.join_timeout)
+            await asyncio.sleep(MEET_INTERVAL)
+
+    async def _start_in_range(
+        self, config: ClusterConfig, host_member: ClusterConfig | None = None
+    ) -> Node:
+        """Start a node. If `port_range` is full, wait up to `leave_timeout` for one of its ports."""
+        loop, timeout, deadline = asyncio.get_running_loop(), config.leave_timeout, math.inf
+        while True:
+            node = Node(config, environment=self._environment, host_member=host_member)
             try:
                 await self._start_node(node)
                 return node
             except OSError as error:
-                if error.errno != errno.EADDRINUSE or loop.time() >= deadline:
+                is_full = error.errno == errno.EADDRINUSE and str(error.filename).endswith(":0")
+                if config.port_range is None or not is_full or loop.time() >= deadline:
                     raise
-                if config.port_range is not None and str(error.filename).endswith(":0"):
-                    timeout, pause = config.leave_timeout, FREE_PORT_INTERVAL
-                    if deadline == math.inf:
-                        logger.warning("cache.awaits_port timeout=%g: %s", timeout, error.strerror)
-                elif error.filename == config.bind and not config.bind.endswith(":0"):
-                    timeout, pause = config.join_timeout, MEET_INTERVAL
-                    with suppress(
-                        UnavailableError
-                    ):  # The process that has the port may be leaving.
-                        return await self._start_beside(config, error)
-                else:
-                    raise
-            deadline = min(deadline, loop.time() + timeout)
-            await asyncio.sleep(pause)
+                if deadline == math.inf:
+                    deadline = loop.time() + timeout
+                    logger.warning("cache.awaits_port timeout=%g: %s", timeout, error.strerror)
+            await asyncio.sleep(FREE_PORT_INTERVAL)
 
     def _check_start(self, starting: Node | None) -> None:
         if starting is not None and starting._built is not None:
@@ -543,12 +555,7 @@ class ClusterCache(OpenedCache[V, Node]):
             OSError: that process is not a member of this cluster.
         """
         taken = config.advertise or config.bind
-        node = Node(
-            settings_beside(config),
-            environment=self._environment,
-            host_member=settings_of_entry_point(config),
-        )
-        await self._start_node(node)
+        node = await self._start_in_range(settings_beside(config), settings_of_entry_point(config))
         try:
             async with time_limit(config.join_timeout):
                 while all(member.address != taken for member in node.members()):  # noqa: ASYNC110

@@ -358,6 +358,29 @@ async def test_a_new_worker_waits_for_the_port_of_an_old_one(
     assert 1 == await reading
 
 
+async def test_a_worker_beside_a_fixed_port_waits_for_the_port_of_an_old_one(
+    folder: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The first worker has the port of the URL, and the second has the only port of the range."""
+    port = free_port()
+    url = f"cluster://127.0.0.1:{free_port()}/shop?dump_dir={folder}&port_range={port}-{port}"
+
+    async def is_waiting() -> bool:
+        return "cache.awaits_port" in caplog.text or reading.done()
+
+    async def read_in_new_worker() -> object:
+        async with cache.open(f"{url}&leave_timeout=60") as new:
+            return await new.get("k")
+
+    async with cache.open(url):
+        async with cache.open(url) as old:
+            await old.set("k", 1)
+            reading = asyncio.create_task(read_in_new_worker())
+            await eventually(is_waiting, within=30, what="the wait for a port")
+
+        assert 1 == await reading
+
+
 async def test_a_host_that_is_not_listed_takes_part_without_a_vote(folder: Path) -> None:
     """The list is that of the first hosts; more may come."""
     async with team(folder, 3) as hosts:
