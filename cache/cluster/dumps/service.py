@@ -332,17 +332,9 @@ class Dumps:
     def _must_stop(self, dump: Dump) -> bool:
         """Return whether the start is paused, or the rest of a dump could restore deleted keys.
 
-        The age of the dump is not checked while all members wait for it, because nobody can delete a key.
+        The age counts even while all members wait, because the tombstones of other dumps expire meanwhile.
         """
-        start = self._start
-        is_cluster_waiting = (
-            start is not None
-            and not start.is_ordinary_join
-            and self._clock.monotonic() < start.busy_deadline
-        )
-        return self._is_paused() or (
-            not is_cluster_waiting and self.folder.is_outlived(dump, self._history)
-        )
+        return self._is_paused() or self.folder.is_outlived(dump, self._history)
 
     def _load_again_if_lost(self, old: Table, new: Table) -> None:
         """Queue the loaded dumps again if a member has died with some of their entries.

@@ -68,7 +68,6 @@ class Start:
         self._me = me
         self.known = tuple(known)
         self.absent_deadline = absent_deadline
-        self.busy_deadline = busy_deadline
         self.grace = 0.0
         """Seconds by which all deadlines are postponed. It is 0 once no further process is expected."""
         self._companions = set(self.known)

@@ -696,26 +696,28 @@ def test_a_failed_batch_of_a_dump_is_sent_again(tmp_path: Path) -> None:
         run_cluster(scenario, size=0, partition_count=4)
 
 
-def test_hosts_that_wait_for_a_dump_load_it_beyond_tombstone_lifetime(
+def test_a_slow_dump_for_which_all_hosts_wait_restores_no_key_that_a_later_dump_deletes(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """No key is deleted before the cluster serves, so a short lifetime must not cost entries."""
-    values = {f"key-{number}": bytes(2000) for number in range(100)}
+    """The tombstones of the later dump expire during the wait."""
+    values = {f"key-{number}": bytes(2000) for number in range(200)}
 
     async def scenario(cluster: TestCluster) -> None:
         await add_hosts(cluster, tmp_path, 2)
         await cluster.member(0).map("shop").set_many(values)
         peers = tuple(member.address for member in cluster.members)
         await asyncio.gather(*map(cluster.remove_member, range(2)))
+        assert len(values) == await (await cluster.restart(0)).map("shop").clear()
+        await cluster.remove_member(0)
         for source, target in permutations(range(2)):
             cluster.link(source, target, bandwidth=40_000)
 
         await asyncio.gather(*(cluster.restart(index, peers=peers) for index in range(2)))
 
-        assert len(values) == await cluster.member(0).map("shop").size()
-        assert "dumps.outlived" not in caplog.text
+        assert 0 == await cluster.member(0).map("shop").size()
+        assert "dumps.outlived" in caplog.text
 
-    run_cluster(scenario, size=0, partition_count=4, tombstone_lifetime=2.0)
+    run_cluster(scenario, size=0, partition_count=4, tombstone_lifetime=5.0)
 
 
 @pytest.mark.slow
