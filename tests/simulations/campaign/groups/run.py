@@ -145,7 +145,7 @@ async def _says_lost(cluster: TestCluster, replicas: list[Replica]) -> list[str]
             return str(error)
         except CacheError as error:
             return f"{type(error).__name__}: {error}"
-        return "it was done"
+        raise RuntimeError("a group that lost its majority accepted a write")
 
     texts: dict[int, str] = {}
 
@@ -154,7 +154,9 @@ async def _says_lost(cluster: TestCluster, replicas: list[Replica]) -> list[str]
             texts[member.index] = await member.run(add)
         told = [texts[m.index] for m in cluster.members if (await m.raft()).replica in logs]
         is_reported = not told or any(LOST_TEXT in text for text in told)
-        return is_reported and all("consistent.give_up(" in text for text in told)
+        # One call may see its session end instead, so the members are queried again.
+        is_rejected = all("did not respond" in text for text in texts.values())
+        return is_reported and is_rejected and all("consistent.give_up(" in text for text in told)
 
     try:
         await cluster.eventually(
@@ -162,6 +164,4 @@ async def _says_lost(cluster: TestCluster, replicas: list[Replica]) -> list[str]
         )
     except AssertionError:
         return [f"a group that lost {logs} of its majority does not say so: {texts}"]
-    return [
-        f"member {n} says: {text}" for n, text in texts.items() if "did not respond" not in text
-    ]
+    return []
