@@ -21,14 +21,14 @@ def call_at_celery_exit(leave: Callable[[], None]) -> None:
         return
     own_pid = os.getpid()
 
-    def leave_own_process(**_: object) -> None:
+    def leave_own_process(exitcode: int = 0, **_: object) -> None:
         # An inherited receiver would run before the application's later ones, which may use the cache.
         if os.getpid() == own_pid:
             signal.signal(signal.SIGTERM, lambda *_: None)  # This child is ending anyway.
             try:
                 leave()
             finally:
-                signal.signal(signal.SIGTERM, _terminate_main_thread)
+                signal.signal(signal.SIGTERM, lambda *_: _exit_when_unblocked(exitcode))
 
     signals.worker_process_shutdown.connect(leave_own_process, weak=False)
     _leave_at_second_signal(leave)
@@ -46,14 +46,16 @@ def is_celery_child_exiting() -> bool:
     )
 
 
-def _terminate_main_thread(*_: object) -> None:
-    """End the process as soon as the main thread accepts SIGTERM.
+def _exit_when_unblocked(status: int) -> None:
+    """End the process with `status` as soon as the main thread accepts SIGTERM.
 
     Celery blocks that signal while an ending child holds the lock of the pool's queue. It blocks it only in
     the main thread, and the event loop leaves native threads behind, in which the signal would end the child.
+    The pool sends SIGTERM to every child that ends, and logs an error if the child dies of that signal.
     """
-    signal.signal(signal.SIGTERM, signal.SIG_DFL)
-    signal.raise_signal(signal.SIGTERM)
+    if signal.SIGTERM not in signal.pthread_sigmask(signal.SIG_BLOCK, ()):
+        os._exit(status)
+    signal.raise_signal(signal.SIGTERM)  # It stays pending, and calls the handler again.
 
 
 def _leave_at_second_signal(leave: Callable[[], None]) -> None:

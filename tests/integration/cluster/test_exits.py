@@ -457,10 +457,11 @@ print(shop.get("n"), shop.size())
 """
 
 CELERY_CHILD_TERMINATED: Final = """
-from celery.signals import worker_process_shutdown
+from billiard.pool import EX_RECYCLE
+from celery.concurrency.prefork import process_destructor
 
 open_shop().incr("n")
-worker_process_shutdown.send(None)
+process_destructor(os.getpid(), EX_RECYCLE)
 other = threading.Thread(target=lambda: (blocked.wait(), signal.raise_signal(signal.SIGTERM)))
 blocked = threading.Event()
 other.start()
@@ -1140,8 +1141,13 @@ def test_no_member_starts_in_a_child_of_celery_that_is_ending(
 
 
 def test_sigterm_waits_while_a_child_of_celery_blocks_it(run: Run) -> None:
-    """The child holds the lock of the pool's queue at that time, and another thread gets the signal."""
-    assert (-signal.SIGTERM, "unlocked") == run(CELERY_CHILD_TERMINATED)
+    """The child holds the lock of the pool's queue at that time, and another thread gets the signal.
+
+    The child then exits with its own status, because Celery logs any other as an error.
+    """
+    recycled = 155
+
+    assert (recycled, "unlocked") == run(CELERY_CHILD_TERMINATED)
 
 
 @pytest.mark.parametrize("first", ["SIGQUIT", "SIGTERM"])
