@@ -642,13 +642,23 @@ def test_dumps_are_loaded_over_narrow_links(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("bandwidth", [20_000, 40_000])
+@pytest.mark.parametrize(
+    ("bandwidth", "timeouts"),
+    [
+        (20_000, {}),
+        (40_000, {}),
+        (40_000, {"leave_timeout": 60.0}),
+        (20_000, {"tombstone_lifetime": 30.0}),
+    ],
+)
 def test_a_dump_that_outlives_the_tombstones_while_it_loads_restores_no_deleted_key(
-    bandwidth: int, tmp_path: Path, caplog: pytest.LogCaptureFixture
+    bandwidth: int, timeouts: dict[str, float], tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The second host starts in time, but its dump needs longer than `tombstone_lifetime` to arrive.
 
-    On the slower link, a batch that leaves just before that limit would arrive after it.
+    On the slower link, a batch that leaves just before that limit would arrive after it. A long
+    `leave_timeout` does not postpone the limit, because the first host already serves. With the longer
+    lifetime, the batches have time to fit the link, so no failure stops the loading.
     """
     values = {f"key-{number}": bytes(2000) for number in range(400)}
 
@@ -667,6 +677,27 @@ def test_a_dump_that_outlives_the_tombstones_while_it_loads_restores_no_deleted_
         await cluster.eventually(is_removed, what="the removal of the dump")
 
         assert 0 == await shop.size()
+        assert "dumps.outlived" in caplog.text
+
+    run_cluster(scenario, size=0, partition_count=4, **(SHORT_TIMEOUTS | timeouts))
+
+
+def test_a_dump_is_not_loaded_beyond_tombstone_lifetime_after_the_wait_for_it(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The hosts start together, but the first one ends its wait and serves while the second still loads."""
+    values = {f"key-{number}": bytes(2000) for number in range(400)}
+
+    async def scenario(cluster: TestCluster) -> None:
+        await add_hosts(cluster, tmp_path, 2)
+        await cluster.member(0).map("shop").set_many(values)
+        peers = tuple(member.address for member in cluster.members)
+        await asyncio.gather(*map(cluster.remove_member, range(2)))
+        for source, target in permutations(range(2)):
+            cluster.link(source, target, bandwidth=40_000)
+
+        await asyncio.gather(*(cluster.restart(index, peers=peers) for index in range(2)))
+
         assert "dumps.outlived" in caplog.text
 
     run_cluster(scenario, size=0, partition_count=4, **SHORT_TIMEOUTS)
