@@ -15,7 +15,7 @@ from cache.cluster.dumps.folder import Dump, DumpFolder
 from cache.cluster.dumps.rules import DeleteHistory
 from cache.cluster.hlc import creation_timestamp
 from cache.cluster.replication.budget import Placed
-from cache.cluster.replication.chunks import OVERHEAD_BYTES, halves
+from cache.cluster.replication.chunks import OVERHEAD_BYTES, split_offer
 from cache.cluster.replication.entries import entries_of, for_each
 from cache.cluster.replication.evictions import victims_of
 from cache.cluster.replication.messages import EntryRecord, Offer, OperationRecord
@@ -148,7 +148,7 @@ class DumpLoader:
         if size <= self._batch_bytes or len(offer.entries) == 1:
             yield offer, size
         else:
-            for half in halves(offer):
+            for half in split_offer(offer):
                 yield from self._parts(half)
 
     async def _send_in_batches(

@@ -60,14 +60,14 @@ def in_frames(offer: Offer, bytes_max: int) -> Iterator[Offer]:
     ):
         yield offer
     elif len(entries) > 1:
-        for half in halves(offer):
+        for half in split_offer(offer):
             yield from in_frames(half, bytes_max)
     else:
         for some in [some for some, _ in in_chunks(operations, free_bytes // 2)] or [[]]:
             yield Offer(partition, entries, fitted(some, entries, bytes_max))
 
 
-def halves(offer: Offer) -> tuple[Offer, Offer]:
+def split_offer(offer: Offer) -> tuple[Offer, Offer]:
     """Split the entries of an offer. An operation stays with the entry of its key."""
     middle = len(offer.entries) // 2
     first, second = offer.entries[:middle], offer.entries[middle:]
