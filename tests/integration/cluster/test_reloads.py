@@ -652,7 +652,7 @@ def test_dumps_are_loaded_over_narrow_links(
     ],
 )
 def test_a_dump_that_outlives_the_tombstones_while_it_loads_restores_no_deleted_key(
-    bandwidth: int, timeouts: dict[str, float], tmp_path: Path, caplog: pytest.LogCaptureFixture
+    bandwidth: int, timeouts: dict[str, Any], tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The second host starts in time, but its dump needs longer than `tombstone_lifetime` to arrive.
 
