@@ -62,6 +62,6 @@ COPYING_MUTATIONS: Final[tuple[Mutation, ...]] = (
         "copying: what never ends counts as too long on the way, too",
         "is_expiring",
         drop("NEVER"),
-        "tests/integration/cluster/test_ttl_in_transit.py::test_over_a_narrow_link_entries_without_expiry_are_sent_once",
+        "tests/integration/cluster/test_ttl_in_transit.py::test_a_late_entry_without_expiry_is_sent_once[simulated]",
     ),
 )

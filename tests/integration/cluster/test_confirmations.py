@@ -119,7 +119,7 @@ async def test_a_holder_refuses_gathered_writes_of_whoever_is_not_the_owner(
     node = node_of(cluster, holder)
     row = node.partition_table().rows[partition]
 
-    async def refused(epoch: int, sender: MemberId) -> bool:
+    def is_refused(epoch: int, sender: MemberId) -> bool:
         key, value, timestamp = (
             encode_key(KEY),
             encode_value(2),
@@ -128,10 +128,20 @@ async def test_a_holder_refuses_gathered_writes_of_whoever_is_not_the_owner(
         message = ReplicateEach(
             "users", 1, [partition], [epoch], [key], [value], [timestamp], [(7, [0])], [NEVER]
         )
-        handler = node._rpc._handlers[ReplicateEach]
-        reply = await run_on(cluster, holder, lambda: handler(message, Peer(sender, None)))
+        reply = node._rpc._handlers[ReplicateEach](message, Peer(sender, None))
         assert isinstance(reply, ReplicatedEach)
         return [place for place, _ in reply.rejected] == [0]
+
+    async def refused(epoch: int, sender: MemberId) -> bool:
+        return bool(await run_on(cluster, holder, lambda: is_refused(epoch, sender)))
+
+    def write_at_renewal(old: Table, new: Table) -> None:
+        """Only the table rejects this write, because no message of the later epoch has arrived yet."""
+        if old.rows[partition].epoch == row.epoch < new.rows[partition].epoch:
+            at_renewal.append(is_refused(row.epoch, former.id))
+
+    at_renewal: list[bool] = []
+    node._services.partitions.subscribe(write_at_renewal)
 
     assert await refused(row.epoch, other.id)  # The other side of a split gave it this epoch, too.
 
@@ -141,6 +151,7 @@ async def test_a_holder_refuses_gathered_writes_of_whoever_is_not_the_owner(
         return node.partition_table().rows[partition].epoch > row.epoch
 
     await cluster.eventually(renewed, what="a later epoch")
+    assert [True] == at_renewal
     assert await refused(row.epoch, former.id)  # Sent before it heard of the later one.
     assert 1 == await cluster.member(owner).map("users").get(KEY)
 

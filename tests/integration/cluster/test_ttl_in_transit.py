@@ -92,6 +92,22 @@ async def test_over_a_narrow_link_entries_without_expiry_are_sent_once(
     assert len(KEYS) == node_of(cluster, 0).stats().readings["repair.keys_sent"]
 
 
+@cluster_test("simulated", size=2, partition_count=1, chunk_bytes=200_000)
+async def test_a_late_entry_without_expiry_is_sent_once(cluster: TestCluster) -> None:
+    """One chunk holds both entries and takes a second. Only the entry that expires is sent again."""
+    await cluster.kill(1)
+    await cluster.wait_for_convergence()
+    users = cluster.member(0).map("users")
+    await users.set("expiring", 1, ttl=TTL)
+    await users.set("large", bytes(150_000))
+    cluster.link(0, 1, bandwidth=150_000)
+
+    await cluster.restart(1)
+    await cluster.wait_for_convergence(timeout=60.0)
+
+    assert 2 + 1 == node_of(cluster, 0).stats().readings["repair.keys_sent"]
+
+
 @cluster_test("simulated", size=2, partition_count=8, chunk_bytes=8192)
 async def test_over_a_narrow_link_only_what_was_late_is_sent_again(cluster: TestCluster) -> None:
     """The copy does not begin again, and its times to live are right, while others write."""
