@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -61,6 +62,17 @@ async def add_hosts(cluster: TestCluster, folder: Path, count: int) -> None:
     for index in range(count):
         await cluster.add_member(dump_dir=str(folder / str(index)))
     await cluster.wait_for_convergence()
+
+
+async def fill_and_stop(
+    cluster: TestCluster, folder: Path, count: int, values: Mapping[str, object]
+) -> tuple[str, ...]:
+    """Start `count` hosts, store `values`, and stop all hosts at once. Return their addresses."""
+    await add_hosts(cluster, folder, count)
+    await cluster.member(0).map("shop").set_many(values)
+    peers = tuple(member.address for member in cluster.members)
+    await asyncio.gather(*map(cluster.remove_member, range(count)))
+    return peers
 
 
 async def count_at_starts(
@@ -592,10 +604,7 @@ def test_hosts_below_the_write_quorum_load_their_dumps(tmp_path: Path) -> None:
     """Two of three hosts start. Each dump takes several batches, and the first must not fail."""
 
     async def scenario(cluster: TestCluster) -> None:
-        await add_hosts(cluster, tmp_path, 3)
-        await cluster.member(0).map("shop").set_many(COUNTERS)
-        peers = tuple(member.address for member in cluster.members)
-        await asyncio.gather(*map(cluster.remove_member, range(3)))
+        peers = await fill_and_stop(cluster, tmp_path, 3, COUNTERS)
 
         await asyncio.gather(*(cluster.restart(index, peers=peers) for index in range(2)))
         for index in range(2):
@@ -624,10 +633,7 @@ def test_dumps_are_loaded_over_narrow_links(
         return not any(dumps_in(tmp_path / str(index)) for index in hosts)
 
     async def scenario(cluster: TestCluster) -> None:
-        await add_hosts(cluster, tmp_path, host_count)
-        await cluster.member(0).map("shop").set_many(values)
-        peers = tuple(member.address for member in cluster.members)
-        await asyncio.gather(*map(cluster.remove_member, hosts))
+        peers = await fill_and_stop(cluster, tmp_path, host_count, values)
         for source, target in permutations(hosts, 2):
             cluster.link(source, target, bandwidth=40_000)
 
@@ -657,7 +663,7 @@ def test_a_dump_that_outlives_the_tombstones_while_it_loads_restores_no_deleted_
     """The second host starts in time, but its dump needs longer than `tombstone_lifetime` to arrive.
 
     On the slower link, a batch that leaves just before that limit would arrive after it. A long
-    `leave_timeout` does not postpone the limit, because the first host already serves. With the longer
+    `leave_timeout` does not postpone the limit. With the longer
     lifetime, the batches have time to fit the link, so no failure stops the loading.
     """
     values = {f"key-{number}": bytes(2000) for number in range(400)}
@@ -689,10 +695,7 @@ def test_a_dump_is_not_loaded_beyond_tombstone_lifetime_after_the_wait_for_it(
     values = {f"key-{number}": bytes(2000) for number in range(400)}
 
     async def scenario(cluster: TestCluster) -> None:
-        await add_hosts(cluster, tmp_path, 2)
-        await cluster.member(0).map("shop").set_many(values)
-        peers = tuple(member.address for member in cluster.members)
-        await asyncio.gather(*map(cluster.remove_member, range(2)))
+        peers = await fill_and_stop(cluster, tmp_path, 2, values)
         for source, target in permutations(range(2)):
             cluster.link(source, target, bandwidth=40_000)
 
@@ -714,10 +717,7 @@ def test_a_failed_batch_of_a_dump_is_sent_again(tmp_path: Path) -> None:
         await send_offer(loader, *rest)
 
     async def scenario(cluster: TestCluster) -> None:
-        await add_hosts(cluster, tmp_path, 2)
-        await cluster.member(0).map("shop").set_many(values)
-        peers = tuple(member.address for member in cluster.members)
-        await asyncio.gather(*map(cluster.remove_member, range(2)))
+        peers = await fill_and_stop(cluster, tmp_path, 2, values)
 
         await asyncio.gather(*(cluster.restart(index, peers=peers) for index in range(2)))
 
@@ -734,10 +734,7 @@ def test_a_slow_dump_for_which_all_hosts_wait_restores_no_key_that_a_later_dump_
     values = {f"key-{number}": bytes(2000) for number in range(200)}
 
     async def scenario(cluster: TestCluster) -> None:
-        await add_hosts(cluster, tmp_path, 2)
-        await cluster.member(0).map("shop").set_many(values)
-        peers = tuple(member.address for member in cluster.members)
-        await asyncio.gather(*map(cluster.remove_member, range(2)))
+        peers = await fill_and_stop(cluster, tmp_path, 2, values)
         assert len(values) == await (await cluster.restart(0)).map("shop").clear()
         await cluster.remove_member(0)
         for source, target in permutations(range(2)):
@@ -768,10 +765,7 @@ def test_a_dump_is_loaded_at_full_speed_after_an_early_batch_has_failed(
         await bring(repair, offer)
 
     async def scenario(cluster: TestCluster) -> None:
-        await add_hosts(cluster, tmp_path, 2)
-        await cluster.member(0).map("shop").set_many(values)
-        peers = tuple(member.address for member in cluster.members)
-        await asyncio.gather(*map(cluster.remove_member, range(2)))
+        peers = await fill_and_stop(cluster, tmp_path, 2, values)
         for source, target in permutations(range(2), 2):
             cluster.link(source, target, latency=0.04)
 
