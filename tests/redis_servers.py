@@ -29,7 +29,7 @@ class RedisServer:
     """One redis-server without persistence. `close` stops it."""
 
     def __init__(self, *options: str, port: int | None = None, is_clustered: bool = False) -> None:
-        self.port = port or free_port(with_bus=is_clustered)
+        self.port = port or free_port()
         self._folder = tempfile.TemporaryDirectory(prefix="pcredis")
         self._options = options
         if is_clustered:

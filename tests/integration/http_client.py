@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-import socket
 from collections.abc import Mapping
 from typing import NamedTuple
 
 import aiohttp
+
+from tests.ports import free_port
 
 
 class Answer(NamedTuple):
@@ -24,6 +25,4 @@ async def fetch(address: str | None, path: str, body: str | None = None, **heade
 
 
 def free_address() -> str:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return f"127.0.0.1:{probe.getsockname()[1]}"
+    return f"127.0.0.1:{free_port()}"

@@ -10,6 +10,8 @@ from typing import Any, Final
 
 import pytest
 
+from tests.ports import free_port
+
 pytestmark = pytest.mark.skipif(not hasattr(os, "fork"), reason="this system has no fork")
 
 PRELUDE: Final = """
@@ -168,9 +170,7 @@ print(json.dumps([first[1] if first[0] == os.getpid() else first, second[1], see
 @pytest.mark.slow
 def test_children_of_a_configured_port_share_it_out() -> None:
     """Nothing opened before the fork: the first takes the port, the others join through it."""
-    results = run("""
-with socket.create_server(("127.0.0.1", 0)) as probe:
-    port = probe.getsockname()[1]
+    program = """
 url = f"cluster://127.0.0.1:{port}/users?preset=local&partitions=16&dump_lifetime=none"
 shared = SyncCache.open(url)
 done, release = os.pipe()
@@ -196,7 +196,8 @@ os.write(release, b"...")
 counts = [result(child) for child in children]
 shared.close()
 print(json.dumps(counts))
-""")
+"""
+    results = run(f"port = {free_port()}" + program)
 
     assert all(count >= 3 for count in results)
     assert 3 == len(results)

@@ -29,7 +29,7 @@ from cache.testing.worlds.lan import Lan, why_unavailable
 from tests.docs.documented import ROOT
 from tests.integration.cluster.test_siblings import Worker, all_do, workers
 from tests.integration.waiting import eventually
-from tests.ports import free_port
+from tests.ports import free_port, free_ports
 
 SECRET: Final = "a shared secret"
 WORKERS: Final = 2
@@ -316,8 +316,7 @@ async def test_a_configured_port_is_taken_over_too() -> None:
 
 async def test_workers_keep_to_their_range_of_ports(folder: Path) -> None:
     """Those that a firewall lets through; one port more than there are workers."""
-    first = free_port()
-    ports = range(first, first + WORKERS + 1)
+    ports = free_ports(WORKERS + 1)
     async with team(folder, 2, port_range=f"{ports[0]}-{ports[-1]}") as hosts:
         await hosts.start()
         await hosts.agree()
