@@ -17,6 +17,7 @@ from cache.cluster.replication.budget import Placed
 from cache.cluster.replication.digest import seed_of
 from cache.cluster.replication.entries import Entry
 from cache.cluster.replication.messages import KeyVersion, OperationRecord
+from cache.cluster.replication.operations import in_chunks, size_of
 from cache.cluster.replication.ownership import (
     BATCH_BYTES_MAX,
     Change,
@@ -26,7 +27,7 @@ from cache.cluster.replication.ownership import (
     Unconfirmed,
 )
 from cache.cluster.replication.replica import apply_plain
-from cache.cluster.replication.sending import Sender
+from cache.cluster.replication.sending import FRAME_RESERVE_BYTES, Sender
 from cache.cluster.replication.service import ReplicationService
 from cache.errors import (
     CacheError,
@@ -63,6 +64,7 @@ class Commits:
         self._budget = replication.budget
         self._clock = replication.clock
         self._timeout = replication.config.operation_timeout
+        self._bytes_max = replication.config.limits.frame_bytes_max - FRAME_RESERVE_BYTES
         quorum = replication.config.write_quorum
         self._needed = None if quorum is None else quorum - 1
         """Confirmations that a write needs from other replicas; None means all."""
@@ -101,6 +103,9 @@ class Commits:
         """
         self._writes.value += len(changes)
         replica, replication = ownership.replica, self._replication
+        unsent = (
+            self._take_unsent(ownership, changes, operations) if replica.operations.unsent else ()
+        )
         before = []
         for map_name, key, _ in changes:  # A comprehension costs a call before Python 3.12.
             before.append(replica.entry(map_name, key))
@@ -111,8 +116,8 @@ class Commits:
             replica.operations.recent[plain] = changes[0][1]
         if operations:
             replication.remember(replica, operations)
-        if replica.operations.unsent:
-            operations = (*operations, *replica.operations.take_unsent())
+        if unsent:
+            operations = (*operations, *unsent)
         may_evict = dropping or self._has_limit or replica.bookkeeping
         evicted = self._evict(ownership, changes, dropping) if may_evict else ()
         if not ownership.holders:
@@ -137,6 +142,18 @@ class Commits:
         replication.unconfirmed[pending] = ownership.pending[pending] = None
         self._sender.send(pending, is_plain=is_plain)
         return pending
+
+    def _take_unsent(
+        self, ownership: Ownership, changes: Sequence[Change], operations: Sequence[OperationRecord]
+    ) -> Sequence[OperationRecord]:
+        """Return the unsent records for a write to carry. If they exceed its frame, send them ahead of it."""
+        unsent = ownership.replica.operations.take_unsent()
+        size = sum(len(key) + len(entry.value or b"") for _, key, entry in changes)
+        if size + size_of((*operations, *unsent)) <= self._bytes_max:
+            return unsent
+        for chunk, _ in in_chunks(unsent, self._bytes_max // 2):
+            self.commit(ownership, (), chunk)
+        return ()
 
     def _evict(
         self, ownership: Ownership, changes: Sequence[Change], dropping: Sequence[KeyVersion]

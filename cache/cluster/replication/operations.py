@@ -347,11 +347,16 @@ class Operations:
         self._usage.result_bytes += size
 
 
+def size_of(operations: Iterable[OperationRecord]) -> int:
+    """Return the approximate bytes of these records."""
+    return sum(map(_size, operations))
+
+
 def fitted(
     operations: list[OperationRecord], entries: Sequence[EntryRecord], bytes_max: int
 ) -> list[OperationRecord]:
     """Return the operations, without their large results if these and `entries` exceed `bytes_max`."""
-    size = sum(map(_size, operations))
+    size = size_of(operations)
     for entry in entries:
         size += len(entry.key) + len(entry.value or b"")
     return operations if size <= bytes_max else list(map(_without_large_result, operations))

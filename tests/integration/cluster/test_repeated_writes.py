@@ -602,3 +602,32 @@ def test_later_writes_do_not_declare_a_failed_set_over() -> None:
         assert all(await writes)
 
     run_cluster(scenario, size=2, partition_count=1)
+
+
+@cluster_test("simulated", size=2, partition_count=1, limits=TIGHT)
+async def test_operations_without_effect_are_replicated_although_they_exceed_a_frame(
+    cluster: TestCluster,
+) -> None:
+    """The next owner would otherwise repeat the delete, but not the set that followed it."""
+    caller = await cluster.add_member(data=False)
+    await cluster.wait_for_convergence()
+    owner = await cluster.owner_of(0)
+
+    async def delete_absent_keys(node: Node) -> None:
+        async with node.map("users").pipeline() as batch:
+            for number in range(100):
+                batch.delete(f"{number:01000}")
+
+    async def write(node: Node) -> bool:
+        async with node.map("users").pipeline() as batch:
+            deleted = batch.delete(KEY)
+            batch.set("large", bytes(140_000))
+            batch.set(KEY, 1)
+        return deleted.result()
+
+    await cluster.member(owner).run(delete_absent_keys)
+    cluster.link(owner, 1 - owner, latency=0.03)  # A repair then comes after the set.
+    writing = asyncio.ensure_future(caller.run(write))
+    await lose_answers(cluster, caller.index)
+
+    assert (False, 1) == (await writing, await caller.map("users").get(KEY))
