@@ -41,8 +41,8 @@ MESSAGES_MIN: Final = 16
 Numbers = Sequence[tuple[int, Sequence[int]]]
 """Operation numbers of a sequence of writes: for each request, its first number and the rising offsets."""
 
-LARGE_RESULT_BYTES: Final = 2 * RECORD_BYTES
-"""Memory of a result that is worth dropping."""
+LARGE_RESULT_BYTES: Final = RECORD_BYTES
+"""Bytes from which a result is worth dropping. Its key does not count, because the key stays."""
 
 DROPPED: Final = b"\x01"
 """Replaces a result that was dropped to free memory, or to fit into a frame. No result may equal it."""
@@ -375,7 +375,7 @@ def fitting_count(
 
 
 def _without_large_result(operation: OperationRecord) -> OperationRecord:
-    if operation.result is None or _size(operation) <= LARGE_RESULT_BYTES:
+    if operation.result is None or len(operation.result) < LARGE_RESULT_BYTES:
         return operation
     return msgspec.structs.replace(operation, result=DROPPED)
 

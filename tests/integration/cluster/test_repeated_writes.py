@@ -631,3 +631,22 @@ async def test_operations_without_effect_are_replicated_although_they_exceed_a_f
     await lose_answers(cluster, caller.index)
 
     assert (False, 1) == (await writing, await caller.map("users").get(KEY))
+
+
+# -- long keys -------------------------------------------------------------------------------
+
+
+@cluster_test(
+    "simulated", size=2, partition_count=1, limits=LimitsConfig(memory_bytes_max=1_000_000)
+)
+async def test_a_small_result_of_a_long_key_stays_when_memory_is_short(
+    cluster: TestCluster,
+) -> None:
+    """Dropping a result frees nothing of its key, so the key does not make the result large."""
+    key, zero = encode_key("k" * 300), encode_value(0)
+    increment = Modify("users", 0, key, 7, Modification.INCREMENT, zero, NEVER, 1)
+    first = await send(cluster, increment)
+    await cluster.member(0).map("users").set(KEY, bytes(200_000))
+    await send(cluster, Modify("users", 0, encode_key(KEY), 8, Modification.POP, b"", NEVER, 0))
+
+    assert first == await send(cluster, increment)
