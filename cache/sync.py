@@ -428,9 +428,16 @@ class SyncLock:
         self._leave(thread, *outcome)
 
     def _leave(self, thread: int, *outcome: object) -> bool:
-        if (hold := self._holds.pop(thread, None)) is not None:
+        if (hold := self._holds.pop(thread, None)) is None:
+            return False
+        try:
             self._run(hold.__aexit__, *outcome)
-        return hold is not None
+        except CacheError:
+            raise
+        except BaseException as error:  # An interruption may have discarded the release.
+            self._run(hold.__aexit__, type(error), error, error.__traceback__)
+            raise
+        return True
 
 
 def _is_allowed(blocking: Blocking) -> bool:

@@ -613,6 +613,22 @@ def test_an_interrupted_wait_for_a_consistent_lock_does_not_keep_it(
         assert not token.lost.is_set()
 
 
+@pytest.mark.parametrize("kind", ["lock", "consistent_lock"])
+def test_an_interrupted_release_frees_the_lock(
+    cluster: SyncCache[Any], monkeypatch: pytest.MonkeyPatch, kind: str
+) -> None:
+    """A signal handler raises before the loop has started the release."""
+
+    def interrupt(*_: object, **__: object) -> None:
+        monkeypatch.undo()
+        raise KeyboardInterrupt
+
+    lock = getattr(cluster, kind)("k", wait=PATIENCE)
+    with pytest.raises(KeyboardInterrupt), lock:
+        monkeypatch.setattr("cache.engines.submit", interrupt)
+    assert not lock.locked()
+
+
 def test_a_consistent_lock_that_was_lost_is_told_at_the_end(cluster: SyncCache[Any]) -> None:
     """Unless the body raised something itself."""
     lost = SessionLostError("lost")
