@@ -13,7 +13,7 @@ from cache.cluster.partitions.table import Row
 from cache.cluster.replication.messages import Entries, FetchEntries
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.wire.registry import Reply
-from cache.errors import CacheError, NoQuorumError, OverloadedError
+from cache.errors import CacheError, ConnectionLostError, NoQuorumError, OverloadedError
 
 READ_TIMEOUT: Final = 2.0
 """Seconds that the backups have to respond."""
@@ -24,7 +24,8 @@ async def read_quorum(replication: ReplicationService, message: Get) -> Reply:
 
     Raises:
         NoQuorumError: too few replicas responded.
-        OverloadedError: too many requests to a backup are pending. The router retries.
+        OverloadedError, ConnectionLostError: the link to a backup is full, or ended during the read. That is
+            no evidence against the backup, so the router retries.
         NotOwnerError: this member does not serve the partition, or stopped during the read.
     """
     ownership = replication.serve(message.partition)
@@ -33,7 +34,7 @@ async def read_quorum(replication: ReplicationService, message: Get) -> Reply:
     responses = [reply for reply in replies if isinstance(reply, Entries)]
     if len(responses) < needed:
         for reply in replies:
-            if isinstance(reply, OverloadedError):
+            if isinstance(reply, (OverloadedError, ConnectionLostError)):
                 raise reply
         raise NoQuorumError(
             f"{len(responses) + 1} of read_quorum={needed + 1} replicas responded for partition "

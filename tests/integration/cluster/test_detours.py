@@ -252,3 +252,29 @@ async def test_a_distant_client_gets_a_tunnel(cluster: TestCluster) -> None:
     assert {1} == await _count(client.map("counts"))
 
     assert client.stats().readings["rpc.tunnels"]
+
+
+@pytest.mark.slow
+@cluster_test("simulated", size=3, partition_count=16, read_quorum=2)
+async def test_quorum_reads_continue_while_the_route_to_a_backup_changes(
+    cluster: TestCluster,
+) -> None:
+    """The direct link replaces a tunnel, which ends the queries that are in flight."""
+    node = node_of(cluster, 1)
+    counts = node.map("counts")
+    for pair in itertools.permutations(range(3), 2):
+        cluster.link(*pair, latency=0.02)
+    cluster.set_cuts([(1, 2), (2, 1)])
+    await _count(cluster.member(1).map("counts"))
+    assert 1 == node.stats().readings["rpc.tunnels"]
+    cluster.heal()
+    loop = asyncio.get_running_loop()
+    end = loop.time() + 2 * DIRECT_INTERVAL
+
+    async def read(key: str) -> None:
+        while loop.time() < end:
+            assert 1 == await counts.get(key)
+
+    await run_on(cluster, 1, lambda: asyncio.gather(*map(read, KEYS)))
+
+    assert 0 == node.stats().readings["rpc.tunnels"]
