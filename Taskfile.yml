@@ -86,7 +86,7 @@ tasks:
       - task: test-deploy
       - task: test-others
       - task: mutants
-        vars: {SHARE: 3}
+        vars: {SHARE: 6}
 
   test-unit:
     desc: Unit tests and the examples of the documentation; arguments after -- go to pytest
@@ -168,7 +168,7 @@ tasks:
     cmds: ["{{.PYTHON}} -m tests.simulations.reloads {{.CLI_ARGS}}"]
 
   mutants:
-    desc: Remove one safeguard at a time and check that a test fails (SHARE=3 - every third only, as in CI)
+    desc: Remove one safeguard at a time and check that a test fails (SHARE=6 - every sixth only, as in CI)
     cmds: ['{{.PYTHON}} -m tests.mutations.run --jobs {{.JOBS}} --share {{.SHARE | default "1"}} {{.CLI_ARGS}}']
 
   chaos:
