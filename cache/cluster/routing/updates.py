@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from datetime import datetime
 from typing import Any, Final, cast
@@ -97,7 +98,7 @@ class Updates:
         """Return the time to live, in seconds, that the options of a write specify.
 
         Raises:
-            ConfigError: more than one option is given, or `expire_at` has no time zone.
+            ConfigError: more than one option is given, or `expire_at` is NaN or has no time zone.
         """
         _at_most_one(
             ttl=not isinstance(ttl, Default), expire_at=expire_at is not None, keep_ttl=keep_ttl
@@ -108,6 +109,8 @@ class Updates:
             if expire_at.tzinfo is None:
                 raise ConfigError(f"expire_at={expire_at!r}: needs a time zone")
             expire_at = expire_at.timestamp()
+        if math.isnan(expire_at):
+            raise ConfigError("expire_at=nan: must be a Unix timestamp or a datetime")
         return max(0.0, expire_at - self._access.router.clock.wall())
 
 
