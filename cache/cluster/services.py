@@ -382,7 +382,7 @@ def _router(
 def _build_map_owner(
     context: NodeContext, membership: MembershipService, replicating: _Replicating
 ) -> MapOwner:
-    replication, commits, _, upkeep, _ = replicating
+    replication, commits, _, upkeep, repair = replicating
     metrics, rng = context.metrics, context.environment.seed("journal")
     loads = LoadService(replication, commits, metrics)
     upkeep.on_sweep(loads.sweep)
@@ -399,6 +399,7 @@ def _build_map_owner(
     return MapOwner(
         replication=replication,
         commits=commits,
+        repair=repair,
         processors=context.processors,
         leases=loads.leases,
         changes=changes,

@@ -54,6 +54,7 @@ from cache.cluster.replication.commits import Commits
 from cache.cluster.replication.entries import Entry, Stamper, expiry_of, is_loaded
 from cache.cluster.replication.messages import OperationRecord
 from cache.cluster.replication.ownership import Ownership, after
+from cache.cluster.replication.repair import Repair
 from cache.cluster.replication.replica import PartitionReplica, read_values
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.shared_reads.owner import SharedOwner
@@ -90,11 +91,12 @@ class MapOwner:
         handlers: the handlers of other features (locks, queries and so on), by request type.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913  Every feature of a map meets here.
         self,
         *,
         replication: ReplicationService,
         commits: Commits,
+        repair: Repair,
         processors: Processors,
         leases: Leases,
         changes: ChangeFeed,
@@ -108,6 +110,7 @@ class MapOwner:
     ) -> None:
         self._replication = replication
         self._commits = commits
+        self._repair = repair
         self._processors = processors
         self._leases = leases
         self.stores = stores
@@ -192,7 +195,7 @@ class MapOwner:
 
     def _read_one(self, message: Get, peer: Peer | None) -> ReplyOrAwaitable:
         if self._config.read_quorum > 1 and not message.backup:
-            return read_quorum(self._replication, message)
+            return read_quorum(self._replication, self._repair, message)
         return Value(self._read(message.map, message.partition, message.key, message.backup))
 
     def _read(self, map_name: str, partition: int, key: bytes, backup: bool) -> bytes | None:

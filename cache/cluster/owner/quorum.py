@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Mapping
 from typing import Final
 
+from cache.cluster.ids import Address
 from cache.cluster.maps.messages import Get, Value
 from cache.cluster.owner.committed import once_committed
 from cache.cluster.owner.replies import confirmed
 from cache.cluster.partitions.table import Row
 from cache.cluster.replication.messages import Entries, FetchEntries
+from cache.cluster.replication.repair import Repair
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.wire.registry import Reply
 from cache.errors import CacheError, ConnectionLostError, NoQuorumError, OverloadedError
@@ -19,7 +21,7 @@ READ_TIMEOUT: Final = 2.0
 """Seconds that the backups have to respond."""
 
 
-async def read_quorum(replication: ReplicationService, message: Get) -> Reply:
+async def read_quorum(replication: ReplicationService, repair: Repair, message: Get) -> Reply:
     """Read `read_quorum` replicas of a key that this member owns.
 
     Raises:
@@ -31,41 +33,41 @@ async def read_quorum(replication: ReplicationService, message: Get) -> Reply:
     ownership = replication.serve(message.partition)
     needed = replication.config.read_quorum - 1
     replies = await _read_backups(replication, ownership.row, message)
-    responses = [reply for reply in replies if isinstance(reply, Entries)]
+    responses = {address: one for address, one in replies.items() if isinstance(one, Entries)}
     if len(responses) < needed:
-        for reply in replies:
+        for reply in replies.values():
             if isinstance(reply, (OverloadedError, ConnectionLostError)):
                 raise reply
         raise NoQuorumError(
             f"{len(responses) + 1} of read_quorum={needed + 1} replicas responded for partition "
             f"{message.partition}"
         )
-    records = [record for response in responses for record in response.entries]
-    ownership = replication.serve(message.partition)
-    replica, now = ownership.replica, replication.clock.monotonic()
-    held = replica.entry(message.map, message.key)
-    newer = [one for one in records if held is None or (one.hlc, one.origin) > held.version]
-    for name, key, entry in replication.screened(replica, newer, now):
-        replica.apply(name, key, entry)
+    for address, response in responses.items():
+        ownership = replication.serve(message.partition)
+        held = ownership.replica.entry(message.map, message.key)
+        if any(held is None or (one.hlc, one.origin) > held.version for one in response.entries):
+            # The entry must come with all its operation records. A retry would otherwise run again.
+            await repair.fetch(ownership, [(message.map, message.key)], address)
+    replica, now = replication.serve(message.partition).replica, replication.clock.monotonic()
     reply = Value(value=replica.get(message.map, message.key, now))
     return await confirmed(once_committed(replication, message, reply), None)
 
 
 async def _read_backups(
     replication: ReplicationService, row: Row, message: Get
-) -> Sequence[object]:
+) -> Mapping[Address, object]:
     """Return the reply or the error of each backup.
 
     The read waits for every backup, because unawaited queries would fill the link of a slow one.
     """
     request = FetchEntries(partition=message.partition, keys=[(message.map, message.key)])
-    calls = [
-        replication.rpc.call(address, request, timeout=READ_TIMEOUT)
+    calls = {
+        address: replication.rpc.call(address, request, timeout=READ_TIMEOUT)
         for holder in row.replicas[1:]
         if (address := replication.address_of(holder)) is not None
-    ]
-    replies = await asyncio.gather(*calls, return_exceptions=True)
+    }
+    replies = await asyncio.gather(*calls.values(), return_exceptions=True)
     for reply in replies:
         if isinstance(reply, BaseException) and not isinstance(reply, CacheError):
             raise reply
-    return replies
+    return dict(zip(calls, replies, strict=True))

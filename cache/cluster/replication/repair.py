@@ -343,7 +343,7 @@ class Repair:
             for some in buckets:
                 theirs = await self._versions(partition, some, address)
                 later += difference(replica.versions(some), theirs)[1]
-            await self._fetch(ownership, later, address)
+            await self.fetch(ownership, later, address)
             self._mark_queried(ownership, holder)
 
     def _mark_queried(self, ownership: Ownership, holder: MemberId) -> None:
@@ -381,7 +381,7 @@ class Repair:
                 if self.merges.is_merging:
                     self.merges.compare(mine, theirs)
                 await send(ownership, by_map(later), address, round_trip)
-                await self._fetch(ownership, fetch, address)
+                await self.fetch(ownership, fetch, address)
 
     async def _differing_buckets(
         self, partition: int, replica: PartitionReplica, address: Address
@@ -416,8 +416,8 @@ class Repair:
         assert isinstance(response, Versions)
         return response.versions
 
-    async def _fetch(self, ownership: Ownership, keys: Sequence[Key], address: Address) -> None:
-        """Merge the entries of `keys` from the replica at `address`, one chunk for each request."""
+    async def fetch(self, ownership: Ownership, keys: Sequence[Key], address: Address) -> None:
+        """Merge the entries of `keys` and their operations from the replica at `address`, chunk by chunk."""
         start, count, was_late = 0, FETCH_KEYS_FIRST, False
         while requested := list(keys[start : start + count]):
             message = FetchEntries(partition=ownership.partition, keys=requested)

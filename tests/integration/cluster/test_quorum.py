@@ -7,7 +7,11 @@ import pytest
 from msgspec.structs import replace
 
 from cache.cluster import LimitsConfig, MapPolicy, StoreConfig
+from cache.cluster.maps.messages import Modification, Modify, Value
+from cache.cluster.owner.operations import pack_reply
+from cache.cluster.replication.messages import OperationRecord
 from cache.cluster.replication.repair import SETTLE_TIMEOUT
+from cache.cluster.wire.messages import NEVER
 from cache.codec import encode_key, encode_value
 from cache.errors import NoQuorumError
 from cache.testing import RecordingStore, TestCluster, cluster_test, run_cluster
@@ -201,6 +205,31 @@ async def test_a_quorum_read_returns_the_later_version_of_a_backup(cluster: Test
     await run_on(cluster, 1 - owner, overwrite_on_the_backup)
 
     assert "new" == await users.get("ada")
+
+
+@cluster_test("simulated", size=2, read_quorum=2, partition_count=1)
+async def test_an_increment_that_a_quorum_read_takes_from_a_backup_is_not_repeated(
+    cluster: TestCluster,
+) -> None:
+    """Only the backup has the first attempt, as after a rollback by a fenced owner."""
+    owner, key, one = await cluster.owner_of(0), encode_key("hits"), encode_value(1)
+    users = cluster.member(owner).map("users")
+    await users.set("hits", 0)
+    replication = node_of(cluster, 1 - owner)._services.replication
+
+    def increment_on_the_backup() -> None:
+        replica, now = replication.replica_of(0), replication.clock.monotonic()
+        [record] = replica.records_for([("users", key)], now)
+        replication.apply_records(replica, [replace(record, value=one, hlc=record.hlc + 1)])
+        replication.remember(replica, [OperationRecord(7, "users", key, pack_reply(Value(one)))])
+
+    await run_on(cluster, 1 - owner, increment_on_the_backup)
+    assert 1 == await users.get("hits")
+
+    retry = Modify("users", 0, key, 7, Modification.INCREMENT, b"", NEVER, 1)
+    await cluster.member(owner).run(lambda node: node._services.router.call_owner(0, retry))
+
+    assert 1 == await users.get("hits")
 
 
 def test_a_key_that_expires_during_a_quorum_read_is_loaded() -> None:
