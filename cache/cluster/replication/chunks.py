@@ -9,7 +9,7 @@ from typing import Final
 from cache.cluster.replication.differences import Key
 from cache.cluster.replication.entries import Entry, remaining, to_record
 from cache.cluster.replication.messages import CopyEntries, EntryRecord, Offer
-from cache.cluster.replication.operations import RECORD_BYTES, fitted, in_chunks, without_keys
+from cache.cluster.replication.operations import fitted, in_chunks, size_of, without_keys
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.wire.messages import NEVER
 from cache.codec import total_size
@@ -54,10 +54,7 @@ def in_frames(offer: Offer, bytes_max: int) -> Iterator[Offer]:
     free_bytes = bytes_max - sum(
         OVERHEAD_BYTES + len(one.map) + len(one.key) + len(one.value or b"") for one in entries
     )
-    if (
-        sum(RECORD_BYTES + len(one.key) + len(one.result or b"") for one in operations)
-        <= free_bytes
-    ):
+    if size_of(operations) <= free_bytes:
         yield offer
     elif len(entries) > 1:
         for half in split_offer(offer):
