@@ -262,8 +262,8 @@ class DumpFolder:
             # A host that handed over everything loses nothing.
             if any(isinstance(record, Block) for record in _read(dump.path, dump.file)):
                 logger.warning(
-                    "dumps.outlived path=%s age=%.0f: removed before it was loaded, because the cluster"
-                    " kept running without it and may have discarded the tombstones of later deletes",
+                    "dumps.outlived path=%s age=%.0f: removed before it was completely loaded, because"
+                    " the cluster may have discarded the tombstones of later deletes (tombstone_lifetime)",
                     *(dump.path, self.clock.monotonic() - dump.written_at),
                 )
             self.found.remove(dump)

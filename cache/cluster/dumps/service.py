@@ -216,7 +216,10 @@ class Dumps:
         return self._start
 
     def _is_paused(self) -> bool:
-        """Return whether the member quorum is missing, unless `Node.close` waits for the end of `open`."""
+        """Return whether the start waits for the member quorum.
+
+        A closing member does not wait inside `open`, because `Node.close` waits for `open` to return.
+        """
         is_awaited = self.is_closing and self._opening is None
         return not (self._membership.standing().has_quorum or is_awaited)
 

@@ -146,7 +146,10 @@ class Commits:
     def _take_unsent(
         self, ownership: Ownership, changes: Sequence[Change], operations: Sequence[OperationRecord]
     ) -> Sequence[OperationRecord]:
-        """Return the unsent records for a write to carry. If they exceed its frame, send them ahead of it."""
+        """Return the unsent records that a write must carry.
+
+        If the records exceed the write's frame, this method sends them first and returns none.
+        """
         unsent = ownership.replica.operations.take_unsent()
         size = sum(len(key) + len(entry.value or b"") for _, key, entry in changes)
         if size + size_of((*operations, *unsent)) <= self._bytes_max:

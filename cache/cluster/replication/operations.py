@@ -42,7 +42,7 @@ Numbers = Sequence[tuple[int, Sequence[int]]]
 """Operation numbers of a sequence of writes: for each request, its first number and the rising offsets."""
 
 LARGE_RESULT_BYTES: Final = RECORD_BYTES
-"""Bytes from which a result is worth dropping. Its key does not count, because the key stays."""
+"""Minimum bytes of a result that may be dropped. The key does not count, because the record keeps it."""
 
 DROPPED: Final = b"\x01"
 """Replaces a result that was dropped to free memory, or to fit into a frame. No result may equal it."""
