@@ -20,7 +20,7 @@ from cache.cluster.replication.entries import entries_of, for_each
 from cache.cluster.replication.evictions import victims_of
 from cache.cluster.replication.messages import EntryRecord, Offer, OperationRecord
 from cache.cluster.replication.repair import CALL_TIMEOUT, Repair
-from cache.cluster.replication.sending import FRAME_RESERVE_BYTES
+from cache.cluster.replication.sending import payload_bytes_max
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.wire.messages import NEVER
 from cache.errors import CacheError, UnavailableError
@@ -99,7 +99,7 @@ class DumpLoader:
         for block in dump.blocks():
             if not self._is_only_host:
                 _renew_tombstones(block, after, lifetime)
-            _expire_large(block, self._config.limits.frame_bytes_max - FRAME_RESERVE_BYTES)
+            _expire_large(block, payload_bytes_max(self._config.limits))
             age, policies = self._clock.monotonic() - dump.written_at, self._replication.policies
             if idle := {name for name in block.maps if age >= policies.of(name).max_idle}:
                 _expire_idle(block, idle)

@@ -27,7 +27,7 @@ from cache.cluster.replication.ownership import (
     Unconfirmed,
 )
 from cache.cluster.replication.replica import apply_plain
-from cache.cluster.replication.sending import FRAME_RESERVE_BYTES, Sender
+from cache.cluster.replication.sending import Sender, payload_bytes_max
 from cache.cluster.replication.service import ReplicationService
 from cache.errors import (
     CacheError,
@@ -64,7 +64,7 @@ class Commits:
         self._budget = replication.budget
         self._clock = replication.clock
         self._timeout = replication.config.operation_timeout
-        self._bytes_max = replication.config.limits.frame_bytes_max - FRAME_RESERVE_BYTES
+        self._bytes_max = payload_bytes_max(replication.config.limits)
         quorum = replication.config.write_quorum
         self._needed = None if quorum is None else quorum - 1
         """Confirmations that a write needs from other replicas; None means all."""

@@ -40,7 +40,7 @@ from cache.cluster.replication.messages import (
 )
 from cache.cluster.replication.operations import Numbers, fitted, fitting_count
 from cache.cluster.replication.replica import PartitionReplica, apply_plain
-from cache.cluster.replication.sending import CONFIRM_TIMEOUT, FRAME_RESERVE_BYTES
+from cache.cluster.replication.sending import CONFIRM_TIMEOUT, payload_bytes_max
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.replication.transit import expiring_keys, is_expiring
 from cache.cluster.transport.failures import exception_to_failure
@@ -69,7 +69,7 @@ class Holder:
     ) -> None:
         self._replication = replication
         self._handover = handover
-        self._bytes_max = replication.config.limits.frame_bytes_max - FRAME_RESERVE_BYTES
+        self._bytes_max = payload_bytes_max(replication.config.limits)
         self._fences: dict[int, int] = {}
         """Latest accepted epoch of each partition. Requests with an older epoch are rejected."""
         self._awaited: dict[tuple[int, int], int] = {}

@@ -48,7 +48,7 @@ from cache.cluster.replication.messages import (
 from cache.cluster.replication.operations import without_keys
 from cache.cluster.replication.ownership import Ownership
 from cache.cluster.replication.replica import PartitionReplica
-from cache.cluster.replication.sending import CONFIRM_TIMEOUT, FRAME_RESERVE_BYTES
+from cache.cluster.replication.sending import CONFIRM_TIMEOUT, payload_bytes_max
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.replication.transit import TRANSIT_MAX, is_expiring
 from cache.cluster.transport.rpc import Peer
@@ -631,7 +631,7 @@ class Repair:
 
     async def _send_offer(self, owner: MemberId, address: Address, message: Offer) -> None:
         """Send an offer in parts that fit into a frame, also on their way from the owner to its backups."""
-        for part in in_frames(message, self._config.limits.frame_bytes_max - FRAME_RESERVE_BYTES):
+        for part in in_frames(message, payload_bytes_max(self._config.limits)):
             if owner == self._replication.member:
                 await self._on_offer(part, Peer(owner, None))
             else:

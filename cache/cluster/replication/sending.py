@@ -13,6 +13,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from typing import Final
 
+from cache.cluster.config import LimitsConfig
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.replication.entries import Entry, remaining, to_record
 from cache.cluster.replication.handover import Handover
@@ -128,6 +129,11 @@ class _Columns:
         self.ttls.append(remaining(entry.expires_at, now))
 
 
+def payload_bytes_max(limits: LimitsConfig) -> int:
+    """Return the bytes of keys, values and results that fit into one frame."""
+    return limits.frame_bytes_max - FRAME_RESERVE_BYTES
+
+
 def _apart(sent: Sequence[Unconfirmed]) -> Iterator[PendingWrite]:
     """Split all batches and yield each write, because the outcomes may differ."""
     for pending in sent:
@@ -148,7 +154,7 @@ class Sender:
         self._owned = replication.owned
         self._rpc = replication.rpc
         self._clock = replication.clock
-        self._bytes_max = replication.config.limits.frame_bytes_max - FRAME_RESERVE_BYTES
+        self._bytes_max = payload_bytes_max(replication.config.limits)
         self._reported_at: dict[MemberId, float] = {}
         self._gathered: dict[MemberId, dict[str, _Batch]] = {}
         self._is_due = False
