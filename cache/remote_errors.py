@@ -26,7 +26,10 @@ ERROR_BYTES_MAX: Final = 16_384
 def pack_error(error: Exception) -> bytes:
     """Encode an exception: its module, class name and text, and its state if that is plain data."""
     kind = type(error)
-    head = [kind.__module__, kind.__qualname__, str(error)[:ERROR_TEXT_MAX]]
+    text = "(str() of the exception failed)"
+    with suppress(Exception):  # This runs the application's `__str__`.
+        text = str(error)[:ERROR_TEXT_MAX]
+    head = [kind.__module__, kind.__qualname__, text]
     # The constructor may restore attributes that are not plain data.
     for has_attributes in (True, False):
         with suppress(Exception):  # The digest runs the application's `__repr__`.

@@ -25,6 +25,11 @@ class StatusError(Exception):
         self.status = status
 
 
+class TextlessError(Exception):
+    def __str__(self) -> str:
+        raise RuntimeError("the session is closed")
+
+
 class Unprintable:
     def __repr__(self) -> str:
         raise RuntimeError("the session is closed")
@@ -73,3 +78,10 @@ def test_the_name_of_a_class_triggers_no_lazy_import(monkeypatch: pytest.MonkeyP
     error = unpack_error(msgpack.packb(["lazy", "Heavy", "", None]), LoaderError, "it")
 
     assert (LoaderError, []) == (type(error), imported)
+
+
+def test_an_error_whose_text_fails_arrives_as_a_description() -> None:
+    arrived = _sent(TextlessError())
+
+    assert isinstance(arrived, LoaderError)
+    assert "raised TextlessError" in str(arrived)
