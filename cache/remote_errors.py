@@ -23,7 +23,7 @@ ERROR_BYTES_MAX: Final = 16_384
 """Size above which an exception is sent without its attributes, or as text alone."""
 
 
-def pack_error(error: Exception) -> bytes:
+def pack_error(error: BaseException) -> bytes:
     """Encode an exception: its module, class name and text, and its state if that is plain data."""
     kind = type(error)
     text = "(str() of the exception failed)"
@@ -63,7 +63,7 @@ def unpack_error(packed: bytes, otherwise: type[CacheError], who: str) -> Except
     return otherwise(f"{who} raised {name}: {text}")
 
 
-def _built_in_base(kind: type[Exception]) -> Any:
+def _built_in_base(kind: type[BaseException]) -> Any:
     return next(base for base in kind.__mro__ if base.__module__ == "builtins")
 
 
@@ -77,7 +77,7 @@ def _assemble(kind: type[Exception], arguments: list[Any], attributes: dict[str,
     return error
 
 
-def _state(error: Exception) -> tuple[list[Any], dict[str, Any]]:
+def _state(error: BaseException) -> tuple[list[Any], dict[str, Any]]:
     """Return the arguments of the exception's built-in base, and its attributes, including slots."""
     _, arguments, *attributes = _built_in_base(type(error)).__reduce__(error)
     pickled = object.__getstate__(error)  # It is (attributes, slots) if any slot has a value.
@@ -85,5 +85,5 @@ def _state(error: Exception) -> tuple[list[Any], dict[str, Any]]:
     return list(arguments), dict(*attributes) | slots
 
 
-def _digest(error: Exception) -> bytes:
+def _digest(error: BaseException) -> bytes:
     return blake2b(ascii((str(error), _state(error))).encode(), digest_size=16).digest()

@@ -232,6 +232,9 @@ class Processors:
             check_value(result, self._value_limit)
             if stored is not None and stored.value is not None:
                 check_value(stored.value, self._value_limit)
-        except Exception as error:
+        except (KeyboardInterrupt, SystemExit):
+            raise
+        except BaseException as error:
+            # Nothing awaits here, so a CancelledError comes from the function itself.
             raise ExecutionError(pack_error(error)) from error
         return stored, result

@@ -50,6 +50,12 @@ def lose(entry: MutableEntry) -> None:
     raise UnnamedError("lost")
 
 
+def cancel(entry: MutableEntry) -> None:
+    """Change the entry, then raise like the `result` of a cancelled task."""
+    entry.set("changed")
+    raise asyncio.CancelledError
+
+
 def take(entry: MutableEntry) -> Any:
     """Remove the key and return what it held."""
     value = entry.value
@@ -68,7 +74,7 @@ def spell(entry: MutableEntry) -> object:
     return object()
 
 
-FUNCTIONS = (append, refuse, lose, take, describe, spell)
+FUNCTIONS = (append, refuse, lose, cancel, take, describe, spell)
 
 
 def setup(node: Node) -> None:
@@ -253,6 +259,8 @@ async def test_a_function_that_raises_changes_nothing(cluster: TestCluster) -> N
             await users.execute(key, "test.refuse", "no thanks")
         with pytest.raises(ProcessorError, match="UnnamedError: lost"):
             await users.execute(key, "test.lose")
+        with pytest.raises(ProcessorError, match="CancelledError"):
+            await users.execute(key, "test.cancel")
         with pytest.raises(CodecError):
             await users.execute(key, "test.spell")
         with pytest.raises(TypeError):
