@@ -24,10 +24,9 @@ class Standing:
         """Whether the `member_quorum` is met. Below it, nobody takes over from a dead member."""
         return self.quorum_count >= self.member_quorum
 
-    @property
-    def can_spare_member(self) -> bool:
-        """Whether the `member_quorum` is still met with one member fewer."""
-        return self.quorum_count > self.member_quorum
+    def can_spare(self, count: int) -> bool:
+        """Return whether the `member_quorum` is still met with `count` members fewer."""
+        return self.quorum_count - count >= self.member_quorum
 
     @property
     def refusal(self) -> str | None:

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from statistics import median_low
 from typing import Final, cast, get_args
 
-from cache.cluster.ids import PROCESS_TAG, VISITOR_TAG, Address, tagged_pid
+from cache.cluster.ids import PROCESS_TAG, VISITOR_TAG, Address, tagged_hostname, tagged_pid
 from cache.cluster.membership.standing import Standing
 from cache.cluster.monitoring.histogram import add_up, percentiles, quantile
 from cache.cluster.monitoring.report_types import (
@@ -425,6 +425,20 @@ def _problems_of_members(
         yield _problem("note", "Yes, but it is alone.", detail, "Start a second one.")
 
 
+def _restarted_together(view: ViewReport) -> list[list[ViewedMember]]:
+    """Return the sets of members that one restart stops, for each restart that moves data.
+
+    An application restarts with all its workers on one machine or in one container. If only one such host
+    holds data, its server replaces the workers one by one.
+    """
+    by_host: dict[object, list[ViewedMember]] = {}
+    for one in view["members"]:
+        hostname = tagged_hostname(one["tags"])
+        by_host.setdefault((one["host"], hostname) if hostname else one["id"], []).append(one)
+    hosts = [host for host in by_host.values() if any(one["holds_data"] for one in host)]
+    return hosts if len(hosts) > 1 else [[one] for one in view["members"] if one["holds_data"]]
+
+
 def _restart(picture: Picture, rows: list[MemberRow], outages: list[Problem]) -> RestartAdvice:
     """Return whether one more member may stop, and which: the oldest one.
 
@@ -434,6 +448,13 @@ def _restart(picture: Picture, rows: list[MemberRow], outages: list[Problem]) ->
     holders = [row for row in live if row["holds_data"]]
     tight = [one["name"] for one in groups(picture) if one["spare"] < (1 if one["voters"] else 0)]
     why, (needed, setting) = None, picture.view["replica_quorum"]
+    # A script may restart the hosts in its own order, so the largest one decides.
+    stops = _restarted_together(picture.view)
+    voices = max((sum(VISITOR_TAG not in one["tags"] for one in stop) for stop in stops), default=1)
+    staying = len(holders) - max(
+        (sum(one["holds_data"] for one in stop) for stop in stops), default=0
+    )
+    fewer = f"With one {'host' if any(len(stop) > 1 for stop in stops) else 'member'} fewer"
     if len(holders) < 2:
         why = "Nobody could take over its data."
     elif _lost(picture) and len(live) < len(rows):
@@ -447,10 +468,10 @@ def _restart(picture: Picture, rows: list[MemberRow], outages: list[Problem]) ->
     elif moving := [one for one in picture.samples.values() if one["unfinished"]]:
         counts = ", ".join(f"{name}={count}" for name, count in moving[0]["unfinished"].items())
         why = f"Wait until no partition moves. {moving[0]['name']} reports {counts}."
-    elif not _standing(picture.view).can_spare_member:
-        why = "With one member fewer, the cluster would be below its member_quorum."
-    elif len(holders) <= needed:
-        why = f"With one member fewer, the cluster would be below its {setting}."
+    elif not _standing(picture.view).can_spare(voices):
+        why = f"{fewer}, the cluster would be below its member_quorum."
+    elif staying < needed:
+        why = f"{fewer}, the cluster would be below its {setting}."
     elif tight:
         why = f"The group {tight[0]} has no voter to spare."
     elif outages:
@@ -460,7 +481,8 @@ def _restart(picture: Picture, rows: list[MemberRow], outages: list[Problem]) ->
     chosen = holders[0]
     command, why = f"cache drain --at {chosen['address']}", "The others can take all that it holds."
     # A full cache evicts all the time, so this forbids no restart.
-    growth = len(holders) / (len(holders) - 1) if len(holders) > picture.view["wanted"] else 0
+    wanted = picture.view["wanted"]
+    growth = len(holders) / max(staying, wanted) if len(holders) > wanted else 0
     if any((row["memory"] or 0) * growth > (row["memory_limit"] or math.inf) for row in holders):
         why = "The others take over, but may reach their memory limit and evict entries."
     if picture.view["cluster"] != "cache":

@@ -16,7 +16,7 @@ from unittest.mock import patch
 import pytest
 
 from cache.cluster import ConsistentConfig, LimitsConfig
-from cache.cluster.ids import Address
+from cache.cluster.ids import PROCESS_TAG, Address
 from cache.cluster.monitoring import history, meter, views
 from cache.cluster.monitoring.observer import Observer
 from cache.codec import encode_key
@@ -567,6 +567,36 @@ async def test_no_restart_that_would_break_the_member_quorum(cluster: TestCluste
     restart = (await look(cluster, "overview"))["restart"]
 
     assert (False, True) == (restart["safe"], "member_quorum" in restart["why"])
+
+
+@pytest.mark.parametrize("differs", ["host", "hostname"])
+@pytest.mark.parametrize("quorum", ["member_quorum", "write_quorum"])
+def test_a_restart_is_judged_for_all_workers_of_a_host(quorum: str, differs: str) -> None:
+    """The restart of an application stops all its workers on one machine or in one container."""
+
+    def place(number: int, pid: int) -> dict[str, Any]:
+        names = {"host": "same", "hostname": "same", differs: f"h{number}"}
+        return {"host": names["host"], "tags": {PROCESS_TAG: f"{pid}@{names['hostname']}"}}
+
+    async def scenario(cluster: TestCluster) -> None:
+        async def advice() -> Any:
+            await cluster.sleep(5)
+            return (await look(cluster, "overview"))["restart"]
+
+        await cluster.add_member(**place(1, pid=4))
+        restart = await advice()
+        assert restart["safe"], "the workers of a single host are replaced one by one"
+
+        await cluster.add_member(**place(2, pid=1))
+        await cluster.add_member(**place(2, pid=2))
+        restart = await advice()
+        assert (False, True) == (restart["safe"], quorum in restart["why"])
+
+        await cluster.add_member(**place(3, pid=1))
+        assert (await advice())["safe"]
+
+    config: dict[str, Any] = {quorum: 3, **place(1, pid=1)}
+    run_cluster(scenario, partition_count=16, replica_count=3, **config)
 
 
 @cluster_test("simulated", size=2, partition_count=16, member_quorum=2)
