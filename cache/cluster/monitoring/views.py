@@ -439,6 +439,13 @@ def _restarted_together(view: ViewReport) -> list[list[ViewedMember]]:
     return hosts if len(hosts) > 1 else [[one] for one in view["members"] if one["holds_data"]]
 
 
+def _voters_stopped(group: GroupRow, stops: list[list[ViewedMember]]) -> int:
+    """Return the most voters of a group that one restart stops. Any single voter may restart, too."""
+    running = {one["member"] for one in group["voters"] if one["state"] != "gone"}
+    counts = [sum(one["name"] in running for one in stop) for stop in stops]
+    return max([1, *counts]) if group["voters"] else 0
+
+
 def _restart(picture: Picture, rows: list[MemberRow], outages: list[Problem]) -> RestartAdvice:
     """Return whether one more member may stop, and which: the oldest one.
 
@@ -446,10 +453,10 @@ def _restart(picture: Picture, rows: list[MemberRow], outages: list[Problem]) ->
     """
     live = [row for row in rows if row["state"] != "dead"]
     holders = [row for row in live if row["holds_data"]]
-    tight = [one["name"] for one in groups(picture) if one["spare"] < (1 if one["voters"] else 0)]
     why, (needed, setting) = None, picture.view["replica_quorum"]
     # A script may restart the hosts in its own order, so the largest one decides.
     stops = _restarted_together(picture.view)
+    tight = [one["name"] for one in groups(picture) if one["spare"] < _voters_stopped(one, stops)]
     voices = max((sum(VISITOR_TAG not in one["tags"] for one in stop) for stop in stops), default=1)
     staying = len(holders) - max(
         (sum(one["holds_data"] for one in stop) for stop in stops), default=0
@@ -473,7 +480,7 @@ def _restart(picture: Picture, rows: list[MemberRow], outages: list[Problem]) ->
     elif staying < needed:
         why = f"{fewer}, the cluster would be below its {setting}."
     elif tight:
-        why = f"The group {tight[0]} has no voter to spare."
+        why = f"{fewer}, the group {tight[0]} would have no majority."
     elif outages:
         why = f"{outages[0]['title']} Solve that first."
     if why is not None:

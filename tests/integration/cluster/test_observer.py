@@ -489,7 +489,7 @@ async def test_no_restart_while_a_member_is_silent_or_a_voter_is_missing(
 
     await cluster.kill(2)
     await cluster.wait_for_convergence()
-    assert "no voter to spare" in (await look(cluster, "overview"))["restart"]["why"]
+    assert "would have no majority" in (await look(cluster, "overview"))["restart"]["why"]
 
 
 async def count(cluster: TestCluster, index: int) -> Any:
@@ -597,6 +597,18 @@ def test_a_restart_is_judged_for_all_workers_of_a_host(quorum: str, differs: str
 
     config: dict[str, Any] = {quorum: 3, **place(1, pid=1)}
     run_cluster(scenario, partition_count=16, replica_count=3, **config)
+
+
+@cluster_test("simulated", size=2, partition_count=16, host="h1", tags={PROCESS_TAG: "1@h1"})
+async def test_no_restart_of_a_host_that_has_most_voters(cluster: TestCluster) -> None:
+    await cluster.add_member(host="h2", tags={PROCESS_TAG: "1@h2"})
+    await run_on(cluster, 0, lambda: node_of(cluster, 0).consistent.counter("n").add(1))
+    await cluster.wait_for_voters(3)
+    await cluster.sleep(5)
+
+    why = (await look(cluster, "overview"))["restart"]["why"]
+
+    assert "With one host fewer, the group main would have no majority." == why
 
 
 @cluster_test("simulated", size=2, partition_count=16, member_quorum=2)
