@@ -71,9 +71,9 @@ class Removals:
         self._through = through
         self._clock = replication.clock
         limits = replication.config.limits
-        fitting = limits.frame_bytes_max // (2 * limits.key_bytes_max + 256)
+        fitting = limits.frame_bytes_max // (2 * limits.key_bytes_max + 1280)
         self._batch = min(BATCH, max(2, fitting - fitting % 2))
-        """Changes per write. With the longest keys, they fill at most approximately half a frame."""
+        """Changes per write. With the longest keys and map names, they fill approximately half a frame."""
 
     async def clear(self, message: ClearEntries, peer: Peer | None) -> Reply:
         """Delete the entries of a map, or of one of its namespaces."""

@@ -9,14 +9,20 @@ from typing import Final
 from cache.cluster.replication.differences import Key
 from cache.cluster.replication.entries import Entry, remaining, to_record
 from cache.cluster.replication.messages import CopyEntries, EntryRecord, Offer
-from cache.cluster.replication.operations import fitted, in_chunks, size_of, without_keys
+from cache.cluster.replication.operations import (
+    fitted,
+    in_chunks,
+    size_of,
+    size_of_entries,
+    without_keys,
+)
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.wire.messages import NEVER
 from cache.codec import total_size
 from cache.native.choice import twin
 
 OVERHEAD_BYTES: Final = 48
-"""Approximate bytes of an entry on the wire, besides its key and value."""
+"""Approximate bytes of an entry on the wire, besides its map, key and value."""
 
 EntryColumns = tuple[list[bytes], list[bytes | None], list[int], list[int], list[float]]
 """The keys, values, timestamps, origins and instants of expiry of some entries."""
@@ -40,7 +46,7 @@ def chunks(
         if entry is None:
             continue
         chunk.append(to_record(map_name, key, entry, at))
-        size += len(key) + len(entry.value or b"") + OVERHEAD_BYTES
+        size += len(map_name.encode()) + len(key) + len(entry.value or b"") + OVERHEAD_BYTES
         if size >= chunk_bytes:
             yield chunk
             chunk, size, at = [], 0, now()
@@ -51,9 +57,7 @@ def chunks(
 def in_frames(offer: Offer, bytes_max: int) -> Iterator[Offer]:
     """Yield an offer in parts of at most `bytes_max`. An operation stays with the entry of its key."""
     partition, entries, operations = offer.partition, offer.entries, offer.operations
-    free_bytes = bytes_max - sum(
-        OVERHEAD_BYTES + len(one.map) + len(one.key) + len(one.value or b"") for one in entries
-    )
+    free_bytes = bytes_max - OVERHEAD_BYTES * len(entries) - size_of_entries(entries)
     if size_of(operations) <= free_bytes:
         yield offer
     elif len(entries) > 1:
@@ -122,6 +126,7 @@ class Cutter:
             taken, size = self._take(name, self._keys[name], left)
             left -= size
             if taken[0]:
+                left -= len(name.encode())
                 maps.append(name)
                 counts.append(len(taken[0]))
                 for column, more in zip(columns, taken, strict=True):

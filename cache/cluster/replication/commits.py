@@ -151,7 +151,9 @@ class Commits:
         If the records exceed the write's frame, this method sends them first and returns none.
         """
         unsent = ownership.replica.operations.take_unsent()
-        size = sum(len(key) + len(entry.value or b"") for _, key, entry in changes)
+        size = sum(
+            len(name.encode()) + len(key) + len(one.value or b"") for name, key, one in changes
+        )
         if size + size_of((*operations, *unsent)) <= self._bytes_max:
             return unsent
         for chunk, _ in in_chunks(unsent, self._bytes_max // 2):

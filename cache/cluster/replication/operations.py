@@ -348,8 +348,13 @@ class Operations:
 
 
 def size_of(operations: Iterable[OperationRecord]) -> int:
-    """Return the approximate bytes of these records."""
-    return sum(map(_size, operations))
+    """Return the approximate bytes of these records in a message."""
+    return sum(map(_sent_size, operations))
+
+
+def size_of_entries(entries: Iterable[EntryRecord]) -> int:
+    """Return the bytes of the map names, keys and values of these entries."""
+    return sum(len(one.map.encode()) + len(one.key) + len(one.value or b"") for one in entries)
 
 
 def fitted(
@@ -357,8 +362,8 @@ def fitted(
 ) -> list[OperationRecord]:
     """Return the operations, without their large results if these and `entries` exceed `bytes_max`."""
     size = size_of(operations)
-    for entry in entries:
-        size += len(entry.key) + len(entry.value or b"")
+    for entry in entries:  # Not `size_of_entries`, because a generator costs more than this loop.
+        size += len(entry.map.encode()) + len(entry.key) + len(entry.value or b"")
     return operations if size <= bytes_max else list(map(_without_large_result, operations))
 
 
@@ -366,9 +371,9 @@ def fitting_count(
     operations: Sequence[OperationRecord], entries: Sequence[EntryRecord], bytes_max: int
 ) -> int:
     """Return how many of the first operations fit into `bytes_max` with `entries`. The first always does."""
-    size = sum(len(entry.key) + len(entry.value or b"") for entry in entries)
+    size = size_of_entries(entries)
     for count, operation in enumerate(operations):
-        size += _size(operation)
+        size += _sent_size(operation)
         if count and size > bytes_max:
             return count
     return len(operations)
@@ -406,7 +411,7 @@ def in_chunks(
     size = 0
     for operation in operations:
         chunk.append(operation)
-        size += _size(operation)
+        size += _sent_size(operation)
         if size >= chunk_bytes:
             yield chunk, size
             chunk, size = [], 0
@@ -435,6 +440,11 @@ def _record(operation: int, kept: Completed) -> OperationRecord:
     if isinstance(kept, bytes):
         return OperationRecord(operation, "", kept, None)
     return kept
+
+
+def _sent_size(one: OperationRecord) -> int:
+    """Return the approximate bytes of a record in a message. Each record repeats the name of its map."""
+    return RECORD_BYTES + len(one.map.encode()) + len(one.key) + len(one.result or b"")
 
 
 def _size(kept: Completed) -> int:
