@@ -279,11 +279,18 @@ class ClusterConfig:
         )
         longest = self.operation_timeout <= OPERATION_TIMEOUT_MAX
         require(longest, "operation_timeout", self.operation_timeout, rule)
+        self._check_chunks()
+
+    def _check_chunks(self) -> None:
+        limits = self.limits
+        require(isinstance(limits, LimitsConfig), "limits", limits, "must be a LimitsConfig")
+        # The largest entry may follow a chunk that is almost full. The envelope needs 32 KiB.
+        spare = limits.frame_bytes_max - limits.value_bytes_max - limits.key_bytes_max - 32 * KIB
         require(
-            isinstance(self.chunk_bytes, int) and self.chunk_bytes >= KIB,
+            isinstance(self.chunk_bytes, int) and KIB <= self.chunk_bytes <= spare,
             "chunk_bytes",
             self.chunk_bytes,
-            "must be at least 1024 bytes",
+            f"must be 1024 to {spare} bytes, so that a chunk fits into limits.frame_bytes_max",
         )
 
     def _check_addresses(self) -> None:

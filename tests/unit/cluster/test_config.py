@@ -152,6 +152,8 @@ def test_every_limit_must_be_a_count(field: str) -> None:
         ("weight", 1.0),
         ("chunk_bytes", 1023),
         ("chunk_bytes", 4096.0),
+        ("chunk_bytes", 16 * 1024 * 1024),
+        ("limits", None),
         ("write_quorum", 0),
         ("write_quorum", 3),
         ("read_quorum", 3),
