@@ -16,6 +16,7 @@ from typing import Final
 from cache.asyncio_cleanup import time_limit
 from cache.clock import Clock
 from cache.cluster.config import ClusterConfig
+from cache.cluster.config.checks import require
 from cache.cluster.consistent.group import EVERY_SESSION
 from cache.cluster.consistent.session import GroupCall, Session, SessionKeeper
 from cache.cluster.raft.calls import Outcome
@@ -59,6 +60,9 @@ QUERIED_MAX: Final = 8
 """Number of members that one search for the leader queries."""
 
 BACKOFF: Final = Backoff(first=0.02, longest=0.5)
+
+FRAME_BYTES_MIN: Final = 2 * 1024 * 1024
+"""Smallest frame limit that holds the largest command, and a message of Raft with its default settings."""
 
 HOLD_MIN: Final = 2.0
 """Minimum time limit of one long poll, in seconds. A network split is noticed only after that limit."""
@@ -187,6 +191,9 @@ class GroupCaller(SessionKeeper):
             self._rpc.guard.check()
         if self._closed:
             raise ClosedError(f"group {self.name}: this node is closed")
+        frame = self._config.limits.frame_bytes_max
+        rule = "must be at least 2 MiB for consistent structures on Raft"
+        require(frame >= FRAME_BYTES_MIN, "limits.frame_bytes_max", frame, rule)
         now = self._clock.monotonic()
         return GroupCall(now + self._config.operation_timeout if deadline is None else deadline)
 
