@@ -284,8 +284,9 @@ class ClusterConfig:
     def _check_chunks(self) -> None:
         limits = self.limits
         require(isinstance(limits, LimitsConfig), "limits", limits, "must be a LimitsConfig")
-        # The largest entry may follow a chunk that is almost full. The envelope needs 32 KiB.
-        spare = limits.frame_bytes_max - limits.value_bytes_max - limits.key_bytes_max - 32 * KIB
+        payload = limits.frame_bytes_max - 32 * KIB  # The rest is for the envelope.
+        # A chunk may reach twice its size, or the largest entry may follow one that is almost full.
+        spare = min(payload // 2, payload - limits.value_bytes_max - limits.key_bytes_max)
         require(
             isinstance(self.chunk_bytes, int) and KIB <= self.chunk_bytes <= spare,
             "chunk_bytes",

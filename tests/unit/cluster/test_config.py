@@ -164,6 +164,19 @@ def test_bad_value_names_its_field(field: str, value: object) -> None:
     _refused_as(field, lambda: ClusterConfig.local(**{field: value}))
 
 
+def test_a_chunk_fits_into_a_frame_twice() -> None:
+    """The cutter lets a chunk reach twice its size. A copy with such a chunk would never complete."""
+    limits = LimitsConfig(frame_bytes_max=100_000, value_bytes_max=10_000, key_bytes_max=1000)
+
+    _refused_as("chunk_bytes", lambda: ClusterConfig.local(limits=limits, chunk_bytes=56_000))
+
+
+def test_the_default_chunk_fits_into_the_smallest_frame() -> None:
+    limits = LimitsConfig(frame_bytes_max=64 * 1024 + 2, value_bytes_max=1, key_bytes_max=1)
+
+    assert ClusterConfig().chunk_bytes == ClusterConfig.local(limits=limits).chunk_bytes
+
+
 def test_secret_is_not_repeated_in_its_error() -> None:
     """Errors end in logs; secrets do not."""
     message = _refused_as("secret", lambda: ClusterConfig.local(secret="hunter2"))
