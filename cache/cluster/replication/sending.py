@@ -65,9 +65,9 @@ FRAME_RESERVE_BYTES: Final = 32 * 1024
 
 TIMEOUT_MIN: Final = 0.001
 
-TRANSIT_MAX: Final = 0.2
-"""Seconds of transit by which a backup's time to live may be too long. A slower write is resent, because
-the same version with less time left shortens the time to live.
+LATE_SECONDS: Final = 0.2
+"""Seconds after which a confirmation is late, so that the backup's time to live may be too long. The owner
+then resends the write, because the same version with less time left shortens the time to live.
 """
 
 
@@ -332,7 +332,7 @@ class Sender:
         if call.cancelled():
             return
         reply = call.exception() or call.result()
-        if reply in (STORED, ALL_STORED) and self._clock.monotonic() - sent_at <= TRANSIT_MAX:
+        if reply in (STORED, ALL_STORED) and self._clock.monotonic() - sent_at <= LATE_SECONDS:
             for pending in sent:
                 pending.confirm(holder)
             return
@@ -355,7 +355,7 @@ class Sender:
         """Handle a holder's response or error. `sent` is the instant and the epoch of the request."""
         if isinstance(outcome, Replicated):
             seconds = self._clock.monotonic() - sent[0]
-            if seconds > TRANSIT_MAX and pending.may_repeat():
+            if seconds > LATE_SECONDS and pending.may_repeat():
                 self._correct_ttls(holder, pending, seconds)
                 return
             if outcome.newer and self._is_owned(pending.ownership):
@@ -377,7 +377,7 @@ class Sender:
             self._note_delay(holder, pending)
             return
         round_trip = self._replication.round_trips.to(self._replication.address_of(holder))
-        if pending.repeats < REPEATS_MAX and round_trip <= TRANSIT_MAX:
+        if pending.repeats < REPEATS_MAX and round_trip <= LATE_SECONDS:
             self._resend(holder, pending)
             return
         pending.repeats = REPEATS_MAX

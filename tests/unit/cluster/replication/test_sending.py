@@ -19,7 +19,7 @@ from cache.cluster.replication.messages import Replicate, Replicated, Replicated
 from cache.cluster.replication.operations import Callers
 from cache.cluster.replication.ownership import BATCH_MAX, Ownership, PendingBatch, PendingWrite
 from cache.cluster.replication.replica import PartitionReplica
-from cache.cluster.replication.sending import TRANSIT_MAX, Sender
+from cache.cluster.replication.sending import LATE_SECONDS, Sender
 from cache.cluster.replication.transit import DelayedTtls, RoundTrips
 from cache.cluster.transport.failures import exception_to_failure
 from cache.cluster.wire.messages import NEVER
@@ -282,7 +282,7 @@ async def test_writes_that_were_long_on_the_way_are_sent_again_if_they_end() -> 
     scene = Scene()
     ends, stays = scene.write(b"a", expires_at=scene.now + 3.0), scene.write(b"b")
     await turn()
-    scene.now += TRANSIT_MAX + 0.1
+    scene.now += LATE_SECONDS + 0.1
 
     await scene.answer(0, ReplicatedEach([], []))
 
