@@ -137,7 +137,7 @@ class DumpFolder:
         self.found: list[Dump] = []
         """Locked dumps that are not loaded yet."""
         self.kept: list[tuple[float, Dump]] = []
-        """Loaded dumps that are still kept, each with the instant since which it has been served."""
+        """Loaded dumps that are still kept, each with the instant from which `LOADED_LIFETIME` counts."""
         self.names: list[str] = []
         self.shares: list[Share] = []
         """The names and shares of the dumps that were found, until this member serves."""
@@ -271,7 +271,7 @@ class DumpFolder:
         return list(self.found)
 
     def keep(self, dump: Dump, count: int, history: DeleteHistory) -> None:
-        """Keep a dump that was loaded until others have its entries."""
+        """Mark a dump as loaded. Its file stays until other members have its entries."""
         self.found.remove(dump)
         self._loaded.add(count)
         self.shares += dump.shares

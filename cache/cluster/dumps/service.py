@@ -101,7 +101,7 @@ class Dumps:
         """How often a partition has lost its entries during the start."""
         self._stage = Stage.STARTING
         self._start: Start | None = None
-        """The start, until this member serves. It stays if the member leaves before."""
+        """The start in progress; None once this member serves. Leaving does not reset it."""
         self._opening: asyncio.Task[None] | None = None
         """Continues the start after `open` has returned."""
         self._served_at = -math.inf

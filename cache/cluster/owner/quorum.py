@@ -18,7 +18,7 @@ from cache.cluster.wire.registry import Reply
 from cache.errors import CacheError, ConnectionLostError, NoQuorumError, OverloadedError
 
 READ_TIMEOUT: Final = 2.0
-"""Seconds that the backups have to respond."""
+"""Timeout of the first request to each backup, in seconds. `Repair.fetch` has its own timeout."""
 
 
 async def read_quorum(replication: ReplicationService, repair: Repair, message: Get) -> Reply:

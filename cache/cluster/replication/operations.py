@@ -132,7 +132,7 @@ class Callers:
 
 
 class HasOperations(Protocol):
-    """A replica, as far as `Unsorted` uses it."""
+    """The part of a replica that `Unsorted` uses."""
 
     operations: Operations
 
@@ -448,6 +448,7 @@ def _sent_size(one: OperationRecord) -> int:
 
 
 def _size(kept: Completed) -> int:
+    """Return the approximate memory of a stored result. A plain write has none."""
     if isinstance(kept, bytes):
         return 0
     return RECORD_BYTES + len(kept.key) + len(kept.result or b"")
