@@ -101,7 +101,7 @@ def drain(wait: float, *, as_json: bool, target: Target) -> None:
 
     Exits with 1 if some data could not be migrated, for example because the last member of a cluster
     has no folder for a dump. An application that contains the member keeps running without a cache,
-    so stop such an application instead. The exception is a host's own member, at the address that
+    so stop such an application instead. The exception is a host member, at the address that
     siblings list in `peers`: it only passes on its vote, and the workers keep serving.
     """
     if target.app is not None:

@@ -380,7 +380,7 @@ class Node:
         return node
 
     def _is_host_missing(self, config: ClusterConfig) -> bool:
-        """Return whether the host's own member has not been in view for longer than a start takes."""
+        """Return whether the host member has not been in view for longer than a start takes."""
         now, address = (
             self._environment.clock.monotonic(),
             reachable(config.bind, config.advertise),
@@ -621,7 +621,7 @@ class Node:
 
     async def _abort_host_member(self) -> None:
         if self._host_member is not None and self._host_member.held is not None:
-            # It sends no leave message, because another process is about to run the host's member.
+            # It sends no leave message, because another process is about to run the host member.
             await self._host_member.held.abort()
 
     def _dump_at_exit(self) -> None:
@@ -657,7 +657,7 @@ class Node:
             if self._drain_result is None:
                 self._require_serving()
                 if self._is_beside_port and self._host_member and self._host_member.held:
-                    # The host's member ends with this node.
+                    # The host member ends with this node.
                     self._host_member.held._services.membership.announce_leaving()
                 leaving = self._services.leaving
                 try:

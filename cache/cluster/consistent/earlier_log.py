@@ -40,7 +40,7 @@ def reject_earlier_log(folder: Path, peers: Sequence[str], name: str) -> None:
     """Raise `UnavailableError` if this host has used another log. Record the use of Raft.
 
     A host's Raft log is named after its entry in `peers`. If all entries change, no host remembers the group.
-    The same holds if hosts pass their entries on, which changes the `name` of each host's member.
+    The same holds if hosts pass their entries on, which changes the `name` of each host member.
     """
     pattern = "main*.[0-9]*" if peers else RAFT_USED
     if any(folder.glob(pattern)):

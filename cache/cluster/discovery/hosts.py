@@ -46,7 +46,7 @@ class Place:
     bind_host: str
     """The address to listen on: a wildcard where `address` is not one of this host's own (`docker -p`)."""
     name: str
-    """Name of the host's own member. It stays when a name in `peers` gets another address."""
+    """Name of the host member. It stays when a name in `peers` gets another address."""
     is_listed: bool
     """Whether `peers` contains this host. A host that the others do not count must not vote."""
 

@@ -159,7 +159,7 @@ class SiblingsPresence(Presence, StreamPaths):
 
     @property
     def host_member(self) -> ClusterConfig | None:
-        """Settings of the host's own member, if other hosts are to find it."""
+        """Settings of the host member, if other hosts are to find it."""
         return self._host_member
 
     @property
@@ -253,7 +253,7 @@ class SiblingsPresence(Presence, StreamPaths):
         """Publish this node's address for streams. Siblings do not join through it yet.
 
         Raises:
-            ConfigError: another application uses the address of this host's own member.
+            ConfigError: another application uses the address of the host member.
         """
         assert self._register is not None, "enter comes first"
         host = None if self._host_member is None else self._host_member.advertise
@@ -264,7 +264,7 @@ class SiblingsPresence(Presence, StreamPaths):
                 _reject_other_apps(self._register.folder, host)
 
     async def find(self) -> Sequence[Address]:
-        """Return the siblings that are in the cluster, and the host's own member."""
+        """Return the siblings that are in the cluster, and the host member."""
         if self._register is None:
             return ()
         self._register.refresh()

@@ -62,7 +62,7 @@ STARTERS_TIMEOUT: Final = 1.0
 """Seconds after its start during which a member postpones its leave for others that are still starting."""
 
 JOIN_GRACE: Final = 2 * JOIN_SECONDS
-"""Maximum seconds by which joins extend a start. A host's own member joins first, and then its worker."""
+"""Maximum seconds by which joins extend a start. A host member joins first, and then its worker."""
 
 LOADED_LIFETIME: Final = 60.0
 """Maximum seconds for which a loaded dump is kept. After that, its entries are too stale to load again."""
@@ -275,7 +275,7 @@ class Dumps:
     async def _is_any_joining(self) -> bool:
         """Return whether a node has just requested to join any member, and is no data member here yet.
 
-        Lite members count on both sides. A host's own member receives the requests of other hosts, and its
+        Lite members count on both sides. A host member receives the requests of other hosts, and its
         own request precedes that of its worker.
         """
         local = self._membership.local().id

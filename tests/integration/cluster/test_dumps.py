@@ -235,7 +235,7 @@ async def test_workers_that_start_at_once_miss_nothing(folder: Path) -> None:
 async def test_hosts_that_were_all_off_for_hours_wait_for_each_others_entries(
     folder: Path,
 ) -> None:
-    """Each host's own member serves at once, but holds no data: it does not count."""
+    """Each host member serves at once, but holds no data: it does not count."""
     port = free_port()
 
     def host(number: int, seconds: float) -> Node:

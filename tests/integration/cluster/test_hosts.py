@@ -56,7 +56,7 @@ class Host:
         await all_do([*some] or self.workers, self.command, **self.settings)
 
     async def stand_in(self) -> Worker:
-        """Return the worker that runs the host's own member, as soon as there is one."""
+        """Return the worker that runs the host member, as soon as there is one."""
         found: list[Worker] = []
 
         async def is_there() -> bool:
@@ -150,7 +150,7 @@ async def test_hosts_that_start_together_are_one_cluster_and_go_on_without_some_
 
 
 def log_of(host: Path) -> Path:
-    """Return the folder of the host's own member."""
+    """Return the folder of the host member."""
     [found] = host.glob("test.consistent/host-*")
     return found
 
@@ -207,7 +207,7 @@ async def test_a_host_whose_own_member_was_drained_gets_another_one(folder: Path
             found = [one for one in node.members() if one.address == before.address]
             return bool(found) and found[0].id != before.id
 
-        await eventually(is_back, within=20, what="the return of the host's own member")
+        await eventually(is_back, within=20, what="the return of the host member")
 
 
 async def test_a_port_that_another_program_has_is_a_warning(
@@ -232,7 +232,7 @@ async def test_a_port_that_another_program_has_is_a_warning(
             async def is_there() -> bool:
                 return len(node.members()) == 3
 
-            await eventually(is_there, within=20, what="the host's own member")
+            await eventually(is_there, within=20, what="the host member")
 
     assert 2 == len(warnings())
     assert all(f"worker or another program has 127.0.0.1:{port}" in text for text in warnings())

@@ -53,7 +53,7 @@ async def test_one_has_it_and_another_takes_over() -> None:
 
 
 async def test_what_closed_is_opened_again() -> None:
-    """An operator drained the host's own member: other hosts would not find this one any more."""
+    """An operator drained the host member: other hosts would not find this one any more."""
     opened: asyncio.Queue[asyncio.Event] = asyncio.Queue()
 
     async def open_it() -> asyncio.Event:

@@ -191,7 +191,7 @@ def test_a_configured_size_stays() -> None:
 
 
 def test_the_shared_port_is_not_a_workers() -> None:
-    """A worker that took it would keep the host's own member out."""
+    """A worker that took it would keep the host member out."""
     assert "7401-7410" == settings_of_process(config(port_range="7401-7410"), PLACE).port_range
     with pytest.raises(ConfigError, match="7400 is the port that all processes of this host share"):
         settings_of_process(config(port_range="7400-7410"), PLACE)
