@@ -93,6 +93,9 @@ class LoopThread:
 
     def _renew(self) -> None:
         self._lock = late_lock()  # guards the start
+        self._callers: set[int] = set()
+        """The threads that are inside `loop`."""
+        self._is_starting = False
         self.has_exited = False
         self._began_before_celery_exit = False
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -119,21 +122,40 @@ class LoopThread:
             ConfigError: eventlet has patched `threading`, or gevent has and this is not the main thread, or
                 uWSGI would stall the thread.
             OSError: the process has no file descriptor left for a loop. A later call tries again.
+            WrongLoopError: a finalizer or signal handler calls this, and has interrupted the start.
         """
-        with self._lock():
-            if self._loop is None or self._loop.is_closed():
-                runner = _runner()
-                ready: concurrent.futures.Future[None] = concurrent.futures.Future()
-                self._stopped = concurrent.futures.Future()
-                self._thread = threading.Thread(
-                    target=self._run, args=(runner, ready), name="cache.loop", daemon=True
-                )
-                self._thread.start()
-                ready.result()
-                self._began_before_celery_exit = not is_celery_child_exiting()
-                call_at_child_exit(self.exit, finish=self._close_thread_users)
-            assert self._loop is not None, "the thread said that it was ready"
-            return self._loop
+        caller = threading.get_ident()
+        is_new_thread = self._is_starting and caller == getattr(self._thread, "ident", None)
+        if is_new_thread or caller in self._callers:
+            raise WrongLoopError(
+                "a finalizer or signal handler has interrupted the start of the cache's event loop, and"
+                " its blocking call would wait for itself"
+            )
+        try:
+            self._callers.add(caller)
+            with self._lock():
+                if self._loop is None or self._loop.is_closed():
+                    self._start()
+                assert self._loop is not None, "the thread said that it was ready"
+                return self._loop
+        finally:
+            self._callers.discard(caller)
+
+    def _start(self) -> None:
+        runner = _runner()
+        ready: concurrent.futures.Future[None] = concurrent.futures.Future()
+        self._stopped = concurrent.futures.Future()
+        self._thread = threading.Thread(
+            target=self._run, args=(runner, ready), name="cache.loop", daemon=True
+        )
+        try:
+            self._is_starting = True
+            self._thread.start()
+            ready.result()
+        finally:
+            self._is_starting = False
+        self._began_before_celery_exit = not is_celery_child_exiting()
+        call_at_child_exit(self.exit, finish=self._close_thread_users)
 
     def loop_for_member(self) -> asyncio.AbstractEventLoop:
         """Return the loop for a member that is about to start, and arrange its leave in a child process.

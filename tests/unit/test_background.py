@@ -12,7 +12,7 @@ import pytest
 from cache import SyncCache
 from cache.background import LoopThread
 from cache.durable import App, SyncApp
-from cache.errors import ConfigError
+from cache.errors import ConfigError, WrongLoopError
 
 
 def test_eventlet_is_rejected_with_a_remedy(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -139,3 +139,24 @@ def test_a_loop_that_cannot_be_created_fails_only_that_call(
 
     assert thread.loop().is_running()
     thread.stop()
+
+
+@pytest.mark.parametrize("step", ["__init__", "__enter__"], ids=["caller's thread", "new thread"])
+def test_a_finalizer_does_not_wait_for_the_start_that_it_interrupts(
+    step: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The garbage collector can run in both threads, and a signal handler in the caller's."""
+    thread, original, errors = LoopThread(), getattr(asyncio.Runner, step), []
+
+    def interrupted(*args: object, **kwargs: object) -> object:
+        try:
+            thread.loop()
+        except WrongLoopError as error:
+            errors.append(error)
+        return original(*args, **kwargs)
+
+    monkeypatch.setattr(asyncio.Runner, step, interrupted)
+
+    assert thread.loop() is thread.loop()
+    thread.stop()
+    assert len(errors) == 1
