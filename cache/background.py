@@ -115,6 +115,11 @@ class LoopThread:
         self._inherited = self._loop
         self._renew()
 
+    @property
+    def is_current(self) -> bool:
+        """Whether the caller runs on this thread."""
+        return threading.get_ident() == getattr(self._thread, "ident", None)
+
     def loop(self) -> asyncio.AbstractEventLoop:
         """Return the loop, starting it if necessary.
 
@@ -125,8 +130,7 @@ class LoopThread:
             WrongLoopError: a finalizer or signal handler calls this, and has interrupted the start.
         """
         caller = threading.get_ident()
-        is_new_thread = self._is_starting and caller == getattr(self._thread, "ident", None)
-        if is_new_thread or caller in self._callers:
+        if (self._is_starting and self.is_current) or caller in self._callers:
             raise WrongLoopError(
                 "a finalizer or signal handler has interrupted the start of the cache's event loop, and"
                 " its blocking call would wait for itself"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import Callable, Coroutine
 from contextvars import Context
 from typing import Any, Generic, ParamSpec, Self, TypeVar
@@ -15,7 +16,7 @@ from cache.durable.errors import UsageError
 from cache.durable.locations import InMemory, OnCluster
 from cache.durable.reports import RunStatus
 from cache.durable.tasks import BaseTask, Run
-from cache.errors import ClosedError
+from cache.errors import ClosedError, WrongLoopError
 from cache.exits.children import child_utilities, is_pool_child
 from cache.exits.sigterm import call_at_sigterm
 from cache.forks import watch
@@ -47,7 +48,8 @@ class SyncApp:
     def _renew(self) -> None:
         self._lock = late_lock()
         """Guards the start."""
-        self._is_starting = False
+        self._starter: int | None = None
+        """The thread that is starting the app."""
 
     def __enter__(self) -> Self:
         self.start()
@@ -69,16 +71,22 @@ class SyncApp:
 
     def _loop(self, *, is_requested: bool = False) -> asyncio.AbstractEventLoop:
         # Only a start takes the lock, because a signal handler may interrupt a call and use the app.
-        if (loop := self.app._running_loop()) is not None and not self._is_starting:
+        if (loop := self.app._running_loop()) is not None and self._starter is None:
             return loop
+        caller = threading.get_ident()
+        if self._starter == caller or (self._starter is not None and loop_thread().is_current):
+            raise WrongLoopError(
+                "this blocking call has interrupted the start of the app, and would wait for itself;"
+                " make it outside finalizers, signal handlers and the app's event loop"
+            )
         with self._lock():
             if (loop := self.app._running_loop()) is not None:
                 return loop
             try:
-                self._is_starting = True
+                self._starter = caller
                 return self._start(is_requested=is_requested)
             finally:
-                self._is_starting = False
+                self._starter = None
 
     def _start(self, *, is_requested: bool) -> asyncio.AbstractEventLoop:
         thread = loop_thread()

@@ -160,3 +160,32 @@ def test_a_finalizer_does_not_wait_for_the_start_that_it_interrupts(
     assert thread.loop() is thread.loop()
     thread.stop()
     assert len(errors) == 1
+
+
+@pytest.mark.parametrize("step", ["_only_submits", "start"], ids=["caller's thread", "loop"])
+def test_a_call_does_not_wait_for_the_start_of_the_app_that_it_interrupts(
+    step: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    jobs, errors = SyncApp(App("local://")), []
+    owner = SyncApp if step == "_only_submits" else App
+    original = getattr(owner, step)
+
+    def interrupt() -> None:
+        try:
+            jobs.start()
+        except WrongLoopError as error:
+            errors.append(error)
+
+    def in_the_caller(*args: object) -> object:
+        interrupt()
+        return original(*args)
+
+    async def on_the_loop(*args: object, **kwargs: object) -> object:
+        interrupt()
+        return await original(*args, **kwargs)
+
+    monkeypatch.setattr(owner, step, on_the_loop if owner is App else in_the_caller)
+
+    jobs.call(asyncio.to_thread, int)
+    jobs.close()
+    assert len(errors) == 1
