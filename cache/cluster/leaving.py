@@ -123,7 +123,7 @@ class Leaving:
 
     def dump_without_loop(self) -> None:
         """Write the dump that the close of the event loop has prevented or interrupted."""
-        if not self._has_dumped and self._remaining_with_data():
+        if not self._has_dumped and self._needs_dump():
             self._replication.isolate()
             self._through.invalidate_unfinished()
             self._dumps.write_without_loop()
@@ -307,7 +307,7 @@ class Leaving:
 
     async def _dump(self) -> int | None:
         """Dump the entries that no member took; return their number, or None if they were not saved."""
-        if self._remaining_with_data():
+        if self._needs_dump():
             self._through.invalidate_unfinished()
             return await self._dumps.write()
         await self._dumps.write_after_migration()
@@ -344,6 +344,13 @@ class Leaving:
         replicas = self._replication.replicas
         with_data = [p for p in self._listed() if p in replicas and replicas[p].entry_count]
         return len(with_data) + len(self._repair.orphans())
+
+    def _needs_dump(self) -> bool:
+        """Return whether entries or operations that callers may retry would be lost without a dump."""
+        replicas = self._replication.replicas
+        return bool(self._remaining_with_data()) or any(
+            replicas[p].operations.all() for p in self._listed() if p in replicas
+        )
 
     def _listed(self) -> list[int]:
         """Return the partitions held here that lack an owner or replicas among the staying members."""

@@ -112,13 +112,14 @@ class Block(_Record, frozen=True, tag=2):
     ttls: list[float]
     """Seconds left, -1 for an entry that does not expire; one for each entry, or a single one for all."""
     done: list[OperationRecord] = []
-    """Operations that callers may retry. Only in a partition's first block."""
+    """Operations that callers may retry. Only in a partition's first block, which may have no entries."""
 
     def __post_init__(self) -> None:
         count = len(self.keys)
         is_even = count == sum(self.counts) == len(self.values) == len(self.hlcs)
         singles = {len(self.origins), len(self.ttls)} <= {1, count}
-        if not (count and is_even and singles and len(self.maps) == len(self.counts)):
+        has_content = count or self.done
+        if not (has_content and is_even and singles and len(self.maps) == len(self.counts)):
             raise ValueError("columns of different lengths")
 
 

@@ -260,7 +260,7 @@ class DumpFolder:
         """Return the found dumps that are still valid, and remove the others."""
         for dump in [dump for dump in self.found if self.is_outlived(dump, history)]:
             # A host that handed over everything loses nothing.
-            if any(isinstance(record, Block) for record in _read(dump.path, dump.file)):
+            if any(block.keys for block in dump.blocks()):
                 logger.warning(
                     "dumps.outlived path=%s age=%.0f: removed before it was completely loaded, because"
                     " the cluster may have discarded the tombstones of later deletes (tombstone_lifetime)",

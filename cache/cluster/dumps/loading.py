@@ -108,7 +108,7 @@ class DumpLoader:
     def _put(self, block: Block, written_at: float) -> int:
         """Store the entries of a block in this member's replica; return their number."""
         replication, now = self._replication, self._clock.monotonic()
-        if not replication.hlc.observe(max(block.hlcs), replication.clock.wall()):
+        if not replication.hlc.observe(max(block.hlcs, default=0), replication.clock.wall()):
             return 0  # Damaged: they would beat every write from now on.
         entries = entries_of(
             block.values,
@@ -238,7 +238,8 @@ def _expire_large(block: Block, bytes_max: int) -> None:
 
     Writes that wait for a store stay, because nothing else has them.
     """
-    if max(map(len, block.keys)) + max(map(len, filter(None, block.values)), default=0) > bytes_max:
+    largest = max(map(len, filter(None, block.values)), default=0)
+    if max(map(len, block.keys), default=0) + largest > bytes_max:
         block.ttls[:] = for_each(block.ttls, len(block.keys))
         for index, name in enumerate(_map_names(block)):
             size = len(block.keys[index]) + len(block.values[index] or b"")

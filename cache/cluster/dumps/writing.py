@@ -194,6 +194,8 @@ def _blocks(partition: int, replica: PartitionReplica, now: float) -> Iterator[B
         columns = (cut.keys, cut.values, cut.hlcs, cut.origins, cut.ttls)
         yield Block(partition, cut.maps, cut.counts, *columns, done)
         done = []
+    if done:  # The entries of these operations were evicted or have expired.
+        yield Block(partition, [], [], [], [], [], [], [], done)
 
 
 def _dump_name(member: MemberId) -> str:

@@ -174,6 +174,28 @@ async def test_an_operation_that_is_repeated_after_the_restart_is_known(
         assert done == {number: operations(after).get(number) for number in done}
 
 
+@pytest.mark.parametrize("joins", [False, True])
+async def test_an_operation_outlasts_a_restart_although_its_partition_is_empty(
+    folder: Path, joins: bool
+) -> None:
+    """Its entry may have expired or been evicted. A retry would overwrite later writes."""
+    async with worker(folder, tombstone_lifetime=0.1) as before:
+        await before.map("shop").incr("count", ttl=0.1)
+        done, replicas = operations(before), before._services.replication.replicas
+
+        async def is_empty() -> bool:
+            return not any(one.entry_count for one in replicas.values())
+
+        await eventually(is_empty, within=30.0, what="the end of the tombstone")
+
+    async with AsyncExitStack() as stack:
+        if joins:
+            await stack.enter_async_context(worker(folder, data=False))
+        after = await stack.enter_async_context(worker(folder))
+        assert done
+        assert done == operations(after)
+
+
 async def test_restarts_do_not_renew_the_results_of_operations(folder: Path) -> None:
     """A script runs every 50 seconds. No caller can retry after 120."""
     counts = []
