@@ -33,8 +33,9 @@ class LimitsConfig:
     replication may use twice as many, so that waiting calls do not block them."""
 
     send_buffer_bytes_max: int = 256 * MIB
-    """Bytes waiting to be written to one peer; a request above it raises `OverloadedError`. The unfinished
-    requests and unsent replies of all clients share one such limit; above it, large ones wait."""
+    """Bytes waiting to be written to one peer; a request above it raises `OverloadedError`, unless half of
+    the buffer is free. The unfinished requests and unsent replies of all clients share one such limit; above
+    it, large ones wait."""
 
     client_read_timeout: float = 30.0
     """Seconds in which a client that holds over 256 KiB here must send or read 64 KiB, or it is disconnected.

@@ -58,11 +58,13 @@ class Window:
     Args:
         chunks: how many chunks may be in flight.
         chunk_bytes: the approximate size of a chunk.
+        bytes_max: no further message is sent while this many bytes are in flight.
     """
 
-    def __init__(self, chunks: int, chunk_bytes: int) -> None:
+    def __init__(self, chunks: int, chunk_bytes: int, bytes_max: float) -> None:
         self.chunks = chunks
         self._chunk_bytes = chunk_bytes
+        self._bytes_max = bytes_max
         # A chunk may be slightly smaller than `chunk_bytes`.
         self._full_bytes = chunks * chunk_bytes - chunk_bytes // 2
         self._bytes = 0
@@ -103,7 +105,8 @@ class Window:
         self._in_flight += sign * size
 
     def _has_capacity(self) -> bool:
-        return self._bytes < self._full_bytes and self._in_flight < self._in_flight_max
+        in_flight_max = min(self._in_flight_max, self._bytes_max)
+        return self._bytes < self._full_bytes and self._in_flight < in_flight_max
 
     def _remove(self, size: int, bandwidth: float) -> None:
         self._count(size, -1)
@@ -209,7 +212,9 @@ class Copier:
         is_urgent = len(ownership.row.replicas) < config.replica_count
         chunks = config.chunk_window * (URGENT if is_urgent else 1)
         if (address, is_urgent) not in self._windows:
-            self._windows[address, is_urgent] = Window(chunks, config.chunk_bytes)
+            # Both windows together leave half of the send buffer free, so that it accepts any chunk.
+            bytes_max = config.limits.send_buffer_bytes_max / 4
+            self._windows[address, is_urgent] = Window(chunks, config.chunk_bytes, bytes_max)
         return self._windows[address, is_urgent]
 
     async def send_operations(self, ownership: Ownership, address: Address) -> None:

@@ -248,7 +248,8 @@ class Link(Connection):
             )
         buffered = self.buffered_bytes() if self.congested else self.batch_bytes
         buffered += self._unsent_bytes
-        if buffered + size > self._buffer_bytes_max:
+        # A half-empty buffer takes any message, because a large value could otherwise never be replicated.
+        if buffered + size > self._buffer_bytes_max and 2 * buffered > self._buffer_bytes_max:
             self.context.overloads.add()
             raise OverloadedError(
                 f"{self.address}: {buffered} bytes wait to be written "

@@ -6,7 +6,7 @@ from unittest.mock import patch
 
 import pytest
 
-from cache.cluster import ClusterConfig, ConsistentConfig, GossipConfig
+from cache.cluster import ClusterConfig, ConsistentConfig, GossipConfig, LimitsConfig
 from cache.cluster.membership.swim import SECOND_EXCHANGE_DELAY
 from cache.cluster.partitions.service import RELEASE_BATCH
 from cache.cluster.partitions.table import Table
@@ -16,6 +16,24 @@ from cache.testing import TestCluster, cluster_test, run_cluster
 from tests.integration.inside import node_of, run_on
 
 KEYS = {f"key-{number}": number for number in range(1000)}
+
+
+@pytest.mark.parametrize(("count", "size"), [(1, 120_000), (8, 40_000)])
+def test_a_small_send_buffer_prevents_no_leave(count: int, size: int) -> None:
+    """One value exceeds the buffer, or the chunks in flight would exceed it together."""
+    values = {f"key-{number}": bytes(size) for number in range(count)}
+
+    async def scenario(cluster: TestCluster) -> None:
+        for key, value in values.items():
+            await cluster.member(0).map("users").set(key, value, ttl=3600.0)
+        await cluster.add_member()
+        await cluster.wait_for_convergence()
+
+        assert (await cluster.remove_member(0))["complete"]
+        assert values == await cluster.member(1).map("users").get_many(values)
+
+    limits = LimitsConfig(send_buffer_bytes_max=100_000)
+    run_cluster(scenario, size=1, partition_count=1, limits=limits)
 
 
 @pytest.mark.smoke
