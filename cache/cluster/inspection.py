@@ -7,7 +7,8 @@ from typing import Any, Final
 
 from cache.cluster.config import ClusterConfig
 from cache.cluster.consensus import ConsensusService
-from cache.cluster.ids import Address, MemberId, member_name
+from cache.cluster.discovery.hosts import HOST
+from cache.cluster.ids import PROCESS_TAG, Address, MemberId, member_name
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.monitoring.report_types import ListedMember
 from cache.cluster.partitions.service import PartitionService
@@ -179,9 +180,25 @@ class Inspection:
             "missing_members": self.missing_members(),
             "ready": ready,
             "refusal": self._membership.standing().refusal,
-            "settled": ready and stats.settled,
+            "settled": ready and stats.settled and not self._awaits_holder(),
             "version": PROTOCOL_VERSION,
         }
+
+    def _awaits_holder(self) -> bool:
+        """Return whether a starting member is about to get replicas that the table does not show yet."""
+        local, members = self._membership.local(), self._membership.members()
+        listed = self._partitions.table.addresses
+        if any(member.holds_data and member.id not in listed for member in members):
+            return True
+        if local.holds_data or not local.name.startswith(HOST) or PROCESS_TAG not in local.tags:
+            return False
+        # A host's own member joins before the worker that runs it.
+        return not any(
+            member.id != local.id
+            and member.host == local.host
+            and member.tags.get(PROCESS_TAG) == local.tags[PROCESS_TAG]
+            for member in members
+        )
 
     def members(self) -> list[ListedMember]:
         """Return the live members, oldest first, each with its share of the partitions."""

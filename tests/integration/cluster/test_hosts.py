@@ -550,3 +550,61 @@ async def test_members_of_one_process_do_not_back_each_other_up(cluster: TestClu
     assert {2} == {
         len({processes[one] for one in row.replicas}) for row in node.partition_table().rows
     }
+
+
+async def test_a_starting_host_is_not_ready_before_the_table_has_its_worker(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """`cache ready` queries the host's own member, which joins first. The other host has all replicas."""
+    port = free_port()
+    peers = (f"127.0.0.1:{port}", f"127.0.0.2:{port}")
+    settled: dict[str, bool] = {}
+
+    def worker(host: int) -> Node:
+        siblings = Siblings("shop", folder / f"{host}")
+        return Node(
+            siblings_config(
+                "shop",
+                discovery=siblings,
+                peers=peers,
+                advertise=peers[host],
+                host=f"host{host}",
+                secret=SECRET,
+                partition_count=16,
+                dump_lifetime=None,
+            )
+        )
+
+    start_host_member = Node._start_host_member
+
+    async def start_and_watch(node: Node) -> Node:
+        host = await start_host_member(node)
+
+        async def is_in_table() -> bool:
+            return bool(host.inspect("status")["ready"]) and host.stats().settled
+
+        def on_members() -> None:
+            if len(host.members()) == 5:
+                settled.setdefault("worker joined", host.inspect("status")["settled"])
+
+        await eventually(is_in_table, within=20, what="a table with the host's own member")
+        settled["no worker"] = host.inspect("status")["settled"]
+        host._services.membership.subscribe(on_members)
+        return host
+
+    async def is_ready() -> bool:
+        async with member_at(peers[1], secret=SECRET) as host:
+            return bool((await host.inspect("status"))["settled"])
+
+    async with worker(0) as first, worker(0):
+
+        async def is_replicated() -> bool:
+            return all(len(row.replicas) == 2 for row in first.partition_table().rows)
+
+        await eventually(is_replicated, within=20, what="two replicas on the first host")
+        monkeypatch.setattr(Node, "_start_host_member", start_and_watch)
+        async with worker(1) as late:
+            await eventually(is_ready, within=20, what="a host that is ready")
+
+            assert {"no worker": False, "worker joined": False} == settled
+            assert all(late.id in row.replicas for row in late.partition_table().rows)
