@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager
 from typing import Any, Final, TypeVar
 
 T = TypeVar("T")
@@ -49,6 +50,29 @@ async def cancel_and_wait(tasks: Collection[asyncio.Task[object]]) -> None:
         for task in others:
             task.cancel()
         await asyncio.wait(others, timeout=CLEANUP_TIMEOUT)
+
+
+@contextmanager
+def anyio_shield() -> Iterator[None]:
+    """Keep the caller's cancel scopes of anyio from interrupting the block. `Task.cancel` still does.
+
+    A cancelled scope cancels every `await` inside it, including those of the clean-up.
+    """
+    if (
+        "anyio._backends._asyncio" not in sys.modules
+    ):  # No scope exists, and an import can fail at exit.
+        yield
+        return
+    scope = sys.modules["anyio"].CancelScope(shield=True)
+    task = asyncio.current_task()
+    assert task is not None
+    scope.__enter__()
+    try:
+        yield
+    finally:
+        # Only its own task may exit a scope. The garbage collector also ends the coroutines of a closed loop.
+        if asyncio.current_task(task.get_loop()) is task:
+            scope.__exit__(None, None, None)
 
 
 def mark_retrieved(done: asyncio.Future[Any]) -> None:  # Any: the result is not read

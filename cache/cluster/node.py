@@ -18,7 +18,7 @@ from dataclasses import asdict
 from enum import StrEnum, auto
 from typing import TYPE_CHECKING, Any, Final, Literal, Self, overload
 
-from cache.asyncio_cleanup import cancel_and_wait
+from cache.asyncio_cleanup import anyio_shield, cancel_and_wait
 from cache.cluster.admission.requests import JoinRequest
 from cache.cluster.cluster_events import ClusterEvents
 from cache.cluster.config import ClusterConfig
@@ -539,15 +539,16 @@ class Node:
         A running `start` is interrupted, unless the node already holds entries. That start finishes first,
         because the members that migrated them here may be gone.
         """
-        if self._state is _State.STARTING and self._starting and self._holds_entries():
-            await self._finish_start()
-        if self._state is _State.SERVING:
-            with suppress(ClosedError):  # A concurrent call stopped the node.
-                await self.drain()
-        else:
-            await self.abort()
-        if self._state is _State.CLOSED:  # Another task may still be stopping the node.
-            await self._closed.wait()
+        with anyio_shield():
+            if self._state is _State.STARTING and self._starting and self._holds_entries():
+                await self._finish_start()
+            if self._state is _State.SERVING:
+                with suppress(ClosedError):  # A concurrent call stopped the node.
+                    await self.drain()
+            else:
+                await self.abort()
+            if self._state is _State.CLOSED:  # Another task may still be stopping the node.
+                await self._closed.wait()
 
     async def _finish_start(self) -> None:
         """Wait for the running start of a node that closes. A cancellation stops the node."""

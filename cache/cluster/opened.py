@@ -22,7 +22,7 @@ from weakref import WeakKeyDictionary, WeakSet
 
 import msgpack
 
-from cache.asyncio_cleanup import mark_retrieved, shielded, time_limit
+from cache.asyncio_cleanup import anyio_shield, mark_retrieved, shielded, time_limit
 from cache.background import loop_thread
 from cache.cluster.client.messages import Inspect, Inspected
 from cache.cluster.config import ClusterConfig
@@ -379,9 +379,10 @@ class OpenedCache(ConnectedCache[V], Generic[V, L]):
         if instance is None:
             return
         if not instance.loop.is_closed():
-            if (link := instance.link or instance.starting) is not None:
-                await link.close()
-            await instance.scope.close()
+            with anyio_shield():
+                if (link := instance.link or instance.starting) is not None:
+                    await link.close()
+                await instance.scope.close()
         self._give_up(instance)
 
     def _give_up(self, instance: _Instance[L]) -> None:

@@ -15,6 +15,7 @@ from zoneinfo import ZoneInfo
 
 from cronsim import CronSimError
 
+from cache.asyncio_cleanup import anyio_shield
 from cache.background import wait_for
 from cache.clock import Clock
 from cache.cluster.config import ClusterConfig
@@ -368,7 +369,8 @@ class App:
         """Let running tasks finish within `leave_timeout`. Other workers continue the rest. Idempotent."""
         if (member := self._caller.member) is not None:
             try:
-                await member.close()
+                with anyio_shield():
+                    await member.close()
             finally:
                 if self._caller.member is member:
                     self._discard_member()

@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any, BinaryIO, Final
 from unittest.mock import AsyncMock, Mock, patch
 
+import anyio
 import pytest
 from msgspec import structs
 
@@ -1288,6 +1289,37 @@ async def test_a_member_that_stops_during_its_start_keeps_what_it_took_over(
     await asyncio.gather(starting, return_exceptions=True)
 
     async with worker(folder, partition_count=8) as after:
+        assert KEYS == await after.map("shop").get_many(KEYS)
+
+
+@pytest.mark.parametrize("is_body_cancelled", [False, True])
+@pytest.mark.parametrize("kind", ["node", "cache", "app"])
+async def test_a_member_leaves_inside_a_cancelled_scope_of_anyio(
+    folder: Path, kind: str, is_body_cancelled: bool
+) -> None:
+    """Such a scope cancels every `await` inside it, also after the first cancellation."""
+    config = ClusterConfig.local(partition_count=8)
+    [old] = await filled([Node(config)])
+    config = config.with_changes(data_dir=str(folder))
+    joining = config.with_changes(peers=(old.address,))
+    app = App("local://")
+    app._location = OnCluster(joining, "shop")  # As for a URL.
+    kinds: dict[str, Node | ClusterCache[int] | App] = {
+        "node": Node(joining),
+        "cache": ClusterCache(joining, "shop"),
+        "app": app,
+    }
+
+    with anyio.CancelScope() as scope:
+        async with kinds[kind]:
+            assert 0 == (await old.drain()).dumped
+            scope.cancel()
+            if is_body_cancelled:
+                await asyncio.Event().wait()
+        await asyncio.Event().wait()
+
+    assert scope.cancelled_caught
+    async with Node(config) as after:
         assert KEYS == await after.map("shop").get_many(KEYS)
 
 
