@@ -20,7 +20,7 @@ from cache.cluster.config.checks import (
 )
 from cache.cluster.config.consistent import ConsistentConfig
 from cache.cluster.config.gossip import GossipConfig
-from cache.cluster.config.limits import KIB, LimitsConfig
+from cache.cluster.config.limits import KIB, LimitsConfig, payload_bytes_max
 from cache.cluster.config.maps import MapPolicy, check_maps
 from cache.cluster.config.stores import StoreConfig
 from cache.cluster.config.tls import TlsConfig
@@ -284,7 +284,7 @@ class ClusterConfig:
     def _check_chunks(self) -> None:
         limits = self.limits
         require(isinstance(limits, LimitsConfig), "limits", limits, "must be a LimitsConfig")
-        payload = limits.frame_bytes_max - 32 * KIB  # The rest is for the envelope.
+        payload = payload_bytes_max(limits)
         # A chunk may reach twice its size, or the largest entry may follow one that is almost full.
         spare = min(payload // 2, payload - limits.value_bytes_max - limits.key_bytes_max)
         require(

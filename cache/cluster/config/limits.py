@@ -13,6 +13,9 @@ from cache.cluster.config.checks import (
 KIB: Final = 1024
 MIB: Final = 1024 * KIB
 
+FRAME_RESERVE_BYTES: Final = 32 * KIB
+"""Bytes of a frame that stay free for everything except keys, values and results."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LimitsConfig:
@@ -105,3 +108,8 @@ class LimitsConfig:
         rule = f"must be at least value_bytes_max + key_bytes_max + 64 KiB ({needed})"
         for name in ("frame_bytes_max", "resp_query_bytes_max"):
             require(getattr(self, name) >= needed, name, getattr(self, name), rule)
+
+
+def payload_bytes_max(limits: LimitsConfig) -> int:
+    """Return the bytes of keys, values and results that fit into one frame."""
+    return limits.frame_bytes_max - FRAME_RESERVE_BYTES

@@ -9,6 +9,7 @@ from typing import Final
 
 import msgspec
 
+from cache.cluster.config.limits import payload_bytes_max
 from cache.cluster.config.maps import INTENTS, QUEUE
 from cache.cluster.dumps.file import Block, Evicted
 from cache.cluster.dumps.folder import Dump, DumpFolder
@@ -20,7 +21,6 @@ from cache.cluster.replication.entries import entries_of, for_each
 from cache.cluster.replication.evictions import victims_of
 from cache.cluster.replication.messages import EntryRecord, Offer, OperationRecord
 from cache.cluster.replication.repair import CALL_TIMEOUT, Repair
-from cache.cluster.replication.sending import payload_bytes_max
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.wire.messages import NEVER
 from cache.errors import CacheError, UnavailableError

@@ -12,6 +12,7 @@ from typing import Final
 
 from xxhash import xxh3_64_intdigest
 
+from cache.cluster.config.limits import payload_bytes_max
 from cache.cluster.ids import MemberId
 from cache.cluster.replication.budget import Placed
 from cache.cluster.replication.digest import seed_of
@@ -27,7 +28,7 @@ from cache.cluster.replication.ownership import (
     Unconfirmed,
 )
 from cache.cluster.replication.replica import apply_plain
-from cache.cluster.replication.sending import Sender, payload_bytes_max
+from cache.cluster.replication.sending import Sender
 from cache.cluster.replication.service import ReplicationService
 from cache.errors import (
     CacheError,

@@ -16,6 +16,7 @@ from typing import Final
 
 from xxhash import xxh3_64_intdigest
 
+from cache.cluster.config.limits import payload_bytes_max
 from cache.cluster.replication.chunks import chunks
 from cache.cluster.replication.digest import seed_of
 from cache.cluster.replication.entries import entries_of, for_each
@@ -40,7 +41,7 @@ from cache.cluster.replication.messages import (
 )
 from cache.cluster.replication.operations import Numbers, fitted, fitting_count
 from cache.cluster.replication.replica import PartitionReplica, apply_plain
-from cache.cluster.replication.sending import CONFIRM_TIMEOUT, payload_bytes_max
+from cache.cluster.replication.sending import CONFIRM_TIMEOUT
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.replication.transit import expiring_keys, is_expiring
 from cache.cluster.transport.failures import exception_to_failure

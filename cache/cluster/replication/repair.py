@@ -20,6 +20,7 @@ from collections.abc import Callable, Iterator, Sequence
 from random import Random
 from typing import Final, NamedTuple
 
+from cache.cluster.config.limits import payload_bytes_max
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.partitions.table import Table
 from cache.cluster.replication.budget import EVICTED_MAX
@@ -48,7 +49,7 @@ from cache.cluster.replication.messages import (
 from cache.cluster.replication.operations import without_keys
 from cache.cluster.replication.ownership import Ownership
 from cache.cluster.replication.replica import PartitionReplica
-from cache.cluster.replication.sending import CONFIRM_TIMEOUT, payload_bytes_max
+from cache.cluster.replication.sending import CONFIRM_TIMEOUT
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.replication.transit import TRANSIT_MAX, is_expiring
 from cache.cluster.transport.rpc import Peer

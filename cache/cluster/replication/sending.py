@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from typing import Final
 
-from cache.cluster.config import LimitsConfig
+from cache.cluster.config.limits import payload_bytes_max
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.replication.entries import Entry, remaining, to_record
 from cache.cluster.replication.handover import Handover
@@ -59,9 +59,6 @@ UNSENDABLE: Final = (CodecError, RemoteProtocolError)
 """Errors for a message that is too large or malformed. The holder is healthy and would reject it again.
 Anti-entropy later sends the missing entries in smaller messages.
 """
-
-FRAME_RESERVE_BYTES: Final = 32 * 1024
-"""Bytes of a frame that stay free for everything except keys, values and results."""
 
 TIMEOUT_MIN: Final = 0.001
 
@@ -127,11 +124,6 @@ class _Columns:
             self.operations.append((pending.operation, [0]))
         self._next = pending.operation + 1 if pending.operation else None
         self.ttls.append(remaining(entry.expires_at, now))
-
-
-def payload_bytes_max(limits: LimitsConfig) -> int:
-    """Return the bytes of keys, values and results that fit into one frame."""
-    return limits.frame_bytes_max - FRAME_RESERVE_BYTES
 
 
 def _apart(sent: Sequence[Unconfirmed]) -> Iterator[PendingWrite]:
