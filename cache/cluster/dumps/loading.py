@@ -16,7 +16,7 @@ from cache.cluster.dumps.folder import Dump, DumpFolder
 from cache.cluster.dumps.rules import DeleteHistory
 from cache.cluster.hlc import creation_timestamp
 from cache.cluster.replication.budget import Placed
-from cache.cluster.replication.chunks import OVERHEAD_BYTES, split_offer
+from cache.cluster.replication.chunks import size_on_wire, split_offer
 from cache.cluster.replication.entries import entries_of, for_each
 from cache.cluster.replication.evictions import victims_of
 from cache.cluster.replication.messages import EntryRecord, Offer, OperationRecord
@@ -144,7 +144,7 @@ class DumpLoader:
 
     def _parts(self, offer: Offer) -> Iterator[tuple[Offer, int]]:
         """Yield an offer in parts with their sizes. Only a part with a single entry exceeds a batch."""
-        size = sum(OVERHEAD_BYTES + len(one.key) + len(one.value or b"") for one in offer.entries)
+        size = size_on_wire(offer.entries)
         if size <= self._batch_bytes or len(offer.entries) == 1:
             yield offer, size
         else:

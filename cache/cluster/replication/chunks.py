@@ -54,10 +54,15 @@ def chunks(
         yield chunk
 
 
+def size_on_wire(entries: Sequence[EntryRecord]) -> int:
+    """Return the approximate bytes of these entries in a message."""
+    return OVERHEAD_BYTES * len(entries) + size_of_entries(entries)
+
+
 def in_frames(offer: Offer, bytes_max: int) -> Iterator[Offer]:
     """Yield an offer in parts of at most `bytes_max`. An operation stays with the entry of its key."""
     partition, entries, operations = offer.partition, offer.entries, offer.operations
-    free_bytes = bytes_max - OVERHEAD_BYTES * len(entries) - size_of_entries(entries)
+    free_bytes = bytes_max - size_on_wire(entries)
     if size_of(operations) <= free_bytes:
         yield offer
     elif len(entries) > 1:
