@@ -192,7 +192,7 @@ class Inspection:
             return True
         if local.holds_data or not local.name.startswith(HOST) or PROCESS_TAG not in local.tags:
             return False
-        # A host's own member joins before the worker that runs it.
+        # A host member joins before the worker that runs it.
         return not any(
             member.id != local.id
             and member.host == local.host

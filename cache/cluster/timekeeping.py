@@ -75,8 +75,8 @@ class Timekeeping:
     async def confirm(self, *, needs_majority: bool) -> None:
         """Check that the agreed time is not merely that of one wrong clock.
 
-        It is the coordinator's own time until a majority outvotes it. A member that began alone also keeps
-        its own time until its next comparison.
+        The coordinator's own clock sets the agreed time until a majority outvotes it. A member that began
+        alone also keeps its own time until its next comparison.
 
         Args:
             needs_majority: whether most hosts must have this time on their own clocks. Processes of one host

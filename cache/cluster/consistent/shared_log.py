@@ -86,7 +86,7 @@ class SharedLog:
         """Records of a `read` that failed at the witness. The next one returns them."""
         self._mark = b""
         self._synced = 0
-        """Number of the latest file whose name is on the disk, as far as this process knows."""
+        """Number of the latest file whose directory entry this process has flushed."""
         self.number = 0
         """Number of the open file."""
         self.position = 0

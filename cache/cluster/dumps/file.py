@@ -65,7 +65,7 @@ class Header(_Record, frozen=True, tag=1):
     """Identifies the boot and the time namespace from which `monotonic` counts; empty if unknown."""
     monotonic: float
     wall: float
-    """The two clocks of the machine. Times to live count from here."""
+    """The machine's clocks at the time of writing. Times to live count from that time."""
     remembered: float
     """Seconds before the dump for which all tombstones exist; infinite if none was ever discarded."""
     owned: list[int] = []
@@ -108,7 +108,7 @@ class Block(_Record, frozen=True, tag=2):
     values: list[bytes | None]
     hlcs: list[int]
     origins: list[int]
-    """One for each entry, or a single one for all."""
+    """The origin of each entry, or a single origin for all entries."""
     ttls: list[float]
     """Seconds left, -1 for an entry that does not expire; one for each entry, or a single one for all."""
     done: list[OperationRecord] = []
@@ -120,7 +120,7 @@ class Block(_Record, frozen=True, tag=2):
         singles = {len(self.origins), len(self.ttls)} <= {1, count}
         has_content = count or self.done
         if not (has_content and is_even and singles and len(self.maps) == len(self.counts)):
-            raise ValueError("columns of different lengths")
+            raise ValueError("columns of different lengths, or an empty block")
 
 
 class Evicted(_Record, frozen=True, tag=4):

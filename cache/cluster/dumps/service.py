@@ -68,7 +68,7 @@ LOADED_LIFETIME: Final = 60.0
 """Maximum seconds for which a loaded dump is kept. After that, its entries are too stale to load again."""
 
 PENDING_WRITES_TIMEOUT: Final = 1.0
-"""Seconds that pending writes get to finish before the dump is written."""
+"""Seconds for which a dump waits for pending writes."""
 
 
 class Dumps:
@@ -342,7 +342,7 @@ class Dumps:
     def _load_again_if_lost(self, old: Table, new: Table) -> None:
         """Queue the loaded dumps again if a member has died with some of their entries.
 
-        This ends when a member serves, because the partition could then have lost a later delete.
+        Nothing is queued once a member serves, because the partition could then have lost a later delete.
         """
         if self._stage is not Stage.STARTING or self._start is None or self._start.is_ordinary_join:
             return

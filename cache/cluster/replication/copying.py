@@ -212,7 +212,7 @@ class Copier:
         is_urgent = len(ownership.row.replicas) < config.replica_count
         chunks = config.chunk_window * (URGENT if is_urgent else 1)
         if (address, is_urgent) not in self._windows:
-            # Both windows together leave half of the send buffer free, so that it accepts any chunk.
+            # Each of the two windows stops at a quarter, because a half-empty send buffer takes any chunk.
             bytes_max = config.limits.send_buffer_bytes_max / 4
             self._windows[address, is_urgent] = Window(chunks, config.chunk_bytes, bytes_max)
         return self._windows[address, is_urgent]

@@ -555,7 +555,7 @@ async def test_members_of_one_process_do_not_back_each_other_up(cluster: TestClu
 async def test_a_starting_host_is_not_ready_before_the_table_has_its_worker(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """`cache ready` queries the host's own member, which joins first. The other host has all replicas."""
+    """`cache ready` queries the host member, which joins first. The other host has all replicas."""
     port = free_port()
     peers = (f"127.0.0.1:{port}", f"127.0.0.2:{port}")
     settled: dict[str, bool] = {}
@@ -587,7 +587,7 @@ async def test_a_starting_host_is_not_ready_before_the_table_has_its_worker(
             if len(host.members()) == 5:
                 settled.setdefault("worker joined", host.inspect("status")["settled"])
 
-        await eventually(is_in_table, within=20, what="a table with the host's own member")
+        await eventually(is_in_table, within=20, what="a table with the host member")
         settled["no worker"] = host.inspect("status")["settled"]
         host._services.membership.subscribe(on_members)
         return host
