@@ -58,9 +58,8 @@ def anyio_shield() -> Iterator[None]:
 
     A cancelled scope cancels every `await` inside it, including those of the clean-up.
     """
-    if (
-        "anyio._backends._asyncio" not in sys.modules
-    ):  # No scope exists, and an import can fail at exit.
+    # Without this module no scope exists. An import could fail while the interpreter exits.
+    if "anyio._backends._asyncio" not in sys.modules:
         yield
         return
     scope = sys.modules["anyio"].CancelScope(shield=True)
