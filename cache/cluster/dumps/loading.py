@@ -20,6 +20,7 @@ from cache.cluster.replication.chunks import size_on_wire, split_offer
 from cache.cluster.replication.entries import entries_of, for_each
 from cache.cluster.replication.evictions import victims_of
 from cache.cluster.replication.messages import EntryRecord, Offer, OperationRecord
+from cache.cluster.replication.operations import in_chunks, size_of
 from cache.cluster.replication.repair import CALL_TIMEOUT, Repair
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.wire.messages import NEVER
@@ -143,13 +144,20 @@ class DumpLoader:
         return [(one, replication.replica_of(one), (replication.member,)) for one in partitions]
 
     def _parts(self, offer: Offer) -> Iterator[tuple[Offer, int]]:
-        """Yield an offer in parts with their sizes. Only a part with a single entry exceeds a batch."""
-        size = size_on_wire(offer.entries)
-        if size <= self._batch_bytes or len(offer.entries) == 1:
-            yield offer, size
-        else:
+        """Yield an offer in parts with their sizes. Only one entry or result can exceed a batch by much."""
+        entry_bytes = size_on_wire(offer.entries)
+        size = entry_bytes + size_of(offer.operations)
+        if size > self._batch_bytes and len(offer.entries) > 1:
             for half in split_offer(offer):
                 yield from self._parts(half)
+        elif size > self._batch_bytes and offer.operations:
+            # Each part repeats the entry, as in `in_frames`. The lower bound at most doubles the bytes.
+            for some, some_bytes in in_chunks(
+                offer.operations, max(self._batch_bytes, entry_bytes)
+            ):
+                yield Offer(offer.partition, offer.entries, some), entry_bytes + some_bytes
+        else:
+            yield offer, size
 
     async def _send_in_batches(
         self, offers: Iterable[Offer], written_at: float, must_stop: Callable[[], bool]

@@ -14,7 +14,7 @@ from unittest.mock import AsyncMock, patch
 
 import pytest
 
-from cache.cluster import ClusterConfig
+from cache.cluster import ClusterConfig, Node
 from cache.cluster.dumps.file import dumps_in
 from cache.cluster.dumps.folder import Dump, DumpFolder
 from cache.cluster.dumps.loading import DumpLoader
@@ -645,6 +645,36 @@ def test_dumps_are_loaded_over_narrow_links(
         assert values == await cluster.member(0).map("shop").get_many(values)
 
     run_cluster(scenario, size=0, partition_count=partition_count)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("key_count", [1, 100])
+def test_dumps_with_large_results_are_loaded_over_narrow_links(
+    key_count: int, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The entries are small, but the results that a caller may still request need longer than a call."""
+
+    async def set_and_pop(node: Node) -> None:
+        async with node.map("shop").pipeline() as batch:
+            for number in range(100):
+                batch.set(f"key-{number % key_count}", bytes(3000))
+                batch.pop(f"key-{number % key_count}")
+
+    async def scenario(cluster: TestCluster) -> None:
+        await add_hosts(cluster, tmp_path, 2)
+        await cluster.member(0).map("shop").set_many(COUNTERS)
+        await cluster.member(0).run(set_and_pop)
+        peers = tuple(member.address for member in cluster.members)
+        await asyncio.gather(*map(cluster.remove_member, range(2)))
+        for source, target in permutations(range(2)):
+            cluster.link(source, target, bandwidth=40_000)
+
+        await asyncio.gather(*(cluster.restart(index, peers=peers) for index in range(2)))
+
+        assert "dumps.incomplete" not in caplog.text
+        assert COUNTERS == await cluster.member(0).map("shop").get_many(COUNTERS)
+
+    run_cluster(scenario, size=0, partition_count=1, leave_timeout=60.0)
 
 
 @pytest.mark.slow
