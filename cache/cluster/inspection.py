@@ -7,8 +7,7 @@ from typing import Any, Final
 
 from cache.cluster.config import ClusterConfig
 from cache.cluster.consensus import ConsensusService
-from cache.cluster.discovery.hosts import HOST
-from cache.cluster.ids import PROCESS_TAG, Address, MemberId, member_name
+from cache.cluster.ids import Address, MemberId, member_name
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.monitoring.report_types import ListedMember
 from cache.cluster.partitions.service import PartitionService
@@ -92,6 +91,8 @@ class Inspection:
         self._started_at = replication.clock.monotonic()
         self.has_met_others = False
         """Whether `min_members` were in view at some change of the members."""
+        self.worker: MemberId | None = None
+        """The worker that runs this host member, and may join after it. None for other members."""
         membership.subscribe(self._on_members)
 
     def _on_members(self) -> None:
@@ -186,19 +187,10 @@ class Inspection:
 
     def _awaits_holder(self) -> bool:
         """Return whether a starting member is about to get replicas that the table does not show yet."""
-        local, members = self._membership.local(), self._membership.members()
-        listed = self._partitions.table.addresses
-        if any(member.holds_data and member.id not in listed for member in members):
+        members, listed = self._membership.members(), self._partitions.table.addresses
+        if self.worker is not None and all(member.id != self.worker for member in members):
             return True
-        if local.holds_data or not local.name.startswith(HOST) or PROCESS_TAG not in local.tags:
-            return False
-        # A host member joins before the worker that runs it.
-        return not any(
-            member.id != local.id
-            and member.host == local.host
-            and member.tags.get(PROCESS_TAG) == local.tags[PROCESS_TAG]
-            for member in members
-        )
+        return any(member.holds_data and member.id not in listed for member in members)
 
     def members(self) -> list[ListedMember]:
         """Return the live members, oldest first, each with its share of the partitions."""

@@ -372,6 +372,11 @@ class Node:
             folder.mkdir(mode=0o700, parents=True, exist_ok=True)
             config = config.with_changes(data_dir=str(folder / str(config.name)))
         node = Node(config.with_changes(peers=peers), environment=self._given_environment)
+
+        def set_worker(services: Services) -> None:
+            services.inspection.worker = self._id
+
+        node.with_services(set_worker)
         await node.start()
         if isinstance(siblings, Siblings) and folder is not None:
             record_host_folder(folder, siblings.log_link())

@@ -21,7 +21,7 @@ from unittest.mock import Mock
 import pytest
 
 import cache
-from cache.cluster import Node, Siblings, siblings_config
+from cache.cluster import ClusterConfig, Node, Siblings, siblings_config
 from cache.cluster.client.client import member_at
 from cache.cluster.ids import PROCESS_TAG
 from cache.testing import TestCluster, cluster_test
@@ -608,3 +608,17 @@ async def test_a_starting_host_is_not_ready_before_the_table_has_its_worker(
 
             assert {"no worker": False, "worker joined": False} == settled
             assert all(late.id in row.replicas for row in late.partition_table().rows)
+
+
+async def test_a_lite_member_with_the_name_of_a_host_becomes_ready() -> None:
+    """Only a host member waits for a worker. The name and the tags do not show which member that is."""
+    port = free_port()
+    url = f"cluster://127.0.0.1:{port}/shop?data=false&name=host-1&peers="
+
+    async def is_ready() -> bool:
+        async with member_at(f"127.0.0.1:{port}") as lite:
+            return bool((await lite.inspect("status"))["settled"])
+
+    config = ClusterConfig.local(bind="127.0.0.1:0")
+    async with Node(config) as node, cache.open(url + node.address):
+        await eventually(is_ready, within=10, what="a lite member that is ready")
