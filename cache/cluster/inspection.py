@@ -62,7 +62,7 @@ class NodeStats:
     def settled(self) -> bool:
         """Whether, as far as this member knows, all replicas are complete and no partition has to move.
 
-        An orchestrator should wait for this on every member before it stops the next one.
+        An orchestrator should use `cache ready`, which also waits until the table lists starting members.
         """
         return not any(getattr(self, name) for name in UNFINISHED)
 

@@ -144,14 +144,15 @@ class DumpLoader:
         return [(one, replication.replica_of(one), (replication.member,)) for one in partitions]
 
     def _parts(self, offer: Offer) -> Iterator[tuple[Offer, int]]:
-        """Yield an offer in parts with their sizes. Only one entry or result can exceed a batch by much."""
+        """Yield an offer in parts of approximately one batch, with their sizes. No value is split."""
         entry_bytes = size_on_wire(offer.entries)
         size = entry_bytes + size_of(offer.operations)
         if size > self._batch_bytes and len(offer.entries) > 1:
             for half in split_offer(offer):
                 yield from self._parts(half)
         elif size > self._batch_bytes and offer.operations:
-            # Each part repeats the entry, as in `in_frames`. The lower bound at most doubles the bytes.
+            # Each part repeats the entry, as in `in_frames`. Its results fill at least `entry_bytes`,
+            # so the repetitions at most double the bytes.
             for some, some_bytes in in_chunks(
                 offer.operations, max(self._batch_bytes, entry_bytes)
             ):

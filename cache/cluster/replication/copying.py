@@ -212,7 +212,8 @@ class Copier:
         is_urgent = len(ownership.row.replicas) < config.replica_count
         chunks = config.chunk_window * (URGENT if is_urgent else 1)
         if (address, is_urgent) not in self._windows:
-            # Each of the two windows stops at a quarter, because a half-empty send buffer takes any chunk.
+            # An address has two windows. Together they stop at half of the send buffer, because
+            # `Link._admit` accepts a message of any size up to that level.
             bytes_max = config.limits.send_buffer_bytes_max / 4
             self._windows[address, is_urgent] = Window(chunks, config.chunk_bytes, bytes_max)
         return self._windows[address, is_urgent]

@@ -360,7 +360,7 @@ def size_of_entries(entries: Iterable[EntryRecord]) -> int:
 def fitted(
     operations: list[OperationRecord], entries: Sequence[EntryRecord], bytes_max: int
 ) -> list[OperationRecord]:
-    """Return the operations. Drop their large results if they exceed `bytes_max` with `entries`."""
+    """Return the operations, without large results if operations and `entries` exceed `bytes_max`."""
     size = size_of(operations)
     for entry in entries:  # Not `size_of_entries`, because a generator costs more than this loop.
         size += len(entry.map.encode()) + len(entry.key) + len(entry.value or b"")
