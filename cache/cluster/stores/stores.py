@@ -17,6 +17,7 @@ import logging
 import math
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager
+from contextvars import Context
 from itertools import accumulate
 from traceback import format_exception_only
 from typing import Any, Final, NamedTuple
@@ -227,7 +228,8 @@ class Store:
             return await getattr(self.config.store, what)(*arguments)
 
         # `gather` gives the store a task of its own, so that its cancellation differs from this task's.
-        running = asyncio.gather(call(), return_exceptions=True)
+        # Its context is empty, because this task may have inherited the transaction of an unrelated request.
+        running = Context().run(lambda: asyncio.gather(call(), return_exceptions=True))
         try:
             async with time_limit(self.config.timeout) as limit:
                 (result,) = await shielded(running)
