@@ -268,6 +268,7 @@ class MapOwner:
         if name in self.stores.writing:
             return self._write(message, self._decide_set)
         # The rest is `_write` for a map without a store. It builds no records, so that it can join a batch.
+        wall = self._clock.wall()  # Before the check for a stall; see `next_timestamp`.
         ownership = replication.admit(message.partition)
         operation = message.operation
         if peer is not None or message.finished_below:  # A local retry always carries it.
@@ -276,7 +277,7 @@ class MapOwner:
         elif not ownership.holders:
             operation = 0  # The local caller gets the response at once and never retries.
         expires_at = expiry_of(message.ttl, replication.policies.of(name).ttl, self._now())
-        timestamp = replication.hlc.next_timestamp(self._clock.wall())
+        timestamp = replication.hlc.next_timestamp(wall)
         entry = Entry(message.value, timestamp, replication.origin, expires_at)
         pending = self._commits.commit(ownership, [(name, key, entry)], plain=operation)
         if self._leases.granted:

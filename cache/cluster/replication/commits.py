@@ -223,8 +223,9 @@ class Commits:
             RejectedError: this member accepts no writes at the moment.
         """
         replication = self._replication
+        wall = self._clock.wall()  # Before the check for a stall; see `next_timestamp`.
         replication.admit_batch()
-        wall, deadline = self._clock.wall(), self._clock.monotonic() + self._timeout
+        deadline = self._clock.monotonic() + self._timeout
         timestamps = replication.hlc.next_timestamps(wall, len(keys))
         origin, serving, owned = replication.origin, replication.serving, replication.owned
         written, count, seed = Written(len(keys)), len(serving), seed_of(map_name)

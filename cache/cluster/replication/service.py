@@ -151,8 +151,13 @@ class ReplicationService:
         return self.budget.usage.of(map_name)
 
     def next_timestamp(self) -> int:
-        """Return a version timestamp later than any that this member has seen."""
-        return self.hlc.next_timestamp(self.clock.wall())
+        """Return a version timestamp later than any that this member has seen.
+
+        Its time ends with the validity of the table, because the member may have stalled since it admitted
+        the write. A later time would let that write undo those that a successor has acknowledged.
+        """
+        wall, overrun = self.clock.wall(), self.clock.monotonic() - self.validity.until
+        return self.hlc.next_timestamp(wall - overrun if overrun > 0 else wall)
 
     def stamper(self, map_name: str) -> Stamper:
         """Return the `Stamper` for one operation on a map."""

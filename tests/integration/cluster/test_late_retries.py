@@ -13,6 +13,7 @@ import pytest
 
 from cache.cluster import DistributedMap
 from cache.cluster.replication.operations import KEPT_SECONDS
+from cache.cluster.replication.service import ReplicationService
 from cache.errors import IndeterminateError
 from cache.testing import TestCluster, run_cluster
 from tests.integration.inside import node_of
@@ -152,6 +153,42 @@ def test_an_attempt_that_reaches_a_former_owner_late_spares_later_writes(
         assert 100 == await users.get(key)
 
     run_cluster(scenario, size=3, partition_count=8)
+
+
+@pytest.mark.parametrize("write", WRITES)
+def test_an_owner_that_stalls_inside_a_write_spares_later_writes(
+    write: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The write needs no confirmation, so its version alone decides the merge.
+
+    A simulated process cannot pause inside a callback. A cut and a jump of its clocks replace the pause.
+    """
+
+    async def scenario(cluster: TestCluster) -> None:
+        world: Any = cluster._world  # Any: the simulated world
+        owner, loop = node_of(cluster, 1), world._members[1].process.loop
+        users = cluster.member(0).map("m")
+        key = next(key for key in "abcdefghijklmnop" if owner.map("m").owner_of(key) == owner.id)
+        await users.set(key, 0)
+        admit = ReplicationService.check_capacity
+
+        def admit_and_stall(replication: ReplicationService, *, frees: bool = False) -> None:
+            admit(replication, frees=frees)
+            if replication.member == owner.id:
+                monkeypatch.undo()
+                loop._anchor = (loop.kernel.now, loop.time() + 30.0)
+                cluster.isolate(1)
+
+        monkeypatch.setattr(ReplicationService, "check_capacity", admit_and_stall)
+        await cluster.member(2).run(lambda node: WRITES[write](node.map("m"), key))
+        await users.set(key, 100)
+        cluster.heal()
+        await cluster.sleep(10.0)
+        await cluster.wait_for_convergence()
+
+        assert 100 == await users.get(key)
+
+    run_cluster(scenario, size=3, partition_count=3, write_quorum=1)
 
 
 def test_a_late_attempt_spares_later_writes_when_its_owner_is_back() -> None:
