@@ -32,6 +32,7 @@ from cache.cluster.environment import Environment, member_name, store_of
 from cache.cluster.feed import COUNT_MAX
 from cache.cluster.ids import (
     PROCESS_TAG,
+    VISITOR_TAG,
     Address,
     MemberId,
     new_member_id,
@@ -171,6 +172,8 @@ class Node:
         self._host_settings = host_member
         self._is_beside_port = host_member is not None
         """Whether the configured port is the host member's. This node then only joins a cluster."""
+        self._worker: MemberId | None = None
+        """The worker that runs this node, if this node is a host member."""
         self._host_member: Takeover[Node] | None = None
         self._host_seen_at = math.inf
 
@@ -276,6 +279,7 @@ class Node:
         transport = await self._listen()
         await self._open_host_member()
         services = self._build(transport)
+        services.inspection.worker = self._worker
         await self._open_http_port()
         await self._finder.listening(self._address)
         await services.consensus.open()
@@ -301,7 +305,10 @@ class Node:
         services.leaving.start()
         services.map_owner.start()
         services.shared_reader.start()
-        await services.partitions.wait_ready()
+        # Visitors and host members use no map. A visitor may have come to examine the outage. A host member's
+        # worker joins only after this start, and may be the member that the quorum lacks.
+        is_exempt = VISITOR_TAG in self.config.tags or self._worker is not None
+        await services.partitions.wait_ready(awaits_quorum=not is_exempt)
         await services.dumps.open()
         if self._state is _State.STARTING:
             self._state = _State.SERVING  # Redis clients may connect immediately.
@@ -372,11 +379,7 @@ class Node:
             folder.mkdir(mode=0o700, parents=True, exist_ok=True)
             config = config.with_changes(data_dir=str(folder / str(config.name)))
         node = Node(config.with_changes(peers=peers), environment=self._given_environment)
-
-        def set_worker(services: Services) -> None:
-            services.inspection.worker = self._id
-
-        node.with_services(set_worker)
+        node._worker = self._id
         await node.start()
         if isinstance(siblings, Siblings) and folder is not None:
             record_host_folder(folder, siblings.log_link())

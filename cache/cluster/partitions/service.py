@@ -17,7 +17,7 @@ from typing import Final, NamedTuple, TypeVar
 
 from cache.asyncio_cleanup import shielded, time_limit
 from cache.cluster.config import ClusterConfig
-from cache.cluster.ids import VISITOR_TAG, MemberId
+from cache.cluster.ids import MemberId
 from cache.cluster.membership.members import Member, MemberState, quorum_count
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.partitions.coordinator import Coordinator, elect
@@ -167,16 +167,20 @@ class PartitionService:
         if self._coordinator.advance([self._membership.local()]).table is not None:
             self._announce(old)
 
-    async def wait_ready(self) -> None:
-        """Wait until this member has a table that lists it. See `_is_minority` for a long wait."""
+    async def wait_ready(self, *, awaits_quorum: bool) -> None:
+        """Wait until this member has a table that lists it. See `_is_minority` for a long wait.
+
+        Args:
+            awaits_quorum: False ends the wait without such a table if the cluster is below its quorum.
+        """
         quorum, warn_at = self._config.member_quorum, 0.0
         now = asyncio.get_running_loop().time
         while self._me not in self.table.addresses:
             self._adopted.clear()
             if not await wait_for_event(self._adopted, RETRY_INTERVAL):
                 count = quorum_count(self._membership.members())
-                if count < quorum and VISITOR_TAG in self._config.tags:
-                    return  # It uses no map, and may have come to examine the outage.
+                if count < quorum and not awaits_quorum:
+                    return
                 if count < quorum and now() >= warn_at:
                     warn_at = now() + QUORUM_WARNING_INTERVAL
                     logger.warning(

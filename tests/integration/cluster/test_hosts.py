@@ -149,6 +149,34 @@ async def test_hosts_that_start_together_are_one_cluster_and_go_on_without_some_
         assert sorted(set(tokens)) == tokens
 
 
+async def test_a_host_that_returns_restores_the_member_quorum(folder: Path) -> None:
+    """The quorum needs both of its members, so the host member must not wait for it before the worker."""
+    async with team(folder, 3, member_quorum=4) as hosts:
+        for host in hosts.hosts:
+            del host.workers[1:]
+        await hosts.start()
+        await hosts.agree()
+        returning, staying, lost = hosts.workers
+        await staying.do("set", key="k", value=1)
+
+        async def is_settled() -> bool:
+            return all(await all_do(hosts.workers, "settled"))
+
+        async def is_alone() -> bool:
+            return len(await staying.do("members")) == 2
+
+        await eventually(is_settled, within=20, what="two copies of everything")
+        await returning.do("stop")
+        await lost.kill()
+        hosts.hosts.pop()
+        await eventually(is_alone, within=40, what="one host below the quorum")
+
+        await hosts.hosts[0].start()
+
+        await hosts.agree()
+        assert await returning.do("get", key="k") == 1
+
+
 def log_of(host: Path) -> Path:
     """Return the folder of the host member."""
     [found] = host.glob("test.consistent/host-*")
