@@ -112,7 +112,7 @@ class Block(_Record, frozen=True, tag=2):
     ttls: list[float]
     """Seconds left, -1 for an entry that does not expire; one for each entry, or a single one for all."""
     done: list[OperationRecord] = []
-    """Operations that callers may retry. Only in a partition's first block, which may have no entries."""
+    """Operations on these entries that callers may retry. A block without entries has the other ones."""
 
     def __post_init__(self) -> None:
         count = len(self.keys)

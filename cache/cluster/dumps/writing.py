@@ -7,6 +7,7 @@ import logging
 import math
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
+from itertools import islice
 from typing import Final
 
 from cache.cluster.dumps.file import WAITING, Block, End, Evicted, Header, append, create
@@ -20,6 +21,7 @@ from cache.cluster.membership.service import MembershipService
 from cache.cluster.partitions.table import Table
 from cache.cluster.replication.chunks import Cutter
 from cache.cluster.replication.evictions import evictions_of
+from cache.cluster.replication.operations import with_keys
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.service import ReplicationService
 from cache.metrics import Metrics
@@ -187,15 +189,23 @@ class DumpWriter:
 
 
 def _blocks(partition: int, replica: PartitionReplica, now: float) -> Iterator[Block]:
-    """Yield the entries of a replica, tombstones included. Their times to live count from `now`."""
+    """Yield the entries of a replica, tombstones included. Their times to live count from `now`.
+
+    An operation stays with the entry of its key, because `Repair` accepts or rejects them together.
+    """
     cutter = Cutter(replica, replica.everything(), BLOCK_BYTES)
-    done = replica.operations.to_pass_on(now)
+    operations = replica.operations.to_pass_on(now)
+    wanted, left = {one.key for one in operations}, {one.id: one for one in operations}
     while (cut := cutter.cut(partition, 0, now)) is not None:
         columns = (cut.keys, cut.values, cut.hlcs, cut.origins, cut.ttls)
+        keys, maps = iter(cut.keys), zip(cut.maps, cut.counts, strict=True)
+        used = [(name, key) for name, count in maps for key in islice(keys, count) if key in wanted]
+        done = with_keys(operations, used, cut.maps)
+        for one in done:
+            left.pop(one.id, None)
         yield Block(partition, cut.maps, cut.counts, *columns, done)
-        done = []
-    if done:  # The entries of these operations were evicted or have expired.
-        yield Block(partition, [], [], [], [], [], [], [], done)
+    if left:  # The entries of these operations were evicted or have expired.
+        yield Block(partition, [], [], [], [], [], [], [], list(left.values()))
 
 
 def _dump_name(member: MemberId) -> str:

@@ -291,15 +291,9 @@ class Operations:
         ]
 
     def about(self, records: Iterable[EntryRecord]) -> list[OperationRecord]:
-        """Return the operations on the keys of these entries, oldest first.
-
-        An operation that removed many keys has no key of its own, and matches every entry of its map.
-        """
+        """Return the operations on the keys of these entries, oldest first; see `with_keys`."""
         keys = [(record.map, record.key) for record in records]
-        if not keys:
-            return []
-        is_about = _about([*keys, *((map_name, b"") for map_name, _ in keys)])
-        return [operation for operation in self.all() if is_about(operation)]
+        return with_keys(self.all(), keys, (name for name, _ in keys)) if keys else []
 
     def discard_finished(self, callers: Callers) -> None:
         """Discard the operations that their callers will not retry."""
@@ -383,6 +377,17 @@ def _without_large_result(operation: OperationRecord) -> OperationRecord:
     if operation.result is None or len(operation.result) < LARGE_RESULT_BYTES:
         return operation
     return msgspec.structs.replace(operation, result=DROPPED)
+
+
+def with_keys(
+    operations: Iterable[OperationRecord], keys: Iterable[tuple[str, bytes]], maps: Iterable[str]
+) -> list[OperationRecord]:
+    """Return the operations that concern one of these (map, key) pairs, or many keys of one of `maps`.
+
+    An operation on many keys has no key of its own, so it accompanies every entry of its map.
+    """
+    is_about = _about([*keys, *((name, b"") for name in maps)])
+    return [operation for operation in operations if is_about(operation)]
 
 
 def without_keys(

@@ -19,10 +19,15 @@ from cache.cluster.dumps.file import dumps_in
 from cache.cluster.dumps.folder import Dump, DumpFolder
 from cache.cluster.dumps.loading import DumpLoader
 from cache.cluster.dumps.service import LOADED_LIFETIME, Dumps
+from cache.cluster.dumps.writing import BLOCK_BYTES
+from cache.cluster.maps.messages import Modification, Modify
 from cache.cluster.opened import ClusterCache
+from cache.cluster.owner.replies import outcome
 from cache.cluster.partitions.table import Row
 from cache.cluster.replication.messages import Offer
 from cache.cluster.replication.repair import Repair
+from cache.cluster.wire.messages import NEVER
+from cache.codec import encode_key, encode_value
 from cache.errors import CacheError, NoQuorumError, UnavailableError
 from cache.integrations.rate import count_hit
 from cache.testing import TestCluster, run_cluster
@@ -675,6 +680,38 @@ def test_dumps_with_large_results_are_loaded_over_narrow_links(
         assert COUNTERS == await cluster.member(0).map("shop").get_many(COUNTERS)
 
     run_cluster(scenario, size=0, partition_count=1, leave_timeout=60.0)
+
+
+@pytest.mark.parametrize("size", [1, BLOCK_BYTES], ids=["one_block", "two_blocks"])
+@pytest.mark.parametrize(("overwritten", "total"), [("first", 1), ("n", 11)])
+def test_a_retry_after_a_late_dump_takes_effect_once(
+    size: int, overwritten: str, total: int, tmp_path: Path
+) -> None:
+    """A record wins or loses with the entry of its key, whichever block of the dump has that entry."""
+    increment = Modify(
+        "shop", 0, encode_key("n"), 77, Modification.INCREMENT, encode_value(0), NEVER, 1
+    )
+
+    async def attempt(node: Node) -> None:
+        await outcome(node._services.map_owner.dispatch(increment), None)
+
+    async def scenario(cluster: TestCluster) -> None:
+        await add_hosts(cluster, tmp_path, 1)
+        await cluster.member(0).map("shop").set("first", bytes(size))
+        await cluster.member(0).run(attempt)
+        await cluster.remove_member(0)
+        await cluster.sleep(1.0)
+        early = await cluster.add_member(dump_dir=str(tmp_path / "early"))
+        await early.map("shop").set(overwritten, 10)
+        await cluster.restart(0, peers=(early.address,))
+        await cluster.wait_for_convergence()
+        await cluster.sleep(2.0)  # The late host removes its loaded dump.
+
+        await early.run(attempt)
+
+        assert total == await early.map("shop").get("n")
+
+    run_cluster(scenario, size=0, partition_count=1)
 
 
 @pytest.mark.slow
