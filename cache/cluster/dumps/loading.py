@@ -25,6 +25,7 @@ from cache.cluster.replication.repair import CALL_TIMEOUT, Repair
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.wire.messages import NEVER
 from cache.errors import CacheError, UnavailableError
+from cache.retries import RetryPolicy
 
 logger = logging.getLogger(__name__)
 
@@ -37,8 +38,8 @@ confirmation of all replicas.
 BATCH_SECONDS: Final = 0.3 * CALL_TIMEOUT
 """Seconds that a batch should take at most. A batch that exceeds the timeout of a call would never arrive."""
 
-RETRY_INTERVAL: Final = 0.05
-"""Seconds between two attempts to send a block."""
+RETRIES: Final = RetryPolicy(errors=(CacheError,), first=0.05, longest=0.05)
+"""The attempts to send an offer."""
 
 
 class DumpLoader:
@@ -200,14 +201,12 @@ class DumpLoader:
         self, offer: Offer, written_at: float, must_stop: Callable[[], bool]
     ) -> None:
         """Send an offer to its owner, with retries because partitions move while members start."""
-        deadline = self._clock.monotonic() + self._config.operation_timeout
-        while True:
-            try:
-                return await self._repair.bring(_aged(offer, self._clock.monotonic() - written_at))
-            except CacheError:
-                if self._clock.monotonic() >= deadline or must_stop():
-                    raise
-            await asyncio.sleep(RETRY_INTERVAL)
+        now = self._clock.monotonic
+        deadline = now() + self._config.operation_timeout
+        await RETRIES.run(
+            lambda: self._repair.bring(_aged(offer, now() - written_at)),
+            may_repeat=lambda: now() < deadline and not must_stop(),
+        )
 
 
 def _offer_of(block: Block) -> Offer:
