@@ -74,6 +74,7 @@ class Inspection:
         self,
         *,
         config: ClusterConfig,
+        worker: MemberId | None,
         membership: MembershipService,
         partitions: PartitionService,
         replication: ReplicationService,
@@ -91,7 +92,7 @@ class Inspection:
         self._started_at = replication.clock.monotonic()
         self.has_met_others = False
         """Whether `min_members` were in view at some change of the members."""
-        self.worker: MemberId | None = None
+        self._worker = worker
         """The worker that runs this host member, and may join after it. None for other members."""
         membership.subscribe(self._on_members)
 
@@ -188,7 +189,7 @@ class Inspection:
     def _awaits_holder(self) -> bool:
         """Return whether a starting member is about to get replicas that the table does not show yet."""
         members, listed = self._membership.members(), self._partitions.table.addresses
-        if self.worker is not None and all(member.id != self.worker for member in members):
+        if self._worker is not None and all(member.id != self._worker for member in members):
             return True
         return any(member.holds_data and member.id not in listed for member in members)
 

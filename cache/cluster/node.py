@@ -279,7 +279,6 @@ class Node:
         transport = await self._listen()
         await self._open_host_member()
         services = self._build(transport)
-        services.inspection.worker = self._worker
         await self._open_http_port()
         await self._finder.listening(self._address)
         await services.consensus.open()
@@ -419,6 +418,7 @@ class Node:
                 finder=self._finder,
                 storage=self._storage,
                 member=self._id,
+                worker=self._worker,
                 address=self._address,
                 transport=transport,
                 rpc=self._rpc,
