@@ -319,7 +319,7 @@ class Node:
 
         The port's holder may leave before it has introduced the joining workers to each other, and a new
         holder may miss this one. Each would then form a cluster.
-        Listing precedes looking, so one finds the other.
+        Each worker adds itself before it reads the list, so at least one of any two finds the other.
         """
         if self._is_beside_port and self._standbys is not None and (port := self._host_settings):
             self._standbys.add(self._address)

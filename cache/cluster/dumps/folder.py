@@ -139,8 +139,9 @@ class DumpFolder:
         self.kept: list[tuple[float, Dump]] = []
         """Loaded dumps that are still kept, each with the instant from which `LOADED_LIFETIME` counts."""
         self.names: list[str] = []
+        """Names of the dumps that were found. `Dumps` clears them while this member serves."""
         self.shares: list[Share] = []
-        """The names and shares of the dumps that were found, until this member serves."""
+        """Shares of the dumps that were loaded. `Dumps` clears them while this member serves."""
         self.owned: set[int] = set()
         """Partitions that the writers of the dumps owned."""
         self.awaited = AwaitedDumps()

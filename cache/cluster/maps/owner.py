@@ -268,7 +268,7 @@ class MapOwner:
         if name in self.stores.writing:
             return self._write(message, self._decide_set)
         # The rest is `_write` for a map without a store. It builds no records, so that it can join a batch.
-        wall = self._clock.wall()  # Before the check for a stall; see `next_timestamp`.
+        wall = self._clock.wall()  # Before `admit`; see `replication.next_timestamp`.
         ownership = replication.admit(message.partition)
         operation = message.operation
         if peer is not None or message.finished_below:  # A local retry always carries it.

@@ -223,7 +223,7 @@ class Commits:
             RejectedError: this member accepts no writes at the moment.
         """
         replication = self._replication
-        wall = self._clock.wall()  # Before the check for a stall; see `next_timestamp`.
+        wall = self._clock.wall()  # Before `admit_batch`; see `replication.next_timestamp`.
         replication.admit_batch()
         deadline = self._clock.monotonic() + self._timeout
         timestamps = replication.hlc.next_timestamps(wall, len(keys))

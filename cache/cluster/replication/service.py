@@ -153,8 +153,9 @@ class ReplicationService:
     def next_timestamp(self) -> int:
         """Return a version timestamp later than any that this member has seen.
 
-        Its time ends with the validity of the table, because the member may have stalled since it admitted
-        the write. A later time would let that write undo those that a successor has acknowledged.
+        The wall time is capped at the end of `validity`, because the member may have stalled since it
+        admitted the write. A later time would let that write undo those that a successor has acknowledged.
+        A hot path that calls `hlc` directly must read the wall clock before `admit` instead.
         """
         wall, overrun = self.clock.wall(), self.clock.monotonic() - self.validity.until
         return self.hlc.next_timestamp(wall - overrun if overrun > 0 else wall)
@@ -232,8 +233,9 @@ class ReplicationService:
     def serve(self, partition: int, *, merging: bool = False, reading: bool = False) -> Ownership:
         """Return the ownership of a partition that this member serves now.
 
-        With `merging` the caller brings earlier entries, which are accepted while dumps are awaited.
-        With `reading` it writes nothing, so a promoted backup with all acknowledged writes need not settle.
+        `merging` means that the caller brings earlier entries, which are accepted while dumps are awaited.
+        `reading` means that the caller writes nothing. A promoted backup that has all acknowledged writes
+        then serves before it has compared its replica with the others.
 
         Raises:
             NoQuorumError: too few members are in view.
