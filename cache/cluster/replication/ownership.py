@@ -146,6 +146,19 @@ class PendingWrite:
                 return not self.merging
         return False
 
+    def evicted_since(self) -> list[KeyVersion]:
+        """Return the changes whose keys the owner has evicted since this write.
+
+        A repetition of the write must evict them again. A holder that has already evicted a later version
+        would otherwise keep the overwritten value.
+        """
+        replica = self.ownership.replica
+        return [
+            KeyVersion(map_name, key, *entry.version)
+            for map_name, key, entry in self.changes
+            if replica.entry(map_name, key) is None
+        ]
+
     def may_repeat(self) -> bool:
         """Count a slow confirmation; return whether the remaining times to live should be resent."""
         self.repeats += 1

@@ -21,6 +21,7 @@ from cache.cluster.replication.messages import (
     ALL_STORED,
     STORED,
     EntryRecord,
+    KeyVersion,
     Replicate,
     Replicated,
     ReplicatedEach,
@@ -263,9 +264,16 @@ class Sender:
     # -- single writes ---------------------------------------------------------------------------
 
     def _send(
-        self, pending: PendingWrite, holders: Iterable[MemberId], transit: float = 0.0
+        self,
+        pending: PendingWrite,
+        holders: Iterable[MemberId],
+        transit: float = 0.0,
+        victims: Sequence[KeyVersion] = (),
     ) -> None:
-        """Send a write in a message of its own, with its times to live shortened by `transit` seconds."""
+        """Send a write in a message of its own, with its times to live shortened by `transit` seconds.
+
+        The holders evict `victims` together with the write's own evictions.
+        """
         now, ownership = self._clock.monotonic() + transit, pending.ownership
         operations, plain, entries = [*pending.operations], pending.operation, []
         for name, key, entry in pending.changes:  # A comprehension costs a call before Python 3.12.
@@ -275,7 +283,11 @@ class Sender:
         finished_below = self._replication.callers.lowest(
             operations[-1].id if operations else plain
         )
-        partition, epoch, evicted = ownership.partition, ownership.epoch, [*pending.evicted]
+        partition, epoch, evicted = (
+            ownership.partition,
+            ownership.epoch,
+            [*pending.evicted, *victims],
+        )
         message = Replicate(partition, epoch, entries, operations, evicted, plain, finished_below)
         for holder in list(holders):
             if self._gathered:
@@ -446,7 +458,7 @@ class Sender:
     def _resend(self, holder: MemberId, pending: PendingWrite, transit: float = 0.0) -> None:
         if self._is_awaited(holder, pending):
             self._resent.add()
-            self._send(pending, (holder,), transit)
+            self._send(pending, (holder,), transit, pending.evicted_since())
 
     def _report_unreachable(self, holder: MemberId) -> None:
         """Report `holder` to the coordinator as unreachable, at most once per `CONFIRM_TIMEOUT`."""
@@ -482,7 +494,7 @@ class Sender:
                 changes[record.map, record.key] = current
         pending.changes = [(name, key, entry) for (name, key), entry in changes.items()]
         pending.waiting = dict.fromkeys(ownership.holders)
-        self._send(pending, pending.waiting)
+        self._send(pending, pending.waiting, victims=pending.evicted_since())
         pending.settle()
 
     def _renew_timestamps(self, ownership: Ownership, newer: Sequence[EntryRecord]) -> None:

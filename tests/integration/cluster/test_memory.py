@@ -348,3 +348,22 @@ async def test_results_expire_although_members_are_replaced_all_the_time(
         await cluster.sleep(0.4 * KEPT_SECONDS)
 
     assert ([1, 1, 1], 0) == (counts[:3], counts[-1])
+
+
+@cluster_test("simulated", size=2, partition_count=1, maps={"users": MapPolicy(max_entries=2)})
+async def test_a_resent_write_restores_nothing_whose_replacement_was_evicted(
+    cluster: TestCluster,
+) -> None:
+    """The owner resends a write with a time to live if its confirmation is slow."""
+    owner = await cluster.owner_of(0)
+    cluster.link(1 - owner, owner, latency=0.4)
+
+    async def write(node: Node) -> None:
+        users = node.map("users")
+        writes = [users.set("ada", "old", ttl=100), users.set("ada", "new")]
+        await asyncio.gather(*writes, *(users.set(key, 0) for key in range(20)))
+
+    await cluster.member(owner).run(write)
+
+    assert not await cluster.member(owner).holds("users", "ada")
+    assert not await cluster.member(1 - owner).holds("users", "ada")
