@@ -681,10 +681,12 @@ class SharedReplica:
             self._log.touch()
         if self._log.has_shrunk():
             await self._rewrite()
-        if not self._is_in_place():
+        while not self._is_in_place():
+            mark = self.mark
             await self.catch_up()  # Another process may just have rotated the file.
-        if not self._is_in_place():
-            await self._recreate()
+            if self.mark == mark and not self._is_in_place():
+                await self._recreate()
+                return
 
     def _is_in_place(self) -> bool:
         return self._log.has_name() and self._log.latest() == self._top

@@ -89,6 +89,29 @@ def test_any_system_call_may_fail(tmp_path: Path, rotations: int, code: int, len
             break
 
 
+def test_rotations_during_a_check_are_not_reported_as_a_removal(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def scene(machine: Machine) -> None:
+        late, writer = await lag(machine, 0)
+        replica, rotations = machine.groups[0]._replica, iter(range(3))
+        catch_up = replica.catch_up
+
+        async def catch_up_and_stall() -> None:
+            await catch_up()
+            if next(rotations, None) is not None:
+                machine.groups[1]._replica._end_file()
+                await writer.counter("n").add()
+
+        with patch.object(replica, "catch_up", catch_up_and_stall):
+            await replica.look_after()
+
+        assert "shared_log.removed" not in caplog.text
+        assert 4 == await late.counter("n").get()
+
+    play(tmp_path, scene)
+
+
 def test_a_stop_fails_the_calls_that_wait_for_a_session(tmp_path: Path) -> None:
     async def scene(machine: Machine) -> None:
         counter = machine.process().counter("n")
