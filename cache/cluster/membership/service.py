@@ -73,6 +73,9 @@ JOIN_SECONDS: Final = EXCHANGE_TIMEOUT + 1.0
 """Seconds from a node's join request until it is a member. It first waits for its unresponsive peers."""
 
 JOIN_RETRY_INTERVAL: Final = 0.2
+FORMING_TURN: Final = 0.5
+"""Seconds that a node waits after `join_timeout` for each searching node with a lower id."""
+
 LEAVE_ROUNDS: Final = 3
 """Number of times that the leave message is sent, because packets may be lost."""
 
@@ -389,9 +392,8 @@ class MembershipService:
             if self.gate is not None and await self.gate.await_ticket():
                 deadline, was_first = self._clock.monotonic() + timeout, False
                 continue  # The responses are from before this node was admitted.
-            found = [response for response in responses if isinstance(response, PushPull)]
-            if found:
-                return sorted(found, key=lambda response: -len(response.records))
+            if found := _member_lists(responses):
+                return found
             rejections = [
                 response for response in responses if isinstance(response, JoinRefusedError)
             ]
@@ -415,10 +417,31 @@ class MembershipService:
             was_first = is_first
             if self._clock.monotonic() >= deadline:
                 self._check_no_cluster_runs(responses)
-                self._warn_alone(peers)
-                break
+                return await self._await_turn(dict(zip(peers, responses, strict=True)))
             await asyncio.sleep(JOIN_RETRY_INTERVAL)
         return []
+
+    async def _await_turn(self, last_round: dict[Address, Reply | CacheError]) -> list[PushPull]:
+        """Return the member lists of searching peers that form a cluster before this node's turn.
+
+        A silent peer makes a round last for seconds, so the other responses are outdated at its end. Nodes
+        that started together also give up together, so they take turns in the order of their ids.
+        """
+        searching = {
+            peer: one.member for peer, one in last_round.items() if isinstance(one, Looking)
+        }
+        earlier = {member for member in searching.values() if member < self.local().id}
+        turn = self._clock.monotonic() + FORMING_TURN * len(earlier)
+        while True:
+            found = _member_lists(await asyncio.gather(*map(self._request_join, searching)))
+            if found:
+                return found
+            if self._clock.monotonic() >= turn:
+                self._warn_alone(
+                    [peer for peer in last_round if peer not in searching] or list(last_round)
+                )
+                return []
+            await asyncio.sleep(JOIN_RETRY_INTERVAL)
 
     def _check_no_cluster_runs(self, responses: Sequence[Reply | CacheError]) -> None:
         """Raise `UnavailableError` if a peer is a running member, although none admitted this node.
@@ -608,6 +631,12 @@ def _live_members(responses: Sequence[PushPull]) -> list[Member]:
     """Return the members that the responses list as live, once per response."""
     known = (member_from_record(record) for response in responses for record in response.records)
     return [one for one in known if one is not None and one.live]
+
+
+def _member_lists(responses: Sequence[Reply | CacheError]) -> list[PushPull]:
+    """Return the responses that come from members of a cluster, with the longest list first."""
+    found = [response for response in responses if isinstance(response, PushPull)]
+    return sorted(found, key=lambda response: -len(response.records))
 
 
 def _are_all_leaving(responses: Sequence[PushPull]) -> bool:

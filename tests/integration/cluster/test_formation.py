@@ -1,5 +1,6 @@
 """Members find each other and agree on the membership."""
 
+import asyncio
 import logging
 
 import pytest
@@ -50,6 +51,27 @@ async def test_members_that_start_with_each_other_as_peer_become_one_cluster(
     await cluster.wait_for_convergence(3)
 
     assert await late.members() == sorted([first.id, alone.id, late.id])
+
+
+@pytest.mark.sim
+@pytest.mark.parametrize("gap", [0.0, 0.3, 0.9])
+def test_members_that_start_beside_a_silent_peer_form_one_cluster(gap: float) -> None:
+    """The members reach `join_timeout` in the same round. Two clusters would lose an increment."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        peers = tuple(member.address for member in cluster.members)
+        cluster.partition([0, 1, 2], [3])
+        for index in range(3):
+            await cluster.kill(index)
+
+        async def start_and_count(index: int) -> int:
+            await cluster.sleep(index * gap)
+            member = await cluster.restart(index, peers=peers)
+            return int(await member.map("counters").incr("starts"))
+
+        assert sorted(await asyncio.gather(*map(start_and_count, range(3)))) == [1, 2, 3]
+
+    run_cluster(scenario, size=4, partition_count=16)
 
 
 @cluster_test("simulated", size=2, partition_count=16)
