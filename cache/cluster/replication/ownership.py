@@ -150,13 +150,14 @@ class PendingWrite:
         """Return the changes whose keys the owner has evicted since this write.
 
         A repetition of the write must evict them again. A holder that has already evicted a later version
-        would otherwise keep the overwritten value.
+        would otherwise keep the overwritten value. An earlier version on the owner also shows an eviction,
+        because a value that a store loads for an absent key loses to every write.
         """
         replica = self.ownership.replica
         return [
             KeyVersion(map_name, key, *entry.version)
             for map_name, key, entry in self.changes
-            if replica.entry(map_name, key) is None
+            if (held := replica.entry(map_name, key)) is None or held.version < entry.version
         ]
 
     def may_repeat(self) -> bool:

@@ -367,3 +367,32 @@ async def test_a_resent_write_restores_nothing_whose_replacement_was_evicted(
 
     assert not await cluster.member(owner).holds("users", "ada")
     assert not await cluster.member(1 - owner).holds("users", "ada")
+
+
+@cluster_test(
+    "simulated",
+    size=2,
+    partition_count=1,
+    write_quorum=1,
+    maps={"users": MapPolicy(max_entries=2)},
+    stores={"users": StoreConfig(store=RecordingStore())},
+)
+async def test_a_resent_write_replaces_no_value_that_was_loaded_after_an_eviction(
+    cluster: TestCluster,
+) -> None:
+    """The loaded value has a lower version than the resent write, although it is the later one."""
+    owner = await cluster.owner_of(0)
+    cluster.link(1 - owner, owner, latency=0.4)
+
+    async def write(node: Node) -> None:
+        users = node.map("users")
+        await users.set("ada", "old", ttl=100)
+        await users.set("ada", "new")
+        await users.set_many(dict.fromkeys(range(20), 0))
+        await users.get("ada")
+
+    await cluster.member(owner).run(write)
+    await cluster.sleep(2.0)
+    await cluster.kill(owner)
+
+    assert "new" == await cluster.member(1 - owner).map("users").get("ada")
