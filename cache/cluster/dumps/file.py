@@ -112,7 +112,10 @@ class Block(_Record, frozen=True, tag=2):
     ttls: list[float]
     """Seconds left, -1 for an entry that does not expire; one for each entry, or a single one for all."""
     done: list[OperationRecord] = []
-    """Operations on these entries that callers may retry. A block without entries has the other ones."""
+    """Records of the operations on this block's keys that callers may retry.
+
+    A block without entries has the records whose keys were evicted or have expired.
+    """
 
     def __post_init__(self) -> None:
         count = len(self.keys)

@@ -39,7 +39,7 @@ BATCH_SECONDS: Final = 0.3 * CALL_TIMEOUT
 """Seconds that a batch should take at most. A batch that exceeds the timeout of a call would never arrive."""
 
 RETRIES: Final = RetryPolicy(errors=(CacheError,), first=0.05, longest=0.05)
-"""The attempts to send an offer."""
+"""The retry policy for an offer that its owner does not accept."""
 
 
 class DumpLoader:

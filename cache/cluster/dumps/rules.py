@@ -64,7 +64,7 @@ class DeleteHistory:
         return lived + self.before if lived < lifetime else lifetime
 
     def to_pass_on(self, now: float, lifetime: float, timestamp: int) -> tuple[float, Runs]:
-        """Return the reach and the runs for a dump that is written `now`, after the timestamp `timestamp`."""
+        """Return `reach` and `runs` for the header of a dump. `timestamp` is its writer's latest one."""
         reach, lived, runs = self.reach(now, lifetime), max(0.0, now - self.began_at), self.runs
         runs = runs._replace(seconds=runs.seconds + self.downtime + lived, lived=runs.lived + lived)
         if runs.lived < lifetime:

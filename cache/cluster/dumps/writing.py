@@ -195,17 +195,23 @@ def _blocks(partition: int, replica: PartitionReplica, now: float) -> Iterator[B
     """
     cutter = Cutter(replica, replica.everything(), BLOCK_BYTES)
     operations = replica.operations.to_pass_on(now)
-    wanted, left = {one.key for one in operations}, {one.id: one for one in operations}
+    recorded_keys = {one.key for one in operations}
+    unwritten = {one.id: one for one in operations}
     while (cut := cutter.cut(partition, 0, now)) is not None:
         columns = (cut.keys, cut.values, cut.hlcs, cut.origins, cut.ttls)
         keys, maps = iter(cut.keys), zip(cut.maps, cut.counts, strict=True)
-        used = [(name, key) for name, count in maps for key in islice(keys, count) if key in wanted]
-        done = with_keys(operations, used, cut.maps)
+        pairs = [
+            (name, key)
+            for name, count in maps
+            for key in islice(keys, count)
+            if key in recorded_keys
+        ]
+        done = with_keys(operations, pairs, cut.maps)
         for one in done:
-            left.pop(one.id, None)
+            unwritten.pop(one.id, None)
         yield Block(partition, cut.maps, cut.counts, *columns, done)
-    if left:  # The entries of these operations were evicted or have expired.
-        yield Block(partition, [], [], [], [], [], [], [], list(left.values()))
+    if unwritten:  # The entries of these operations were evicted or have expired.
+        yield Block(partition, [], [], [], [], [], [], [], list(unwritten.values()))
 
 
 def _dump_name(member: MemberId) -> str:

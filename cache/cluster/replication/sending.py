@@ -283,11 +283,8 @@ class Sender:
         finished_below = self._replication.callers.lowest(
             operations[-1].id if operations else plain
         )
-        partition, epoch, evicted = (
-            ownership.partition,
-            ownership.epoch,
-            [*pending.evicted, *victims],
-        )
+        partition, epoch = ownership.partition, ownership.epoch
+        evicted = [*pending.evicted, *victims]
         message = Replicate(partition, epoch, entries, operations, evicted, plain, finished_below)
         for holder in list(holders):
             if self._gathered:
