@@ -96,9 +96,9 @@ async def test_a_key_ends_with_its_time_to_live(keeping: Subject) -> None:
     cache = keeping.cache
     await cache.set("k", 1, ttl=10)
 
-    await keeping.advance(9.5)
+    await keeping.advance(9.5 - keeping.elapsed)
     assert await cache.get("k") == 1
-    await keeping.advance(1)
+    await keeping.advance(1 + keeping.elapsed)
 
     assert not await cache.exists("k")
     assert await cache.ttl("k") is None
