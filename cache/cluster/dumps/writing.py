@@ -195,18 +195,17 @@ def _blocks(partition: int, replica: PartitionReplica, now: float) -> Iterator[B
     """
     cutter = Cutter(replica, replica.everything(), BLOCK_BYTES)
     operations = replica.operations.to_pass_on(now)
-    recorded_keys = {one.key for one in operations}
     unwritten = {one.id: one for one in operations}
+    places: dict[bytes, list[int]] = {}  # A scan of all operations for each block can take minutes.
+    for place, one in enumerate(operations):
+        places.setdefault(one.key, []).append(place)
     while (cut := cutter.cut(partition, 0, now)) is not None:
         columns = (cut.keys, cut.values, cut.hlcs, cut.origins, cut.ttls)
         keys, maps = iter(cut.keys), zip(cut.maps, cut.counts, strict=True)
-        pairs = [
-            (name, key)
-            for name, count in maps
-            for key in islice(keys, count)
-            if key in recorded_keys
-        ]
-        done = with_keys(operations, pairs, cut.maps)
+        used = [(name, key) for name, count in maps for key in islice(keys, count) if key in places]
+        wanted = {b"", *(key for _, key in used)}  # An operation on many keys has an empty key.
+        candidates = sorted(place for key in wanted for place in places.get(key, ()))
+        done = with_keys([operations[place] for place in candidates], used, cut.maps)
         for one in done:
             unwritten.pop(one.id, None)
         yield Block(partition, cut.maps, cut.counts, *columns, done)
