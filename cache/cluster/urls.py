@@ -188,10 +188,23 @@ def _resolve_parts(values: Values, place: Values) -> Values:
     if near := _take(values, "near_cache"):
         held = of_map.get("near_cache")
         of_map["near_cache"] = NearCache(**near) if held is None else replace(held, **near)
+    _resolve_several_secrets(values)
     for name in SECRETS:
         resolve_secret("cluster", values, name)
     _resolve_discovery(values, place)
     return of_map
+
+
+def _resolve_several_secrets(values: Values) -> None:
+    """Replace `secret_env=OLD,NEW` in `values` with the tuple of those secrets."""
+    variables = values.get("secret_env")
+    if not isinstance(variables, str) or "," not in variables:
+        return
+    require_one("cluster", values, "secret", "secret_env", "secret_file")
+    sources = [{"secret_env": variable} for variable in values.pop("secret_env").split(",")]
+    for source in sources:
+        resolve_secret("cluster", source)
+    values["secret"] = tuple(source["secret"] for source in sources)
 
 
 def from_config(config: object, given: Mapping[str, Any]) -> ClusterCache[Any]:

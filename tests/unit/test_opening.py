@@ -132,6 +132,20 @@ def test_a_secret_may_be_kept_elsewhere(tmp_path: Path, monkeypatch: pytest.Monk
         cache.open(f"{CLUSTER}?secret={SECRET}&secret_env=APP_SECRET")
 
 
+def test_a_url_may_name_several_secrets(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The backends for frameworks take only a URL, and a change of the secret needs two."""
+    monkeypatch.setenv("OLD", SECRET)
+    monkeypatch.setenv("NEW", "another, with a comma")
+
+    assert ("another, with a comma", SECRET) == config_of(f"{CLUSTER}?secret_env=NEW,OLD").secret
+    with pytest.raises(ConfigError, match="secret_env='NONE_SUCH'"):
+        cache.open(f"{CLUSTER}?secret_env=OLD,NONE_SUCH")
+    with pytest.raises(ConfigError, match="secret_env=…: no such"):
+        cache.open(f"{CLUSTER}?secret_env=OLD,{SECRET}")
+    with pytest.raises(ConfigError, match="secret and secret_env set the same thing"):
+        cache.open(f"{CLUSTER}?secret_env=OLD,NEW", secret=SECRET)
+
+
 @pytest.mark.parametrize(
     "url",
     [
