@@ -60,7 +60,8 @@ class Target:
         if self.app is not None and not self.find()[0]:
             return (
                 f"no worker of cluster://siblings/{self.app} is running; start the application first, run"
-                " this as the same user, and pass --directory if its URL has one"
+                " this as the same user, and pass --directory if its URL has one; a worker that does not"
+                " start its cache joins only at its first call"
             )
         if self.app is not None and "secret differs" in reason:
             reason += (
