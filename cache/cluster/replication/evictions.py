@@ -6,12 +6,13 @@ removes those that arrived before. It lists the old entries that its replica kep
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator, Sequence
 from typing import Final
 
 from xxhash import xxh3_64_intdigest
 
 from cache.cluster.config.maps import HIDDEN
+from cache.cluster.replication.differences import Key
 from cache.cluster.replication.messages import Evictions, KeyVersion
 from cache.cluster.replication.replica import PartitionReplica
 
@@ -37,6 +38,23 @@ def victims_of(evictions: Evictions, replica: PartitionReplica) -> list[KeyVersi
         if hashed % evictions.part_count == evictions.part and hashed not in kept:
             victims.append(KeyVersion(name, key, *replica.version(name, key)))
     return victims
+
+
+def missed_evictions(
+    replica: PartitionReplica, watermarks: Sequence[KeyVersion], lacking: Collection[Key]
+) -> list[KeyVersion]:
+    """Return the watermarks and the entries that `replica` must drop to catch up with another replica.
+
+    The other replica has these `watermarks`, and no version of the keys `lacking`. It has therefore evicted
+    the old ones among those keys, or their replacements.
+    """
+    victims = [
+        KeyVersion(mark.map, key, *replica.version(mark.map, key))
+        for mark in watermarks
+        for key in _old_keys(replica, mark.map, mark.hlc)
+        if (mark.map, key) in lacking
+    ]
+    return [*watermarks, *victims]
 
 
 def _old_keys(replica: PartitionReplica, name: str, hlc: int) -> list[bytes]:

@@ -287,9 +287,10 @@ class Holder:
 
     def _on_fetch_versions(self, message: FetchVersions, peer: Peer) -> Reply:
         self._check_partition(message.partition)
-        reply = Versions(
-            versions=self._replication.replica_of(message.partition).versions(message.buckets)
-        )
+        replica = self._replication.replica_of(message.partition)
+        if message.watermarks:
+            return Versions(replica.watermarks())
+        reply = Versions(replica.versions(message.buckets))
         if len(message.buckets) > 1 and len(encode_message(reply)) > self._bytes_max:
             raise RemoteProtocolError("the versions exceed a frame; request fewer buckets")
         return reply

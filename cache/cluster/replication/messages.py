@@ -188,6 +188,8 @@ class FetchVersions(WireMessage, frozen=True, tag=46):
 
     partition: int
     buckets: list[int]
+    watermarks: bool = False
+    """Whether to return the replica's eviction watermarks instead; see `PartitionReplica.watermarks`."""
 
 
 class Versions(WireMessage, frozen=True, tag=47):

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from random import Random
 from typing import Final, NamedTuple
 
@@ -28,7 +28,7 @@ from cache.cluster.replication.chunks import chunks, in_frames
 from cache.cluster.replication.commits import Commits
 from cache.cluster.replication.copying import Copier
 from cache.cluster.replication.differences import Key, batches, by_map, difference
-from cache.cluster.replication.evictions import victims_of
+from cache.cluster.replication.evictions import missed_evictions, victims_of
 from cache.cluster.replication.merges import MergeReport, Merges
 from cache.cluster.replication.messages import (
     Buckets,
@@ -47,7 +47,7 @@ from cache.cluster.replication.messages import (
     Versions,
 )
 from cache.cluster.replication.operations import without_keys
-from cache.cluster.replication.ownership import Ownership
+from cache.cluster.replication.ownership import Ownership, PendingWrite
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.sending import CONFIRM_TIMEOUT
 from cache.cluster.replication.service import ReplicationService
@@ -324,7 +324,9 @@ class Repair:
         if address is None:
             raise UnavailableError(f"the table has no address of {holder}")
         found = await self._compare(address, batch, timeout=min(timeout, CALL_TIMEOUT))
-        unequal = {one.ownership: None for one in found if not one.is_empty}
+        # An empty replica may have evicted writes that this member has missed.
+        may_lag = self._replication.has_lower_quorum
+        unequal = {one.ownership: None for one in found if may_lag or not one.is_empty}
         for ownership in batch:
             if ownership not in unequal:
                 self._mark_queried(ownership, holder)
@@ -341,11 +343,32 @@ class Repair:
             partition, replica = ownership.partition, ownership.replica
             buckets = await self._differing_buckets(partition, replica, address)
             later: list[Key] = []
+            lacking: set[Key] = set()
             for some in buckets:
                 theirs = await self._versions(partition, some, address)
-                later += difference(replica.versions(some), theirs)[1]
+                ahead, behind = difference(replica.versions(some), theirs)
+                later += behind
+                lacking |= set(ahead) - {(one.map, one.key) for one in theirs}
             await self.fetch(ownership, later, address)
+            if self._replication.has_lower_quorum and holder in ownership.row.replicas:
+                await self._learn_evictions(ownership, lacking, address)
             self._mark_queried(ownership, holder)
+
+    async def _learn_evictions(
+        self, ownership: Ownership, lacking: Collection[Key], address: Address
+    ) -> None:
+        """Repeat the evictions of the complete replica at `address`, which has none of the keys `lacking`.
+
+        A quorum may have acknowledged a write without this member, and evicted it. Only the watermark then
+        shows that the value here is outdated. Call this after `fetch`, because watermarks screen its entries.
+        """
+        message = FetchVersions(ownership.partition, [], watermarks=True)
+        response = await self._rpc.call(address, message, timeout=CALL_TIMEOUT)
+        assert isinstance(response, Versions)
+        hlc, wall = self._replication.hlc, self._clock.wall()
+        watermarks = [one for one in response.versions if hlc.observe(one.hlc, wall)]
+        if self._replication.owned.get(ownership.partition) is ownership:
+            self._drop(ownership, missed_evictions(ownership.replica, watermarks, lacking))
 
     def _mark_queried(self, ownership: Ownership, holder: MemberId) -> None:
         """Stop waiting for `holder`, and serve the partition if it was the last one."""
@@ -353,6 +376,8 @@ class Repair:
         if left.pop(holder, holder) is None and not left:
             del self._unasked[ownership]
             ownership.settled = True
+            if self._replication.has_lower_quorum:
+                self._unsettled.set()  # Anti-entropy has skipped the partition.
             self._replication.refresh_serving(ownership.partition)
 
     # -- one partition, one other replica ----------------------------------------------------
@@ -531,14 +556,16 @@ class Repair:
         current = [o for o in batch if self._replication.owned.get(o.partition) is o]
         if address is None or not current:
             return True
+        # Until it has settled, an owner would restore values whose eviction it has missed.
+        ready = [one for one in current if one.settled or not self._replication.has_lower_quorum]
         try:
-            for unequal in await self._compare(address, current):
+            for unequal in await self._compare(address, ready) if ready else ():
                 await self._synchronize(unequal, address)
                 await self._copier.send_operations(unequal.ownership, address)
         except CacheError as error:
             logger.debug("repair.anti_entropy_failed holder=%s error=%s", holder, error)
             return False
-        return True
+        return len(ready) == len(current)
 
     # -- offers ------------------------------------------------------------------------------
 
@@ -653,12 +680,17 @@ class Repair:
 
     async def _evict(self, ownership: Ownership, evictions: Evictions) -> None:
         if self._replication.hlc.observe(evictions.hlc, self._clock.wall()):
-            victims = victims_of(evictions, ownership.replica)
-            writes = [
-                self._commits.commit(ownership, (), dropping=victims[start : start + EVICTED_MAX])
-                for start in range(0, len(victims), EVICTED_MAX)
-            ]
+            writes = self._drop(ownership, victims_of(evictions, ownership.replica))
             await asyncio.gather(*(write.future for write in writes if write is not None))
+
+    def _drop(
+        self, ownership: Ownership, victims: Sequence[KeyVersion]
+    ) -> list[PendingWrite | None]:
+        """Evict `victims` on all replicas."""
+        return [
+            self._commits.commit(ownership, (), dropping=victims[start : start + EVICTED_MAX])
+            for start in range(0, len(victims), EVICTED_MAX)
+        ]
 
 
 def _versions_of(reply: Entries) -> list[tuple[str, bytes, int, int]]:

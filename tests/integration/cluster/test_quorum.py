@@ -11,6 +11,7 @@ from cache.cluster.maps.messages import Modification, Modify, Value
 from cache.cluster.owner.operations import pack_reply
 from cache.cluster.replication.messages import OperationRecord
 from cache.cluster.replication.repair import SETTLE_TIMEOUT
+from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.wire.messages import NEVER
 from cache.codec import encode_key, encode_value
 from cache.errors import NoQuorumError
@@ -596,3 +597,37 @@ def test_a_backup_reads_nothing_old_if_only_its_owner_has_a_lower_quorum() -> No
         assert "new" == await users.get(key)
 
     run_cluster(scenario, size=2, replica_count=3, partition_count=4)
+
+
+@pytest.mark.parametrize("kept", [0, 2], ids=["empty backup", "other keys"])
+def test_a_promoted_backup_repeats_the_evictions_that_it_missed(kept: int) -> None:
+    """The quorum has overwritten and evicted a key, and only the promoted backup still has the old value."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        index_of = {member.id: member.index for member in cluster.members}
+        owner, lagging, other = map(
+            index_of.__getitem__, node_of(cluster, 0).partition_table().rows[0].replicas
+        )
+        users = cluster.member(owner).map("users")
+        await users.set("ada", "old")
+        await cluster.sleep(0.1)
+        cluster.link(owner, lagging, latency=10.0)
+        await users.set("ada", "new")
+        await users.set_many({"bob": 1, "eve": 1})
+        assert not await cluster.member(other).holds("users", "ada")
+        if not kept:
+            services = node_of(cluster, other)._services
+            await run_on(cluster, other, lambda: _evict_all(services.replication.replica_of(0)))
+
+        await cluster.kill(owner)
+
+        found = await cluster.member(other).map("users").get_many(["ada", "bob", "eve"])
+        assert dict.fromkeys(["bob", "eve"][:kept], 1) == found
+
+    maps = {"users": MapPolicy(max_entries=2)}
+    run_cluster(scenario, size=3, replica_count=3, write_quorum=2, partition_count=1, maps=maps)
+
+
+def _evict_all(replica: PartitionReplica) -> None:
+    while (victim := replica.victim("users", ())) is not None:
+        replica.drop(victim)
