@@ -324,9 +324,11 @@ class Repair:
         if address is None:
             raise UnavailableError(f"the table has no address of {holder}")
         found = await self._compare(address, batch, timeout=min(timeout, CALL_TIMEOUT))
-        # An empty replica may have evicted writes that this member has missed.
-        may_lag = self._replication.has_lower_quorum
-        unequal = {one.ownership: None for one in found if may_lag or not one.is_empty}
+        unequal = {
+            one.ownership: None
+            for one in found
+            if not one.is_empty or self._may_have_missed_evictions(one.ownership, holder)
+        }
         for ownership in batch:
             if ownership not in unequal:
                 self._mark_queried(ownership, holder)
@@ -350,9 +352,16 @@ class Repair:
                 later += behind
                 lacking |= set(ahead) - {(one.map, one.key) for one in theirs}
             await self.fetch(ownership, later, address)
-            if self._replication.has_lower_quorum and holder in ownership.row.replicas:
+            if self._may_have_missed_evictions(ownership, holder):
                 await self._learn_evictions(ownership, lacking, address)
             self._mark_queried(ownership, holder)
+
+    def _may_have_missed_evictions(self, ownership: Ownership, holder: MemberId) -> bool:
+        """Return whether a key that `holder` lacks may show an eviction that this member has missed.
+
+        A joining member also lacks the keys that it has yet to receive.
+        """
+        return self._replication.has_lower_quorum and holder in ownership.row.replicas
 
     async def _learn_evictions(
         self, ownership: Ownership, lacking: Collection[Key], address: Address

@@ -2,6 +2,7 @@
 
 import asyncio
 import itertools
+from unittest.mock import patch
 
 import pytest
 from msgspec.structs import replace
@@ -10,7 +11,7 @@ from cache.cluster import LimitsConfig, MapPolicy, StoreConfig
 from cache.cluster.maps.messages import Modification, Modify, Value
 from cache.cluster.owner.operations import pack_reply
 from cache.cluster.replication.messages import OperationRecord
-from cache.cluster.replication.repair import SETTLE_TIMEOUT
+from cache.cluster.replication.repair import SETTLE_TIMEOUT, Repair
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.wire.messages import NEVER
 from cache.codec import encode_key, encode_value
@@ -631,3 +632,20 @@ def test_a_promoted_backup_repeats_the_evictions_that_it_missed(kept: int) -> No
 def _evict_all(replica: PartitionReplica) -> None:
     while (victim := replica.victim("users", ())) is not None:
         replica.drop(victim)
+
+
+@cluster_test("simulated", size=4, replica_count=3, write_quorum=2, partition_count=1)
+async def test_a_promoted_backup_compares_no_buckets_with_an_empty_joiner(
+    cluster: TestCluster,
+) -> None:
+    """The comparison would delay the failover by a time that grows with the data."""
+    owner = await cluster.owner_of(0)
+    await cluster.member(owner).map("users").set("ada", 1)
+    await cluster.sleep(0.1)
+
+    compare = Repair._differing_buckets
+    with patch.object(Repair, "_differing_buckets", autospec=True, side_effect=compare) as compared:
+        await cluster.kill(owner)
+        assert 1 == await cluster.member((owner + 1) % 4).map("users").get("ada")
+
+    assert 0 == compared.call_count
