@@ -45,8 +45,8 @@ def missed_evictions(
 ) -> list[KeyVersion]:
     """Return the watermarks and the entries that `replica` must drop to catch up with another replica.
 
-    The other replica has these `watermarks`, and no version of the keys `lacking`. It has therefore evicted
-    the old ones among those keys, or their replacements.
+    The other replica has these `watermarks`, and at most a loaded value for each key in `lacking`. It has
+    therefore evicted the old ones among those keys, or their replacements.
     """
     victims = [
         KeyVersion(mark.map, key, *replica.version(mark.map, key))

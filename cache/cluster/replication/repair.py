@@ -21,6 +21,7 @@ from random import Random
 from typing import Final, NamedTuple
 
 from cache.cluster.config.limits import payload_bytes_max
+from cache.cluster.hlc import LOADED
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.partitions.table import Table
 from cache.cluster.replication.budget import EVICTED_MAX
@@ -350,7 +351,9 @@ class Repair:
                 theirs = await self._versions(partition, some, address)
                 ahead, behind = difference(replica.versions(some), theirs)
                 later += behind
-                lacking |= set(ahead) - {(one.map, one.key) for one in theirs}
+                # A value that a store loads after an eviction has an earlier version than every write.
+                written = {(one.map, one.key) for one in theirs if one.origin < LOADED}
+                lacking |= set(ahead) - written
             await self.fetch(ownership, later, address)
             if self._may_have_missed_evictions(ownership, holder):
                 await self._learn_evictions(ownership, lacking, address)
@@ -366,7 +369,7 @@ class Repair:
     async def _learn_evictions(
         self, ownership: Ownership, lacking: Collection[Key], address: Address
     ) -> None:
-        """Repeat the evictions of the complete replica at `address`, which has none of the keys `lacking`.
+        """Repeat the evictions of the complete replica at `address`, which has no write of `lacking`.
 
         A quorum may have acknowledged a write without this member, and evicted it. Only the watermark then
         shows that the value here is outdated. Call this after `fetch`, because watermarks screen its entries.

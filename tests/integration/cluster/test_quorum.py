@@ -649,3 +649,37 @@ async def test_a_promoted_backup_compares_no_buckets_with_an_empty_joiner(
         assert 1 == await cluster.member((owner + 1) % 4).map("users").get("ada")
 
     assert 0 == compared.call_count
+
+
+def test_a_promoted_backup_repeats_a_missed_eviction_of_a_key_that_was_loaded_again() -> None:
+    """The loaded value has a lower version than the overwritten one, although it is the later one."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        index_of = {member.id: member.index for member in cluster.members}
+        owner, lagging, other = map(
+            index_of.__getitem__, node_of(cluster, 0).partition_table().rows[0].replicas
+        )
+        users = cluster.member(owner).map("users")
+        await users.set("ada", "old")
+        await cluster.sleep(0.1)
+        cluster.link(owner, lagging, latency=10.0)
+        await users.set("ada", "new")
+        await users.set_many({"bob": 1, "eve": 1})
+        assert not await cluster.member(other).holds("users", "ada")
+        assert "new" == await users.get("ada")
+        await cluster.sleep(0.1)
+        assert await cluster.member(other).holds("users", "ada")
+
+        await cluster.kill(owner)
+
+        assert "new" == await cluster.member(other).map("users").get("ada")
+
+    run_cluster(
+        scenario,
+        size=3,
+        replica_count=3,
+        write_quorum=2,
+        partition_count=1,
+        maps={"users": MapPolicy(max_entries=2)},
+        stores={"users": StoreConfig(store=RecordingStore())},
+    )
