@@ -1292,6 +1292,13 @@ async def test_a_member_that_stops_during_its_start_keeps_what_it_took_over(
         assert KEYS == await after.map("shop").get_many(KEYS)
 
 
+def _members_of_each_kind(config: ClusterConfig) -> dict[str, Node | ClusterCache[int] | App]:
+    """Return a node, a cache and an app with these settings. None of them is started."""
+    app = App("local://")
+    app._location = OnCluster(config, "shop")  # As for a URL.
+    return {"node": Node(config), "cache": ClusterCache(config, "shop"), "app": app}
+
+
 @pytest.mark.parametrize("is_body_cancelled", [False, True])
 @pytest.mark.parametrize("kind", ["node", "cache", "app"])
 async def test_a_member_leaves_inside_a_cancelled_scope_of_anyio(
@@ -1301,14 +1308,7 @@ async def test_a_member_leaves_inside_a_cancelled_scope_of_anyio(
     config = ClusterConfig.local(partition_count=8)
     [old] = await filled([Node(config)])
     config = config.with_changes(data_dir=str(folder))
-    joining = config.with_changes(peers=(old.address,))
-    app = App("local://")
-    app._location = OnCluster(joining, "shop")  # As for a URL.
-    kinds: dict[str, Node | ClusterCache[int] | App] = {
-        "node": Node(joining),
-        "cache": ClusterCache(joining, "shop"),
-        "app": app,
-    }
+    kinds = _members_of_each_kind(config.with_changes(peers=(old.address,)))
 
     with anyio.CancelScope() as scope:
         async with kinds[kind]:
@@ -1343,14 +1343,7 @@ async def test_a_cancelled_start_keeps_what_it_took_over_unless_it_is_cancelled_
         return loaders[0].is_closing or starting.done()
 
     config = config.with_changes(data_dir=str(folder))
-    joining = config.with_changes(peers=(old.address,))
-    app = App("local://")
-    app._location = OnCluster(joining, "shop")  # As for a URL.
-    kinds: dict[str, Node | ClusterCache[int] | App] = {
-        "node": Node(joining),
-        "cache": ClusterCache(joining, "shop"),
-        "app": app,
-    }
+    kinds = _members_of_each_kind(config.with_changes(peers=(old.address,)))
     with patch.object(service.Dumps, "_send_found", bring):
         starting = asyncio.ensure_future(kinds[kind].__aenter__())
         await loading.wait()

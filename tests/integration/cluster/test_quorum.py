@@ -600,22 +600,28 @@ def test_a_backup_reads_nothing_old_if_only_its_owner_has_a_lower_quorum() -> No
     run_cluster(scenario, size=2, replica_count=3, partition_count=4)
 
 
+async def _evict_while_a_backup_lags(cluster: TestCluster) -> tuple[int, int]:
+    """Overwrite and evict "ada" without the first backup; return the owner and the second backup."""
+    index_of = {member.id: member.index for member in cluster.members}
+    owner, lagging, other = map(
+        index_of.__getitem__, node_of(cluster, 0).partition_table().rows[0].replicas
+    )
+    users = cluster.member(owner).map("users")
+    await users.set("ada", "old")
+    await cluster.sleep(0.1)
+    cluster.link(owner, lagging, latency=10.0)
+    await users.set("ada", "new")
+    await users.set_many({"bob": 1, "eve": 1})
+    assert not await cluster.member(other).holds("users", "ada")
+    return owner, other
+
+
 @pytest.mark.parametrize("kept", [0, 2], ids=["empty backup", "other keys"])
 def test_a_promoted_backup_repeats_the_evictions_that_it_missed(kept: int) -> None:
     """The quorum has overwritten and evicted a key, and only the promoted backup still has the old value."""
 
     async def scenario(cluster: TestCluster) -> None:
-        index_of = {member.id: member.index for member in cluster.members}
-        owner, lagging, other = map(
-            index_of.__getitem__, node_of(cluster, 0).partition_table().rows[0].replicas
-        )
-        users = cluster.member(owner).map("users")
-        await users.set("ada", "old")
-        await cluster.sleep(0.1)
-        cluster.link(owner, lagging, latency=10.0)
-        await users.set("ada", "new")
-        await users.set_many({"bob": 1, "eve": 1})
-        assert not await cluster.member(other).holds("users", "ada")
+        owner, other = await _evict_while_a_backup_lags(cluster)
         if not kept:
             services = node_of(cluster, other)._services
             await run_on(cluster, other, lambda: _evict_all(services.replication.replica_of(0)))
@@ -655,18 +661,8 @@ def test_a_promoted_backup_repeats_a_missed_eviction_of_a_key_that_was_loaded_ag
     """The loaded value has a lower version than the overwritten one, although it is the later one."""
 
     async def scenario(cluster: TestCluster) -> None:
-        index_of = {member.id: member.index for member in cluster.members}
-        owner, lagging, other = map(
-            index_of.__getitem__, node_of(cluster, 0).partition_table().rows[0].replicas
-        )
-        users = cluster.member(owner).map("users")
-        await users.set("ada", "old")
-        await cluster.sleep(0.1)
-        cluster.link(owner, lagging, latency=10.0)
-        await users.set("ada", "new")
-        await users.set_many({"bob": 1, "eve": 1})
-        assert not await cluster.member(other).holds("users", "ada")
-        assert "new" == await users.get("ada")
+        owner, other = await _evict_while_a_backup_lags(cluster)
+        assert "new" == await cluster.member(owner).map("users").get("ada")
         await cluster.sleep(0.1)
         assert await cluster.member(other).holds("users", "ada")
 
