@@ -369,10 +369,11 @@ class Repair:
     async def _learn_evictions(
         self, ownership: Ownership, lacking: Collection[Key], address: Address
     ) -> None:
-        """Repeat the evictions of the complete replica at `address`, which has no write of `lacking`.
+        """Repeat the evictions of the complete replica at `address`.
 
-        A quorum may have acknowledged a write without this member, and evicted it. Only the watermark then
-        shows that the value here is outdated. Call this after `fetch`, because watermarks screen its entries.
+        That replica has no written value for the keys in `lacking`. A quorum may have overwritten and evicted
+        them without this member. Only the watermark then shows that the value here is outdated.
+        Call this after `fetch`, because the new watermarks would reject the old entries that it fetches.
         """
         message = FetchVersions(ownership.partition, [], watermarks=True)
         response = await self._rpc.call(address, message, timeout=CALL_TIMEOUT)
