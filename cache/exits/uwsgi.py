@@ -161,9 +161,12 @@ class _WorkerStop:
         # The package `pyuwsgi` is an extension module, whose symbols are not global.
         library = ctypes.PyDLL(getattr(sys.modules.get("pyuwsgi"), "__file__", None))
         self._handler_of = ctypes.PYFUNCTYPE(address, ctypes.c_int)(("PyOS_getsig", python))
-        self._set_handler = ctypes.PYFUNCTYPE(address, ctypes.c_int, address)(
-            ("PyOS_setsig", python)
-        )
+        self._set_handler = ctypes.PYFUNCTYPE(address, ctypes.c_int, address)(("signal", python))
+        """Sets a handler that runs on the thread's ordinary stack.
+
+        Python's own handlers run on the small signal stack of `faulthandler`. The whole exit of a worker runs
+        inside a handler, so it would overflow that stack and corrupt the heap.
+        """
         self._exit_at_once = ctypes.cast(library.end_me, address).value
         self._exit_after_requests = ctypes.cast(library.gracefully_kill, address).value
         self._mercy = _number(uwsgi, "worker-reload-mercy", DEFAULT_MERCY)
@@ -213,6 +216,8 @@ class _WorkerStop:
             os.set_blocking(pipe, False)
             faulthandler.unregister(number)
             faulthandler.register(number, pipe, all_threads=False)
+            # The handler that exits may interrupt this one, and then stays on its stack.
+            self._set_handler(number, self._handler_of(number))
 
     def _in_child(self) -> None:
         for number in self._pipes:  # A signal to the child must not stop its parent.

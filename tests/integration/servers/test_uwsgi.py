@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import shlex
 import signal
 import socket
@@ -116,6 +117,13 @@ def hold_exit():
     threading.Thread(target=report_leave, args=[loop_thread()._thread], daemon=True).start()
     return shop.incr("n")
 
+def nest_at_exit():
+    atexit.register(lambda: shop.incr("n", repr(nested).count("[")))
+    nested = []
+    for _ in range(499):
+        nested = [nested]
+    return shop.incr("n")
+
 def report_leave(thread):
     thread.join()
     os.write(2, b"the member has left")
@@ -160,6 +168,7 @@ def application(request, start_response):
     actions["/interrupt"] = interrupt_a_member
     actions["/job"] = job
     actions["/late"] = open_late
+    actions["/nest"] = nest_at_exit
     actions["/pool"] = fill_pool
     actions["/submit"] = submit
     answer = str(actions[request["PATH_INFO"]]()).encode()
@@ -316,6 +325,19 @@ async def test_repeated_signals_do_not_interrupt_the_dump(member: str, folder: P
         await eventually(has_ended, within=50, what="the exit", interval=0.002)
 
         assert await server.count_after_exit() == 1
+
+
+async def test_a_worker_exits_on_its_ordinary_stack(folder: Path) -> None:
+    """uWSGI exits inside a signal handler. A deep call would overflow the small stack for signals."""
+    async with serving(folder, "--master") as server:
+        await server.get("/nest")
+        await server.until_logged("POST /nest")
+        [worker] = re.findall(r"worker 1 \(pid: (\d+)", (folder / "log").read_text())
+        await until_in_state(int(worker), "S")
+
+        server.process.send_signal(signal.SIGINT)
+
+        assert await server.count_after_exit() == 501
 
 
 async def test_a_stop_during_the_import_keeps_the_entries(folder: Path) -> None:
