@@ -6,13 +6,12 @@ removes those that arrived before. It lists the old entries that its replica kep
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Iterator
 from typing import Final
 
 from xxhash import xxh3_64_intdigest
 
 from cache.cluster.config.maps import HIDDEN
-from cache.cluster.replication.differences import Key
 from cache.cluster.replication.messages import Evictions, KeyVersion
 from cache.cluster.replication.replica import PartitionReplica
 
@@ -23,7 +22,7 @@ KEPT_MAX: Final = 16_384
 def evictions_of(replica: PartitionReplica) -> Iterator[Evictions]:
     """Yield the evictions of a complete replica."""
     for mark in replica.watermarks():
-        kept = [xxh3_64_intdigest(key) for key in _old_keys(replica, mark.map, mark.hlc)]
+        kept = [xxh3_64_intdigest(key) for key in old_keys(replica, mark.map, mark.hlc)]
         count = len(kept) // KEPT_MAX + 1
         for part in range(count):
             yield Evictions(mark.map, mark.hlc, part, count, [h for h in kept if h % count == part])
@@ -33,31 +32,14 @@ def victims_of(evictions: Evictions, replica: PartitionReplica) -> list[KeyVersi
     """Return the watermark and the entries that `replica` must drop to repeat `evictions`."""
     name, kept = evictions.map, frozenset(evictions.kept)
     victims = [KeyVersion(name, b"", evictions.hlc, 0)]
-    for key in _old_keys(replica, name, evictions.hlc):
+    for key in old_keys(replica, name, evictions.hlc):
         hashed = xxh3_64_intdigest(key)
         if hashed % evictions.part_count == evictions.part and hashed not in kept:
             victims.append(KeyVersion(name, key, *replica.version(name, key)))
     return victims
 
 
-def missed_evictions(
-    replica: PartitionReplica, watermarks: Sequence[KeyVersion], lacking: Collection[Key]
-) -> list[KeyVersion]:
-    """Return the watermarks and the entries that `replica` must drop to catch up with another replica.
-
-    The other replica has these `watermarks`, and at most a loaded value for each key in `lacking`. It has
-    therefore evicted the old ones among those keys, or their replacements.
-    """
-    victims = [
-        KeyVersion(mark.map, key, *replica.version(mark.map, key))
-        for mark in watermarks
-        for key in _old_keys(replica, mark.map, mark.hlc)
-        if (mark.map, key) in lacking
-    ]
-    return [*watermarks, *victims]
-
-
-def _old_keys(replica: PartitionReplica, name: str, hlc: int) -> list[bytes]:
+def old_keys(replica: PartitionReplica, name: str, hlc: int) -> list[bytes]:
     """Return the keys whose values are no later than `hlc`. Hidden maps lose no values."""
     entries = {} if name[:1] == HIDDEN else replica.entries(name)
     return [key for key, entry in entries.items() if entry.hlc <= hlc and entry.value is not None]

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from random import Random
 from typing import Final, NamedTuple
 
@@ -29,7 +29,7 @@ from cache.cluster.replication.chunks import chunks, in_frames
 from cache.cluster.replication.commits import Commits
 from cache.cluster.replication.copying import Copier
 from cache.cluster.replication.differences import Key, batches, by_map, difference
-from cache.cluster.replication.evictions import missed_evictions, victims_of
+from cache.cluster.replication.evictions import victims_of
 from cache.cluster.replication.merges import MergeReport, Merges
 from cache.cluster.replication.messages import (
     Buckets,
@@ -52,6 +52,7 @@ from cache.cluster.replication.ownership import Ownership, PendingWrite
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.sending import CONFIRM_TIMEOUT
 from cache.cluster.replication.service import ReplicationService
+from cache.cluster.replication.settling import EvictionWitness, Settling
 from cache.cluster.replication.transit import TRANSIT_MAX, is_expiring
 from cache.cluster.transport.rpc import Peer
 from cache.cluster.waiters import wait_for_event
@@ -122,8 +123,7 @@ class Repair:
         self._bringing_up: dict[MemberId, float] = {}
         """For each joining member that this one fills: when complete replicas were last reported."""
         self._delayed_ttls = replication.delayed_ttls
-        self._unasked: dict[Ownership, dict[MemberId, None]] = {}
-        """For each partition that is not served yet: the holders that must be queried first."""
+        self._settling: dict[Ownership, Settling] = {}
         self._table_changed = asyncio.Event()
         self._offers_due = asyncio.Event()
         self._unsettled = asyncio.Event()
@@ -288,18 +288,16 @@ class Repair:
     def _settle(self, old: Table, new: Table) -> None:
         """Query the other replicas after a promotion, and stop waiting for those that are gone."""
         owned, fresh = self._replication.owned, dict[MemberId, list[Ownership]]()
-        self._unasked = {
-            o: left for o, left in self._unasked.items() if owned.get(o.partition) is o
-        }
-        for ownership, left in list(self._unasked.items()):
-            for holder in [one for one in left if one not in ownership.row.holders]:
+        self._settling = {o: s for o, s in self._settling.items() if owned.get(o.partition) is o}
+        for ownership, settling in list(self._settling.items()):
+            for holder in [one for one in settling.unasked if one not in ownership.row.holders]:
                 ownership.skipped += (holder,)
                 self._mark_queried(ownership, holder)
         for ownership in owned.values():
-            if not ownership.settled and ownership not in self._unasked:
+            if not ownership.settled and ownership not in self._settling:
                 ahead = self._replication.holders_ahead(ownership.partition, old, new)
-                self._unasked[ownership] = dict.fromkeys(ahead)
-                for holder in self._unasked[ownership]:
+                self._settling[ownership] = Settling(ahead)
+                for holder in ahead:
                     fresh.setdefault(holder, []).append(ownership)
         for holder, batch in fresh.items():
             self._scope.spawn_if_open(self._compare_digests(holder, batch), name=f"settle.{holder}")
@@ -308,7 +306,7 @@ class Repair:
         """Fetch later versions from `holder`, retrying for up to `SETTLE_TIMEOUT` seconds."""
         timeout = SETTLE_TIMEOUT if self._replication.has_lower_quorum else CONFIRM_TIMEOUT
         give_up_at = self._clock.monotonic() + timeout
-        while todo := [one for one in taken if holder in self._unasked.get(one, ())]:
+        while todo := [one for one in taken if self._waits_for(one, holder)]:
             if self._clock.monotonic() >= give_up_at:
                 for ownership in todo:
                     self._mark_queried(ownership, holder)
@@ -320,78 +318,82 @@ class Repair:
                 logger.debug("repair.settling_failed holder=%s error=%s", holder, error)
                 await asyncio.sleep(RETRY_INTERVAL)
 
+    def _waits_for(self, ownership: Ownership, holder: MemberId) -> bool:
+        return ownership in self._settling and holder in self._settling[ownership].unasked
+
     async def _learn(self, holder: MemberId, batch: Sequence[Ownership], timeout: float) -> None:
         address = self._replication.address_of(holder)
         if address is None:
             raise UnavailableError(f"the table has no address of {holder}")
         found = await self._compare(address, batch, timeout=min(timeout, CALL_TIMEOUT))
-        unequal = {
-            one.ownership: None
-            for one in found
-            if not one.is_empty or self._may_have_missed_evictions(one.ownership, holder)
-        }
+        is_empty = {one.ownership: one.is_empty for one in found}
+        todo: list[tuple[Ownership, bool]] = []
         for ownership in batch:
-            if ownership not in unequal:
+            if self._is_witness(ownership, holder) or not is_empty.get(ownership, True):
+                todo.append((ownership, ownership in is_empty))
+            else:
                 self._mark_queried(ownership, holder)
-        queue = iter(unequal)
+        queue = iter(todo)
         workers = (self._learn_each(holder, address, queue) for _ in range(SETTLES_AT_ONCE))
         for error in await asyncio.gather(*workers, return_exceptions=True):
             if error is not None:
                 raise error
 
     async def _learn_each(
-        self, holder: MemberId, address: Address, queue: Iterator[Ownership]
+        self, holder: MemberId, address: Address, queue: Iterator[tuple[Ownership, bool]]
     ) -> None:
-        for ownership in queue:
+        """Query `holder` for each partition in `queue`, which also says whether its digest differs."""
+        for ownership, differs in queue:
+            if (settling := self._settling.get(ownership)) is None:
+                continue
             partition, replica = ownership.partition, ownership.replica
-            buckets = await self._differing_buckets(partition, replica, address)
+            buckets = await self._differing_buckets(partition, replica, address) if differs else []
             later: list[Key] = []
-            lacking: set[Key] = set()
+            outdated: set[Key] = set()
+            written: set[Key] = set()
             for some in buckets:
                 theirs = await self._versions(partition, some, address)
                 ahead, behind = difference(replica.versions(some), theirs)
-                later += behind
-                # A value that a store loads after an eviction has an earlier version than every write.
-                written = {(one.map, one.key) for one in theirs if one.origin < LOADED}
-                lacking |= set(ahead) - written
+                later += settling.not_fetched(behind, theirs)
+                outdated.update(ahead)
+                written |= {*ahead, *behind} & {(v.map, v.key) for v in theirs if v.origin < LOADED}
+            if self._is_witness(ownership, holder):
+                watermarks = await self._watermarks(partition, address)
+                settling.witnesses[holder] = EvictionWitness(watermarks, outdated, written)
             await self.fetch(ownership, later, address)
-            if self._may_have_missed_evictions(ownership, holder):
-                await self._learn_evictions(ownership, lacking, address)
             self._mark_queried(ownership, holder)
 
-    def _may_have_missed_evictions(self, ownership: Ownership, holder: MemberId) -> bool:
-        """Return whether a key that `holder` lacks may show an eviction that this member has missed.
+    def _is_witness(self, ownership: Ownership, holder: MemberId) -> bool:
+        """Return whether a key that `holder` lacks may show an eviction that other replicas have missed.
 
         A joining member also lacks the keys that it has yet to receive.
         """
         return self._replication.has_lower_quorum and holder in ownership.row.replicas
 
-    async def _learn_evictions(
-        self, ownership: Ownership, lacking: Collection[Key], address: Address
-    ) -> None:
-        """Repeat the evictions of the complete replica at `address`.
-
-        That replica has no written value for the keys in `lacking`. A quorum may have overwritten and evicted
-        them without this member. Only the watermark then shows that the value here is outdated.
-        Call this after `fetch`, because the new watermarks would reject the old entries that it fetches.
-        """
-        message = FetchVersions(ownership.partition, [], watermarks=True)
+    async def _watermarks(self, partition: int, address: Address) -> list[KeyVersion]:
+        message = FetchVersions(partition, [], watermarks=True)
         response = await self._rpc.call(address, message, timeout=CALL_TIMEOUT)
         assert isinstance(response, Versions)
         hlc, wall = self._replication.hlc, self._clock.wall()
-        watermarks = [one for one in response.versions if hlc.observe(one.hlc, wall)]
-        if self._replication.owned.get(ownership.partition) is ownership:
-            self._drop(ownership, missed_evictions(ownership.replica, watermarks, lacking))
+        return [one for one in response.versions if hlc.observe(one.hlc, wall)]
 
     def _mark_queried(self, ownership: Ownership, holder: MemberId) -> None:
         """Stop waiting for `holder`, and serve the partition if it was the last one."""
-        left = self._unasked.get(ownership, {})
-        if left.pop(holder, holder) is None and not left:
-            del self._unasked[ownership]
-            ownership.settled = True
-            if self._replication.has_lower_quorum:
-                self._unsettled.set()  # Anti-entropy has skipped the partition.
-            self._replication.refresh_serving(ownership.partition)
+        if (settling := self._settling.get(ownership)) is None:
+            return
+        settling.unasked.pop(holder, None)
+        if settling.unasked:
+            return
+        del self._settling[ownership]
+        # Merge first, because the new watermarks would reject the old entries that every replica kept.
+        for records, operations, counted_from in settling.postponed:
+            self._merge(ownership, records, operations, counted_from)
+        if self._replication.owned.get(ownership.partition) is ownership:
+            self._drop(ownership, settling.missed_evictions(ownership.replica))
+        ownership.settled = True
+        if self._replication.has_lower_quorum:
+            self._unsettled.set()  # Anti-entropy has skipped the partition.
+        self._replication.refresh_serving(ownership.partition)
 
     # -- one partition, one other replica ----------------------------------------------------
 
@@ -508,6 +510,9 @@ class Repair:
         the owner has its entries, because they may take several messages.
         """
         if self._replication.owned.get(ownership.partition) is not ownership:
+            return None
+        if self._replication.has_lower_quorum and (settling := self._settling.get(ownership)):
+            settling.postpone(records, operations, counted_from)
             return None
         replica, changes = ownership.replica, []
         overtaken: dict[Key, None] = {}

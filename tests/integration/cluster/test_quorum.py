@@ -635,6 +635,43 @@ def test_a_promoted_backup_repeats_the_evictions_that_it_missed(kept: int) -> No
     run_cluster(scenario, size=3, replica_count=3, write_quorum=2, partition_count=1, maps=maps)
 
 
+@pytest.mark.parametrize("roles", ["".join(roles) for roles in itertools.permutations("LOE")])
+@pytest.mark.parametrize("slow", "LOE")
+@pytest.mark.parametrize("is_empty", [False, True], ids=["other keys", "no other key"])
+def test_a_promoted_backup_takes_no_value_that_another_backup_has_evicted(
+    roles: str, slow: str, is_empty: bool
+) -> None:
+    """One backup lacks the key (L), one has the old value (O), and one has evicted the new value (E)."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        index_of = {member.id: member.index for member in cluster.members}
+        replicas = node_of(cluster, 0).partition_table().rows[0].replicas
+        owner, *backups = map(index_of.__getitem__, replicas)
+        backup = dict(zip(roles, backups, strict=True))
+        users = cluster.member(owner).map("users")
+        for role, value in ("L", "old"), ("O", "new"):
+            cluster.link(owner, backup[role], latency=30.0)
+            await users.set("ada", value)
+            await cluster.sleep(0.05)
+        await users.set_many({"bob": 1, "eve": 1})
+        if is_empty:
+            replica = node_of(cluster, backup["E"])._services.replication.replica_of(0)
+            await run_on(cluster, backup["E"], lambda: _evict_all(replica))
+        if backup[slow] != backups[0]:
+            cluster.link(backups[0], backup[slow], latency=0.05)
+
+        await cluster.kill(owner)
+
+        expected = {} if is_empty else {"bob": 1, "eve": 1}
+        users = cluster.member(backups[0]).map("users")
+        assert expected == await users.get_many(["ada", "bob", "eve"])
+        await cluster.sleep(5)
+        assert expected == await users.get_many(["ada", "bob", "eve"])
+
+    maps = {"users": MapPolicy(max_entries=2)}
+    run_cluster(scenario, size=4, replica_count=4, write_quorum=2, partition_count=1, maps=maps)
+
+
 def _evict_all(replica: PartitionReplica) -> None:
     while (victim := replica.victim("users", ())) is not None:
         replica.drop(victim)

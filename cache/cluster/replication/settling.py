@@ -1,0 +1,73 @@
+"""Collects what a new owner learns from the other replicas of a partition before it serves. Pure.
+
+With a lower `write_quorum`, a quorum may have overwritten and evicted a key while other replicas kept the
+old value. The only evidence is a complete replica that lacks the key and has a later watermark. A merge goes
+to all replicas, so it would destroy that evidence. The owner therefore postpones its merges until every
+holder has responded.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Sequence
+from typing import NamedTuple
+
+from cache.cluster.ids import MemberId
+from cache.cluster.replication.differences import Key, Version
+from cache.cluster.replication.evictions import old_keys
+from cache.cluster.replication.messages import EntryRecord, KeyVersion, OperationRecord
+from cache.cluster.replication.replica import PartitionReplica
+
+
+class EvictionWitness(NamedTuple):
+    """A complete replica, compared with the owner's replica before any merge."""
+
+    watermarks: Sequence[KeyVersion]
+    outdated: Collection[Key]
+    """The keys that this replica lacks, or has in an earlier version than the owner."""
+    written: Collection[Key]
+    """The differing keys of which this replica has a written entry.
+
+    A loaded value does not count. It has an earlier version than every write, even if it came later.
+    """
+
+
+class Settling:
+    """The state of one partition that its new owner does not serve yet."""
+
+    def __init__(self, holders: Iterable[MemberId]) -> None:
+        self.unasked = dict.fromkeys(holders)
+        """The holders that the owner still waits for."""
+        self.witnesses: dict[MemberId, EvictionWitness] = {}
+        self.postponed: list[tuple[Sequence[EntryRecord], Sequence[OperationRecord], float]] = []
+        """The arguments of each call of `postpone`."""
+        self._fetched: dict[Key, Version] = {}
+
+    def postpone(
+        self,
+        records: Sequence[EntryRecord],
+        operations: Sequence[OperationRecord],
+        counted_from: float,
+    ) -> None:
+        """Keep entries and their operations for a later merge. Times to live count from `counted_from`."""
+        self.postponed.append((records, operations, counted_from))
+        for one in records:
+            key, version = (one.map, one.key), (one.hlc, one.origin)
+            self._fetched[key] = max(version, self._fetched.get(key, version))
+
+    def not_fetched(self, keys: Iterable[Key], versions: Iterable[KeyVersion]) -> list[Key]:
+        """Return those of `keys` that have a later version in `versions` than in the postponed entries."""
+        offered = {(one.map, one.key): (one.hlc, one.origin) for one in versions}
+        return [key for key in keys if offered[key] > self._fetched.get(key, (-1, -1))]
+
+    def missed_evictions(self, replica: PartitionReplica) -> list[KeyVersion]:
+        """Return the watermarks and the entries that the owner must drop after the postponed merges."""
+        victims: dict[KeyVersion, None] = {}
+        for witness in self.witnesses.values():
+            for mark in witness.watermarks:
+                victims[mark] = None
+                for name in old_keys(replica, mark.map, mark.hlc):
+                    key = (mark.map, name)
+                    differs = key in witness.outdated or key in self._fetched
+                    if differs and key not in witness.written:
+                        victims[KeyVersion(*key, *replica.version(*key))] = None
+        return list(victims)
