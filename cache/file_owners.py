@@ -1,6 +1,7 @@
 """Detects folders that another user has created first in a shared place, such as /tmp.
 
 The owner of a folder can rename everything in it, whatever its mode, and so put older data back.
+This module also creates folders that are closed to other users.
 """
 
 from __future__ import annotations
@@ -34,3 +35,13 @@ def check_owners(folder: Path, files: Iterable[Path] = ()) -> None:
                 f"{path} belongs to user {owner}, who could read or replace the data; give it to user"
                 f" {os.geteuid()} with chown, or choose another folder"
             )
+
+
+def make_folders(folder: Path) -> None:
+    """Create a folder and its missing parents, all with mode 0700. Existing folders stay as they are.
+
+    `Path.mkdir(parents=True)` ignores the mode for the parents, and siblings reject such an outer folder.
+    """
+    for path in reversed((folder, *folder.parents)):
+        if not path.is_dir():
+            path.mkdir(mode=0o700, exist_ok=True)

@@ -69,6 +69,7 @@ from cache.cluster.work_link import WorkLink
 from cache.durations import DEFAULT
 from cache.errors import ClosedError, ConfigError
 from cache.file_locks import HAS_FILE_LOCKS
+from cache.file_owners import make_folders
 from cache.forks import watch
 from cache.keys import Ttl
 from cache.metrics import Metrics
@@ -375,7 +376,7 @@ class Node:
         if isinstance(siblings, Siblings) and folder is not None:
             # The host has one log, even if this process has another `data_dir` than its users.
             folder = folder_in_use(folder, siblings.log_link())
-            folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+            make_folders(folder)
             config = config.with_changes(data_dir=str(folder / str(config.name)))
         node = Node(config.with_changes(peers=peers), environment=self._given_environment)
         node._worker = self._id

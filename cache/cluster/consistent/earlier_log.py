@@ -16,6 +16,7 @@ from typing import Final
 from cache.cluster.discovery.hosts import name_of
 from cache.cluster.raft.founding import group_count
 from cache.errors import UnavailableError
+from cache.file_owners import make_folders
 
 RAFT_USED: Final = "raft.used"
 """Marks a host that has used Raft, and lists the `peers` of that time and then `member@hostname`.
@@ -79,7 +80,7 @@ def reject_other_folder(folder: Path, link: Path) -> None:
         if link.is_symlink() and not link.exists():
             link.unlink(missing_ok=True)
         if not link.exists():
-            folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+            make_folders(folder)
             link.symlink_to(folder.resolve())
     _reject_other_target(folder, link)
 

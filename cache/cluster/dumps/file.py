@@ -34,6 +34,7 @@ from cache.cluster.dumps.messages import Share
 from cache.cluster.dumps.rules import Runs
 from cache.cluster.replication.messages import Evictions, OperationRecord
 from cache.file_locks import HAS_FILE_LOCKS, lock_file
+from cache.file_owners import make_folders
 
 MAGIC: Final = b"cachegrid dump "
 """The first bytes of a dump, in every format version."""
@@ -159,7 +160,7 @@ def create(folder: Path, name: str) -> BinaryIO:
     Raises:
         OSError: the file cannot be created.
     """
-    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    make_folders(folder)
     draft = folder / f"{name}{NEW}"
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | _FLAGS
     try:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -373,6 +374,17 @@ async def test_files_that_a_cleaner_removed_are_put_back(folder: Path) -> None:
         await eventually(are_back, within=10, what="the files")
         async with Node(config(folder)) as second:
             assert first.id in [member.id for member in second.members()]
+
+
+async def test_a_log_that_recreates_the_outer_folder_keeps_it_private(folder: Path) -> None:
+    """Every later start would reject a folder that is open to others."""
+    async with Node(config(folder / "run")) as node:
+        await node.map("shop").set("ada", 1)
+        shutil.rmtree(folder / "run")
+        await node.consistent.counter("n").add()
+
+    async with Node(config(folder / "run")) as node:
+        assert 1 == await node.map("shop").get("ada")
 
 
 @pytest.mark.parametrize("step", ["secret", "enrol", "promote"])

@@ -187,3 +187,10 @@ def test_a_new_dump_can_be_recognized_before_its_first_record(tmp_path: Path) ->
     """Its writer may be killed at once, and only a recognized file is removed."""
     with create(tmp_path, "ada"):
         assert is_dump(tmp_path / f"ada{WAITING}")
+
+
+def test_a_dump_recreates_its_folders_closed_to_others(tmp_path: Path) -> None:
+    """Siblings reject an outer folder that is open to others, so they would not load the dump."""
+    path = write(tmp_path / "outer" / "inner")
+
+    assert [0o700, 0o700] == [one.stat().st_mode & 0o777 for one in path.parents[:2]]
