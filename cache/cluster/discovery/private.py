@@ -21,20 +21,24 @@ FOLDER: Final = "cachegrid"
 OTHERS: Final = stat.S_IRWXG | stat.S_IRWXO
 TEXT_BYTES_MAX: Final = 4096
 
+SESSION_FOLDERS: Final = Path("/run/user")
+"""The parent of the runtime directories that a login creates, and that the last logout removes."""
+
 
 def runtime_folder() -> Path:
     """Return this user's folder for what running processes share.
 
     It is in XDG_RUNTIME_DIR if that is private and ours (it is not after `sudo -E`, for example), else in the
-    temporary directory.
+    temporary directory. The runtime directory of a login does not count. A server can outlive it, and the
+    same user's services and cron jobs do not see it, so their processes would form separate clusters.
     """
     # An exception to the rule that only the command line reads the environment: this variable is the
     # system's setting, not the library's.
-    given = os.environ.get("XDG_RUNTIME_DIR", "")
-    if given and Path(given).is_absolute():
+    given = Path(os.environ.get("XDG_RUNTIME_DIR", ""))
+    if given.is_absolute() and given.parent != SESSION_FOLDERS:
         with suppress(FileNotFoundError):
-            if _why_not_private(Path(given)) is None:
-                return Path(given) / FOLDER
+            if _why_not_private(given) is None:
+                return given / FOLDER
     return Path(tempfile.gettempdir()) / f"{FOLDER}-{os.geteuid()}"
 
 

@@ -61,8 +61,8 @@ class Siblings(Discovery):
 
     directory: str | Path | None = None
     """Folder for the files by which processes find each other, created with mode 0700 if absent. The default
-    is a per-user folder in XDG_RUNTIME_DIR or the temporary directory. Set it if the processes see different
-    temporary directories (containers, PrivateTmp).
+    is a per-user folder in the temporary directory, or in an XDG_RUNTIME_DIR outside /run/user. Set it if the
+    processes see different temporary directories (containers, PrivateTmp).
     """
 
     def __post_init__(self) -> None:

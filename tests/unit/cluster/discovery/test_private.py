@@ -102,13 +102,24 @@ def test_a_place_that_is_not_there_is_refused(place: Path) -> None:
     _refused(lambda: make_private_folder(place / "a" / "b"), "is not a folder")
 
 
-def test_the_runtime_directory_of_the_session_comes_first(
+def test_a_chosen_runtime_directory_comes_first(
     place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Source: the XDG Base Directory Specification."""
     monkeypatch.setenv("XDG_RUNTIME_DIR", str(place))
 
     assert runtime_folder() == place / "cachegrid"
+
+
+def test_the_runtime_directory_of_a_login_is_passed_over(
+    place: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A logout removes it, and the workers that start later would form a second cluster."""
+    monkeypatch.setattr("cache.cluster.discovery.private.SESSION_FOLDERS", place.parent)
+    monkeypatch.setenv("XDG_RUNTIME_DIR", str(place))
+    monkeypatch.setattr(tempfile, "tempdir", str(place))
+
+    assert runtime_folder() == place / f"cachegrid-{os.geteuid()}"
 
 
 @pytest.mark.parametrize("given", ["", "relative", "/nowhere/at/all", "open"])
