@@ -357,7 +357,8 @@ class Repair:
                 later += settling.not_fetched(behind, theirs)
                 outdated.update(ahead)
                 written |= {*ahead, *behind} & {(v.map, v.key) for v in theirs if v.origin < LOADED}
-            if self._is_witness(ownership, holder):
+            # A retry keeps the first comparison, because merges have changed both replicas since.
+            if self._is_witness(ownership, holder) and holder not in settling.witnesses:
                 watermarks = await self._watermarks(partition, address)
                 settling.witnesses[holder] = EvictionWitness(watermarks, outdated, written)
             await self.fetch(ownership, later, address)
@@ -512,8 +513,10 @@ class Repair:
         if self._replication.owned.get(ownership.partition) is not ownership:
             return None
         if self._replication.has_lower_quorum and (settling := self._settling.get(ownership)):
-            settling.postpone(records, operations, counted_from)
-            return None
+            if settling.awaits_witness(ownership.row.replicas):
+                settling.postpone(records, operations, counted_from)
+                return None
+            settling.note_fetched(records)
         replica, changes = ownership.replica, []
         overtaken: dict[Key, None] = {}
         for name, key, entry in self._replication.screened(replica, records, counted_from):

@@ -2,8 +2,9 @@
 
 With a lower `write_quorum`, a quorum may have overwritten and evicted a key while other replicas kept the
 old value. The only evidence is a complete replica that lacks the key and has a later watermark. A merge goes
-to all replicas, so it would destroy that evidence. The owner therefore postpones its merges until every
-holder has responded.
+to all replicas, so it would destroy that evidence. The owner therefore postpones its merges until it has
+compared every complete replica. It postpones no longer, because a burst of merges delays the confirmations of
+healthy backups, and the coordinator then removes them.
 """
 
 from __future__ import annotations
@@ -42,6 +43,10 @@ class Settling:
         """The arguments of each call of `postpone`."""
         self._fetched: dict[Key, Version] = {}
 
+    def awaits_witness(self, replicas: Collection[MemberId]) -> bool:
+        """Return whether the owner has yet to compare one of the complete `replicas`."""
+        return any(one in replicas and one not in self.witnesses for one in self.unasked)
+
     def postpone(
         self,
         records: Sequence[EntryRecord],
@@ -50,12 +55,16 @@ class Settling:
     ) -> None:
         """Keep entries and their operations for a later merge. Times to live count from `counted_from`."""
         self.postponed.append((records, operations, counted_from))
+        self.note_fetched(records)
+
+    def note_fetched(self, records: Iterable[EntryRecord]) -> None:
+        """Record entries that the owner has received from other holders."""
         for one in records:
             key, version = (one.map, one.key), (one.hlc, one.origin)
             self._fetched[key] = max(version, self._fetched.get(key, version))
 
     def not_fetched(self, keys: Iterable[Key], versions: Iterable[KeyVersion]) -> list[Key]:
-        """Return those of `keys` that have a later version in `versions` than in the postponed entries."""
+        """Return those of `keys` that have a later version in `versions` than in the fetched entries."""
         offered = {(one.map, one.key): (one.hlc, one.origin) for one in versions}
         return [key for key in keys if offered[key] > self._fetched.get(key, (-1, -1))]
 

@@ -672,6 +672,25 @@ def test_a_promoted_backup_takes_no_value_that_another_backup_has_evicted(
     run_cluster(scenario, size=4, replica_count=4, write_quorum=2, partition_count=1, maps=maps)
 
 
+@cluster_test("simulated", size=3, replica_count=3, write_quorum=2, partition_count=1)
+async def test_a_promoted_backup_that_lags_far_behind_keeps_its_healthy_backup(
+    cluster: TestCluster,
+) -> None:
+    """A burst of merges would delay the confirmations, so the coordinator would remove that backup."""
+    index_of = {member.id: member.index for member in cluster.members}
+    replicas = node_of(cluster, 0).partition_table().rows[0].replicas
+    owner, lagging, other = map(index_of.__getitem__, replicas)
+    cluster.link(owner, lagging, latency=30.0)
+    await cluster.member(owner).map("users").set_many({f"k{n}": bytes(10_000) for n in range(200)})
+    cluster.link(lagging, other, bandwidth=1e6)
+
+    await cluster.kill(owner)
+
+    for _ in range(50):
+        await cluster.sleep(0.1)
+        assert replicas[1:] == node_of(cluster, lagging).partition_table().rows[0].replicas[-2:]
+
+
 def _evict_all(replica: PartitionReplica) -> None:
     while (victim := replica.victim("users", ())) is not None:
         replica.drop(victim)
