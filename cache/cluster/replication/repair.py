@@ -385,10 +385,10 @@ class Repair:
         settling.unasked.pop(holder, None)
         if settling.unasked:
             return
-        del self._settling[ownership]
         # Merge first, because the new watermarks would reject the old entries that every replica kept.
         for records, operations, counted_from in settling.postponed:
             self._merge(ownership, records, operations, counted_from)
+        del self._settling[ownership]
         if self._replication.owned.get(ownership.partition) is ownership:
             self._drop(ownership, settling.missed_evictions(ownership.replica))
         ownership.settled = True
@@ -517,6 +517,7 @@ class Repair:
                 settling.postpone(records, operations, counted_from)
                 return None
             settling.note_fetched(records)
+            records = settling.screened(records)
         replica, changes = ownership.replica, []
         overtaken: dict[Key, None] = {}
         for name, key, entry in self._replication.screened(replica, records, counted_from):

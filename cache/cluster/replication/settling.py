@@ -9,9 +9,12 @@ healthy backups, and the coordinator then removes them.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Iterable, Sequence
 from typing import NamedTuple
 
+from cache.cluster.config.maps import HIDDEN
+from cache.cluster.hlc import LOADED
 from cache.cluster.ids import MemberId
 from cache.cluster.replication.differences import Key, Version
 from cache.cluster.replication.evictions import old_keys
@@ -30,6 +33,13 @@ class EvictionWitness(NamedTuple):
 
     A loaded value does not count. It has an earlier version than every write, even if it came later.
     """
+
+    def has_evicted(self, record: EntryRecord) -> bool:
+        """Return whether this replica has evicted a fetched write, or the replacement of that write."""
+        if record.value is None or record.origin >= LOADED or record.map[:1] == HIDDEN:
+            return False
+        is_old = any(mark.map == record.map and record.hlc <= mark.hlc for mark in self.watermarks)
+        return is_old and (record.map, record.key) not in self.written
 
 
 class Settling:
@@ -62,6 +72,18 @@ class Settling:
         for one in records:
             key, version = (one.map, one.key), (one.hlc, one.origin)
             self._fetched[key] = max(version, self._fetched.get(key, version))
+
+    def screened(self, records: Iterable[EntryRecord]) -> list[EntryRecord]:
+        """Return `records`, with a tombstone just above each value that a witness has evicted.
+
+        Evicting such a value after its merge is not enough, because the owner may die in between.
+        """
+        return [
+            EntryRecord(one.map, one.key, None, one.hlc, one.origin + 1, math.inf)
+            if any(witness.has_evicted(one) for witness in self.witnesses.values())
+            else one
+            for one in records
+        ]
 
     def not_fetched(self, keys: Iterable[Key], versions: Iterable[KeyVersion]) -> list[Key]:
         """Return those of `keys` that have a later version in `versions` than in the fetched entries."""

@@ -672,6 +672,32 @@ def test_a_promoted_backup_takes_no_value_that_another_backup_has_evicted(
     run_cluster(scenario, size=4, replica_count=4, write_quorum=2, partition_count=1, maps=maps)
 
 
+def test_a_promoted_backup_that_dies_amid_its_merges_restores_no_evicted_value() -> None:
+    """The merges arrive, and the evictions that follow them do not."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        index_of = {member.id: member.index for member in cluster.members}
+        replicas = node_of(cluster, 0).partition_table().rows[0].replicas
+        owner, lacking, outdated, evicting = map(index_of.__getitem__, replicas)
+        users = cluster.member(owner).map("users")
+        for backup, value in (lacking, "old"), (outdated, "new"):
+            cluster.link(owner, backup, latency=30.0)
+            await users.set("ada", value)
+            await cluster.sleep(0.05)
+        await users.set_many({"bob": 1, "eve": 1})
+        await users.delete("bob")
+
+        with patch.object(node_of(cluster, lacking)._services.repair, "_drop"):
+            await cluster.kill(owner)
+            await cluster.sleep(0.5)
+            await cluster.kill(lacking)
+
+        assert {"eve": 1} == await cluster.member(evicting).map("users").get_many(["ada", "eve"])
+
+    maps = {"users": MapPolicy(max_entries=2)}
+    run_cluster(scenario, size=4, replica_count=4, write_quorum=2, partition_count=1, maps=maps)
+
+
 @cluster_test("simulated", size=3, replica_count=3, write_quorum=2, partition_count=1)
 async def test_a_promoted_backup_that_lags_far_behind_keeps_its_healthy_backup(
     cluster: TestCluster,
