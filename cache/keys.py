@@ -37,6 +37,11 @@ def check_plain_key(key: Key) -> Key:
     return decode_key(encode_key(key))
 
 
+def plain_text(text: str) -> str:
+    """Return `text` as exactly `str`, because messages and dumps cannot encode a subclass."""
+    return str.__str__(text)  # `str(text)` is the name of an enum member.
+
+
 def check_keys(keys: Iterable[K]) -> Iterable[K]:
     """Return `keys`, after checking that it is not a single key.
 
@@ -98,7 +103,7 @@ def check_tags(tags: Iterable[str]) -> tuple[str, ...]:
             raise UnusableKeyError(f"tag {tag[:32]!r} is not valid text: {error}") from error
         if size > TAG_BYTES_MAX:
             raise UnusableKeyError(f"tag {tag[:32]!r}... has {size} bytes; at most {TAG_BYTES_MAX}")
-        unique[tag] = None
+        unique[plain_text(tag)] = None
     if len(unique) > TAGS_MAX:
         raise UnusableKeyError(f"{len(unique)} tags; a value has at most {TAGS_MAX}")
     return tuple(unique)

@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 
 from cache.cluster.ids import format_address, parse_address
 from cache.errors import ConfigError
+from cache.keys import plain_text
 
 T = TypeVar("T")
 
@@ -38,6 +39,21 @@ def require_numbers(config: Any, *, apart: Collection[str] = ()) -> None:  # Any
         elif kind == "float":
             is_number = is_whole or isinstance(value, float)
             require(is_number and 0 < value < math.inf, name, value, "must be seconds above 0")
+
+
+def make_plain(config: Any) -> None:  # Any: a dataclass
+    """Replace subclasses of `str`, `int` and `float` in the fields, because messages cannot encode them."""
+    for field in fields(config):
+        object.__setattr__(config, field.name, plain(getattr(config, field.name)))
+
+
+def plain(value: Any) -> Any:  # Any: a setting
+    """Return text or a number as its built-in type, and any other value unchanged."""
+    if isinstance(value, str):
+        return plain_text(value)
+    if isinstance(value, int) and not isinstance(value, bool):
+        return int(value)
+    return float(value) if isinstance(value, float) else value
 
 
 def make_absolute(config: object, *names: str) -> None:

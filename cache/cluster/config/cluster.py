@@ -12,6 +12,8 @@ from cache.cluster.config.checks import (
     is_function_path,
     is_loopback,
     make_absolute,
+    make_plain,
+    plain,
     port_choices,
     preset,
     require,
@@ -254,6 +256,7 @@ class ClusterConfig:
     """
 
     def __post_init__(self) -> None:
+        make_plain(self)
         require_numbers(self, apart=["chunk_bytes", "weight"])
         self._check_secret()
         self._check_addresses()
@@ -273,7 +276,7 @@ class ClusterConfig:
         check_maps("maps", self.maps, MapPolicy)
         object.__setattr__(self, "maps", dict(self.maps))
         check_maps("stores", self.stores, StoreConfig)
-        object.__setattr__(self, "stores", dict(self.stores))
+        object.__setattr__(self, "stores", {plain(k): v for k, v in self.stores.items()})
         rule = (
             f"must not be above {OPERATION_TIMEOUT_MAX:.0f} s; repeat a longer operation yourself"
         )
@@ -302,7 +305,7 @@ class ClusterConfig:
         require(
             not isinstance(self.peers, str), "peers", self.peers, "must be a sequence of host:port"
         )
-        object.__setattr__(self, "peers", tuple(self.peers))
+        object.__setattr__(self, "peers", tuple(map(plain, self.peers)))
         for peer in self.peers:
             check_address("peers", peer, port_required=True)
         host, _ = parse_address(self.bind)
@@ -377,7 +380,7 @@ class ClusterConfig:
                 "must be 1 to 128 letters, digits, dots, dashes or underscores, "
                 f"and start with a letter or digit (no {GENERATION_SEPARATOR!r})",
             )
-        object.__setattr__(self, "tags", dict(self.tags))
+        object.__setattr__(self, "tags", {plain(k): plain(v) for k, v in dict(self.tags).items()})
         for key, value in self.tags.items():
             require(
                 isinstance(key, str) and isinstance(value, str), "tags", self.tags, "must be text"

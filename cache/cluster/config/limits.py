@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from cache.cluster.config.checks import (
+    make_plain,
     require,
     require_numbers,
 )
@@ -103,6 +104,7 @@ class LimitsConfig:
     """
 
     def __post_init__(self) -> None:
+        make_plain(self)
         require_numbers(self)
         needed = self.value_bytes_max + self.key_bytes_max + 64 * KIB
         rule = f"must be at least value_bytes_max + key_bytes_max + 64 KiB ({needed})"

@@ -25,9 +25,10 @@ from cache.cluster.wire.registry import Reply
 from cache.codec import decode_value
 from cache.durations import DEFAULT
 from cache.entries import ABSENT
+from cache.errors import UnknownProcessorError
 from cache.flights import Factory
 from cache.interface import CacheEntry
-from cache.keys import Key, Ttl, check_tags
+from cache.keys import Key, Ttl, check_tags, plain_text
 
 V = TypeVar("V")
 D = TypeVar("D")
@@ -213,6 +214,11 @@ class KeyOperations(OwnedReads[V]):
             CodecError: the arguments or the result cannot be encoded.
         """
         # Any: MessagePack values.
+        if not isinstance(function, str):  # The owner would close the connection for all calls.
+            raise UnknownProcessorError(
+                f"processor {function!r}: pass the name that it is registered by"
+            )
+        function = plain_text(function)
         self._flights.outdate(key)
         return await self._updates.execute(key, function, arguments, self._access.seconds(DEFAULT))
 
@@ -298,7 +304,7 @@ class KeyOperations(OwnedReads[V]):
             self._counts.sets += 1
             return total
         start = b"" if initial is None else self._access.encode(initial, key=key)
-        raw = await self._access.modify(Modification.INCREMENT, key, start, ttl, number=delta)
+        raw = await self._access.modify(Modification.INCREMENT, key, start, ttl, number=int(delta))
         if raw is None:
             raise KeyError(key)
         self._counts.sets += 1
@@ -342,6 +348,6 @@ class KeyOperations(OwnedReads[V]):
             CodecError: the value works only once, or `min_ttl` is infinite and the value cannot be stored.
         """
         made = await self._loader.get_or_set(
-            key, factory, self._access.seconds(ttl), check_tags(tags), min_ttl
+            key, factory, self._access.seconds(ttl), check_tags(tags), float(min_ttl)
         )
         return cast(V, made)

@@ -15,7 +15,7 @@ from cache.cluster.routing.access import MapAccess
 from cache.cluster.routing.router import Router
 from cache.cluster.routing.state import MapState
 from cache.errors import ConfigError
-from cache.keys import Ttl
+from cache.keys import Ttl, plain_text
 from cache.serializers import Serializer
 
 MAP_NAME_MAX: Final = 128
@@ -48,6 +48,7 @@ class OpenMaps:
             raise ConfigError(f"map name {name!r}: is not valid text, so UTF-8 cannot encode it")
         if name.startswith(HIDDEN):
             raise ConfigError(f"map name {name!r}: names that begin with NUL are reserved")
+        name = plain_text(name)
         state = self._state_of(name)
         access = MapAccess(
             name,

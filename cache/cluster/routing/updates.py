@@ -111,7 +111,7 @@ class Updates:
             expire_at = expire_at.timestamp()
         if math.isnan(expire_at):
             raise ConfigError("expire_at=nan: must be a Unix timestamp or a datetime")
-        return max(0.0, expire_at - self._access.router.clock.wall())
+        return max(0.0, float(expire_at) - self._access.router.clock.wall())
 
 
 def condition_of(*, if_absent: bool, if_present: bool, if_version: str | None) -> Condition:

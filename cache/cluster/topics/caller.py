@@ -88,14 +88,14 @@ class ReliableTopic:
         capacity: int = CAPACITY,
         capacity_bytes: int = CAPACITY_BYTES,
     ) -> None:
-        check_topic(name)
+        name = check_topic(name)
         for option, limit in (("capacity", capacity), ("capacity_bytes", capacity_bytes)):
             if not isinstance(limit, int) or limit < 1:
                 raise ConfigError(f"{option}={limit!r}: must be a whole number, 1 or more")
         self._name = name
         self._router = router
-        self._capacity = capacity
-        self._capacity_bytes = capacity_bytes
+        self._capacity = int(capacity)
+        self._capacity_bytes = int(capacity_bytes)
         self._partition = partition_for(name, router.config.partition_count)
 
     @property

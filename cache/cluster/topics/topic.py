@@ -10,19 +10,21 @@ from cache.cluster.topics.service import TopicService
 from cache.cluster.topics.subscription import Subscription
 from cache.codec import check_value, encode_value
 from cache.errors import ConfigError
+from cache.keys import plain_text
 
 TOPIC_NAME_MAX: Final = 256
 """Maximum length of a topic name or pattern."""
 
 
-def check_topic(name: str, what: str = "topic") -> None:
-    """Raise `ConfigError` unless `name` can be a topic."""
+def check_topic(name: str, what: str = "topic") -> str:
+    """Return `name` as exactly `str`, or raise `ConfigError` if it cannot be a topic."""
     if not isinstance(name, str) or not 1 <= len(name) <= TOPIC_NAME_MAX:
         raise ConfigError(f"{what} {name!r}: must be 1 to {TOPIC_NAME_MAX} characters")
     try:
         name.encode()
     except UnicodeEncodeError as error:
         raise ConfigError(f"{what} {name!r}: not valid text: {error}") from error
+    return plain_text(name)
 
 
 class Topic:
@@ -45,8 +47,7 @@ class Topic:
     """
 
     def __init__(self, name: str, service: TopicService, *, value_limit: int) -> None:
-        check_topic(name)
-        self._name = name
+        self._name = check_topic(name)
         self._service = service
         self._value_limit = value_limit
 
@@ -103,8 +104,7 @@ class TopicPattern:
     """
 
     def __init__(self, pattern: str, service: TopicService) -> None:
-        check_topic(pattern, "pattern")
-        self._pattern = pattern
+        self._pattern = check_topic(pattern, "pattern")
         self._service = service
 
     @property
