@@ -717,6 +717,24 @@ async def test_a_promoted_backup_that_lags_far_behind_keeps_its_healthy_backup(
         assert replicas[1:] == node_of(cluster, lagging).partition_table().rows[0].replicas[-2:]
 
 
+@cluster_test("simulated", size=3, replica_count=3, write_quorum=2, partition_count=1)
+async def test_an_increment_that_a_promoted_backup_fetches_is_not_repeated(
+    cluster: TestCluster,
+) -> None:
+    index_of = {member.id: member.index for member in cluster.members}
+    replicas = node_of(cluster, 0).partition_table().rows[0].replicas
+    owner, promoted, _ = map(index_of.__getitem__, replicas)
+    users = cluster.member(promoted).map("users")
+    await users.set("visits", 0)
+    cluster.link(owner, promoted, latency=30.0)  # It delays the write and the response.
+    increment = asyncio.ensure_future(users.incr("visits"))
+    await cluster.sleep(0.05)
+
+    await cluster.kill(owner)
+
+    assert (1, 1) == (await increment, await users.get("visits"))
+
+
 def _evict_all(replica: PartitionReplica) -> None:
     while (victim := replica.victim("users", ())) is not None:
         replica.drop(victim)
