@@ -100,7 +100,7 @@ COUNTERS: Final[Mapping[str, tuple[str, str]]] = {
     "member.not_admitted": ("Exchanges of member lists denied to nodes without approval.",
         "See `cache pending`."),
     "member.not_listening": ("Members whose port refused connections.",
-        "A process has ended without leaving; find out why."),
+        "Unless a host member's worker has stopped, find out why a process ended without leaving."),
     "member.record_too_large": ("Records of members that did not fit into a packet.",
         "Shorten the member's name or tags."),
     "member.refuted": ("Suspected members that proved to be alive.",
