@@ -35,6 +35,12 @@ def held_elsewhere(cluster: TestCluster) -> tuple[str, list[int]]:
     return next((key, indexes) for key, indexes in holding.items() if 0 not in indexes)
 
 
+def replicas_of_first(cluster: TestCluster) -> list[int]:
+    """Return the indexes of the members that hold partition 0, beginning with its owner."""
+    index_of = {member.id: member.index for member in cluster.members}
+    return [index_of[one] for one in node_of(cluster, 0).partition_table().rows[0].replicas]
+
+
 async def read_while_it_stands_still(cluster: TestCluster, key: str, index: int) -> int | None:
     """Read a key through the first member; another one answers nobody for a moment."""
     async with asyncio.TaskGroup() as group:
@@ -462,10 +468,7 @@ def test_a_leave_waits_for_a_write_that_is_overdue_on_a_backup(leaver: str) -> N
     """The write timed out before the owner reported the slow backup, so it is no longer pending."""
 
     async def scene(cluster: TestCluster) -> None:
-        index_of = {member.id: member.index for member in cluster.members}
-        owner, fast, slow = map(
-            index_of.__getitem__, node_of(cluster, 0).partition_table().rows[0].replicas
-        )
+        owner, fast, slow = replicas_of_first(cluster)
         for source in (owner, fast):
             cluster.link(source, slow, bandwidth=30_000)
         await cluster.member(owner).map("shop").set("large", bytes(60_000))
@@ -602,10 +605,7 @@ def test_a_backup_reads_nothing_old_if_only_its_owner_has_a_lower_quorum() -> No
 
 async def _evict_while_a_backup_lags(cluster: TestCluster) -> tuple[int, int]:
     """Overwrite and evict "ada" without the first backup; return the owner and the second backup."""
-    index_of = {member.id: member.index for member in cluster.members}
-    owner, lagging, other = map(
-        index_of.__getitem__, node_of(cluster, 0).partition_table().rows[0].replicas
-    )
+    owner, lagging, other = replicas_of_first(cluster)
     users = cluster.member(owner).map("users")
     await users.set("ada", "old")
     await cluster.sleep(0.1)
@@ -644,9 +644,7 @@ def test_a_promoted_backup_takes_no_value_that_another_backup_has_evicted(
     """One backup lacks the key (L), one has the old value (O), and one has evicted the new value (E)."""
 
     async def scenario(cluster: TestCluster) -> None:
-        index_of = {member.id: member.index for member in cluster.members}
-        replicas = node_of(cluster, 0).partition_table().rows[0].replicas
-        owner, *backups = map(index_of.__getitem__, replicas)
+        owner, *backups = replicas_of_first(cluster)
         backup = dict(zip(roles, backups, strict=True))
         users = cluster.member(owner).map("users")
         for role, value in ("L", "old"), ("O", "new"):
@@ -676,9 +674,7 @@ def test_a_promoted_backup_that_dies_amid_its_merges_restores_no_evicted_value()
     """The merges arrive, and the evictions that follow them do not."""
 
     async def scenario(cluster: TestCluster) -> None:
-        index_of = {member.id: member.index for member in cluster.members}
-        replicas = node_of(cluster, 0).partition_table().rows[0].replicas
-        owner, lacking, outdated, evicting = map(index_of.__getitem__, replicas)
+        owner, lacking, outdated, evicting = replicas_of_first(cluster)
         users = cluster.member(owner).map("users")
         for backup, value in (lacking, "old"), (outdated, "new"):
             cluster.link(owner, backup, latency=30.0)
@@ -703,12 +699,11 @@ async def test_a_promoted_backup_that_lags_far_behind_keeps_its_healthy_backup(
     cluster: TestCluster,
 ) -> None:
     """A burst of merges would delay the confirmations, so the coordinator would remove that backup."""
-    index_of = {member.id: member.index for member in cluster.members}
-    replicas = node_of(cluster, 0).partition_table().rows[0].replicas
-    owner, lagging, other = map(index_of.__getitem__, replicas)
+    owner, lagging, other = replicas_of_first(cluster)
     cluster.link(owner, lagging, latency=30.0)
     await cluster.member(owner).map("users").set_many({f"k{n}": bytes(10_000) for n in range(200)})
     cluster.link(lagging, other, bandwidth=1e6)
+    replicas = node_of(cluster, 0).partition_table().rows[0].replicas
 
     await cluster.kill(owner)
 
@@ -721,9 +716,7 @@ async def test_a_promoted_backup_that_lags_far_behind_keeps_its_healthy_backup(
 async def test_an_increment_that_a_promoted_backup_fetches_is_not_repeated(
     cluster: TestCluster,
 ) -> None:
-    index_of = {member.id: member.index for member in cluster.members}
-    replicas = node_of(cluster, 0).partition_table().rows[0].replicas
-    owner, promoted, _ = map(index_of.__getitem__, replicas)
+    owner, promoted, _ = replicas_of_first(cluster)
     users = cluster.member(promoted).map("users")
     await users.set("visits", 0)
     cluster.link(owner, promoted, latency=30.0)  # It delays the write and the response.
@@ -733,6 +726,23 @@ async def test_an_increment_that_a_promoted_backup_fetches_is_not_repeated(
     await cluster.kill(owner)
 
     assert (1, 1) == (await increment, await users.get("visits"))
+
+
+@cluster_test("simulated", size=4, replica_count=4, write_quorum=2, partition_count=1)
+async def test_a_postponed_merge_extends_no_time_to_live(cluster: TestCluster) -> None:
+    owner, promoted, _, slow = replicas_of_first(cluster)
+    cluster.link(owner, promoted, latency=30.0)
+    cluster.link(owner, slow, latency=30.0)
+    cluster.link(promoted, slow, latency=0.2)
+    await cluster.member(owner).map("users").set("ada", 1, ttl=3)
+
+    await cluster.kill(owner)
+
+    users = cluster.member(promoted).map("users")
+    async with asyncio.TaskGroup() as group:
+        group.create_task(cluster.sleep(3.05))
+        assert 1 == await users.get("ada")
+    assert await users.get("ada") is None
 
 
 def _evict_all(replica: PartitionReplica) -> None:
