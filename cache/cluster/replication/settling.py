@@ -14,7 +14,6 @@ from collections.abc import Collection, Iterable, Sequence
 from typing import NamedTuple
 
 from cache.cluster.config.maps import HIDDEN
-from cache.cluster.hlc import LOADED
 from cache.cluster.ids import MemberId
 from cache.cluster.replication.differences import Key, Version
 from cache.cluster.replication.evictions import old_keys
@@ -35,8 +34,8 @@ class EvictionWitness(NamedTuple):
     """
 
     def has_evicted(self, record: EntryRecord) -> bool:
-        """Return whether this replica has evicted a fetched write, or the replacement of that write."""
-        if record.value is None or record.origin >= LOADED or record.map[:1] == HIDDEN:
+        """Return whether this replica has evicted a fetched value, or the replacement of that value."""
+        if record.value is None or record.map[:1] == HIDDEN:
             return False
         is_old = any(mark.map == record.map and record.hlc <= mark.hlc for mark in self.watermarks)
         return is_old and (record.map, record.key) not in self.written

@@ -670,16 +670,23 @@ def test_a_promoted_backup_takes_no_value_that_another_backup_has_evicted(
     run_cluster(scenario, size=4, replica_count=4, write_quorum=2, partition_count=1, maps=maps)
 
 
-def test_a_promoted_backup_that_dies_amid_its_merges_restores_no_evicted_value() -> None:
+@pytest.mark.parametrize("is_loaded", [False, True], ids=["written", "loaded"])
+def test_a_promoted_backup_that_dies_amid_its_merges_restores_no_evicted_value(
+    is_loaded: bool,
+) -> None:
     """The merges arrive, and the evictions that follow them do not."""
+    store = RecordingStore()
+    store.rows = {"ada": "old"}
 
     async def scenario(cluster: TestCluster) -> None:
         owner, lacking, outdated, evicting = replicas_of_first(cluster)
         users = cluster.member(owner).map("users")
-        for backup, value in (lacking, "old"), (outdated, "new"):
-            cluster.link(owner, backup, latency=30.0)
-            await users.set("ada", value)
-            await cluster.sleep(0.05)
+        cluster.link(owner, lacking, latency=30.0)
+        await (users.get("ada") if is_loaded else users.set("ada", "old"))
+        await cluster.sleep(0.05)
+        cluster.link(owner, outdated, latency=30.0)
+        await users.set("ada", "new")
+        await cluster.sleep(0.05)
         await users.set_many({"bob": 1, "eve": 1})
         await users.delete("bob")
 
@@ -688,10 +695,18 @@ def test_a_promoted_backup_that_dies_amid_its_merges_restores_no_evicted_value()
             await cluster.sleep(0.5)
             await cluster.kill(lacking)
 
-        assert {"eve": 1} == await cluster.member(evicting).map("users").get_many(["ada", "eve"])
+        expected = {"ada": "new", "eve": 1} if is_loaded else {"eve": 1}
+        assert expected == await cluster.member(evicting).map("users").get_many(["ada", "eve"])
 
-    maps = {"users": MapPolicy(max_entries=2)}
-    run_cluster(scenario, size=4, replica_count=4, write_quorum=2, partition_count=1, maps=maps)
+    run_cluster(
+        scenario,
+        size=4,
+        replica_count=4,
+        write_quorum=2,
+        partition_count=1,
+        maps={"users": MapPolicy(max_entries=2)},
+        stores={"users": StoreConfig(store=store)} if is_loaded else {},
+    )
 
 
 @cluster_test("simulated", size=3, replica_count=3, write_quorum=2, partition_count=1)
