@@ -16,6 +16,7 @@ from typing import Final
 
 from cache.codec import decode_key
 from cache.errors import CodecError, ConfigError
+from cache.keys import plain_text
 
 PATTERN_MAX: Final = 1024
 """Maximum characters in a pattern."""
@@ -27,7 +28,7 @@ ANY_RUN: Final = "*"
 
 
 def check_pattern(pattern: str) -> str:
-    """Validate and return a pattern.
+    """Validate a pattern, and return it as exactly `str`.
 
     Raises:
         ConfigError: the pattern is not text, is empty, is too long, or its ranges are too wide.
@@ -35,7 +36,7 @@ def check_pattern(pattern: str) -> str:
     if not isinstance(pattern, str) or not 1 <= len(pattern) <= PATTERN_MAX:
         raise ConfigError(f"match={pattern!r:.80}: must be text of 1 to {PATTERN_MAX} characters")
     check_ranges(pattern, closed_classes=True)
-    return pattern
+    return plain_text(pattern)
 
 
 def check_ranges(pattern: str, *, closed_classes: bool = False) -> None:

@@ -161,7 +161,7 @@ class AllKeysOperations(Generic[V]):
             raise ConfigError(f"limit={limit}: must be 0 or more")
         records = conditions_of(conditions, await self.indexes(), self._name)
         page_size = (
-            _check_batch(batch) if limit is None else min(_check_batch(batch), max(1, limit))
+            _check_batch(batch) if limit is None else int(min(_check_batch(batch), max(1, limit)))
         )
         left = limit
 
@@ -213,4 +213,4 @@ class AllKeysOperations(Generic[V]):
 def _check_batch(batch: int) -> int:
     if not isinstance(batch, int) or not 1 <= batch <= PAGE_MAX:
         raise ConfigError(f"batch={batch!r}: must be 1 to {PAGE_MAX}")
-    return batch
+    return int(batch)

@@ -40,6 +40,11 @@ def exists(entry: MutableEntry) -> bool:
     return entry.exists
 
 
+async def find(node: Node, *, limit: int) -> object:
+    await node.map("shop").add_index("city")
+    return await anext(node.map("shop").find(city="Oslo", limit=limit), None)
+
+
 CALLS: dict[str, Callable[[Node], Awaitable[object]]] = {
     "map": lambda node: node.map(Text("shop")).set("key", 1),
     "tag of a load": lambda node: node.map("shop").get_or_set(node.id, load, tags=[Text("tag")]),
@@ -49,6 +54,9 @@ CALLS: dict[str, Callable[[Node], Awaitable[object]]] = {
     "boolean delta": lambda node: node.map("shop").incr("key", delta=True),
     "expire_at": lambda node: node.map("shop").set("key", 1, expire_at=Real(4e9)),
     "min_ttl": lambda node: node.map("shop").get_or_set("key", load, min_ttl=Real(1)),
+    "match": lambda node: anext(node.map("shop").scan(match=Text("k*")), None),
+    "batch": lambda node: anext(node.map("shop").scan(batch=Whole(5)), None),
+    "limit": lambda node: find(node, limit=Whole(5)),
     "topic": lambda node: node.topic(Text("news"), reliable=True).publish(1),
     "capacity": lambda node: node.topic("news", reliable=True, capacity=Whole(5)).publish(1),
 }
