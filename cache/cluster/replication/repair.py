@@ -300,9 +300,11 @@ class Repair:
                 for holder in ahead:
                     fresh.setdefault(holder, []).append(ownership)
         for holder, batch in fresh.items():
-            self._scope.spawn_if_open(self._compare_digests(holder, batch), name=f"settle.{holder}")
+            self._scope.spawn_if_open(
+                self._learn_with_retries(holder, batch), name=f"settle.{holder}"
+            )
 
-    async def _compare_digests(self, holder: MemberId, taken: Sequence[Ownership]) -> None:
+    async def _learn_with_retries(self, holder: MemberId, taken: Sequence[Ownership]) -> None:
         """Fetch later versions from `holder`, retrying for up to `SETTLE_TIMEOUT` seconds."""
         timeout = SETTLE_TIMEOUT if self._replication.has_lower_quorum else CONFIRM_TIMEOUT
         give_up_at = self._clock.monotonic() + timeout
@@ -380,11 +382,13 @@ class Repair:
 
     def _mark_queried(self, ownership: Ownership, holder: MemberId) -> None:
         """Stop waiting for `holder`, and serve the partition if it was the last one."""
-        if (settling := self._settling.get(ownership)) is None:
-            return
-        settling.unasked.pop(holder, None)
-        if settling.unasked:
-            return
+        if (settling := self._settling.get(ownership)) is not None:
+            settling.unasked.pop(holder, None)
+            if not settling.unasked:
+                self._finish_settling(ownership, settling)
+
+    def _finish_settling(self, ownership: Ownership, settling: Settling) -> None:
+        """Apply the postponed merges, repeat the missed evictions, and serve the partition."""
         # Merge first, because the new watermarks would reject the old entries that every replica kept.
         for records, operations, counted_from in settling.postponed:
             self._merge(ownership, records, operations, counted_from)

@@ -49,7 +49,7 @@ class Settling:
         """The holders that the owner still waits for."""
         self.witnesses: dict[MemberId, EvictionWitness] = {}
         self.postponed: list[tuple[Sequence[EntryRecord], Sequence[OperationRecord], float]] = []
-        """The arguments of each call of `postpone`."""
+        """Fetched entries, their operations, and the instant from which their times to live count."""
         self._fetched: dict[Key, Version] = {}
 
     def awaits_witness(self, replicas: Collection[MemberId]) -> bool:
