@@ -332,16 +332,26 @@ class MapAccess:
         return replica.get(self.name, encoded, now)
 
     async def read_each(self, keys: Collection[K], deadline: float) -> dict[K, bytes | None]:
-        """Read keys one by one, with retries; return their encoded values.
+        """Read keys one by one, with retries; return their encoded values. No read starts after a failure.
 
         Raises:
             RejectedError: some keys could not be read.
         """
-        found = await each(keys, lambda key: self.read(key, deadline))
-        for outcome in found.values():
-            if isinstance(outcome, CacheError):
-                raise outcome
-        return {key: raw for key, raw in found.items() if not isinstance(raw, CacheError)}
+        found: dict[K, bytes | None] = {}
+        errors: list[CacheError] = []
+
+        async def read(key: K) -> None:
+            if errors:  # A first attempt would wait for its owner even after the deadline.
+                return
+            try:
+                found[key] = await self.read(key, deadline)
+            except CacheError as error:
+                errors.append(error)
+
+        await each(keys, read)
+        if errors:
+            raise errors[0]
+        return found
 
     def recording(self, recorder: KeyRequests) -> MapAccess:
         """Return a copy of this object that passes its requests to `recorder`, for a pipeline."""

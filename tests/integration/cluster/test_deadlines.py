@@ -80,3 +80,20 @@ async def test_a_read_over_a_link_slower_than_its_first_attempt_is_answered(
         cluster.link(member.index, client.index, latency=1.2)
 
     assert await client.map("users").get("ada") == 1
+
+
+@cluster_test("simulated", size=2, read_quorum=2, operation_timeout=TIMEOUT)
+async def test_a_read_of_many_keys_from_silent_members_ends_in_time(cluster: TestCluster) -> None:
+    """With a read quorum the keys are read one by one, and each first attempt may take a second."""
+    users = (await cluster.client(operation_timeout=TIMEOUT)).map("users")
+    await users.get(0)
+    for index in (0, 1):
+        await cluster.pause(index)
+    started_at = cluster.now()
+
+    with pytest.raises(CacheError):
+        await users.get_many(range(500))
+
+    assert cluster.now() - started_at <= TIMEOUT + 0.01
+    for index in (0, 1):
+        await cluster.resume(index)
