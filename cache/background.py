@@ -38,7 +38,7 @@ from cache.exits.pools import call_after_parent, wait_for_children
 from cache.exits.uwsgi import check_thread_can_run, running_uwsgi
 from cache.forks import watch
 from cache.interface import ConnectedCache
-from cache.threads import late_lock, running_loop, thread_library
+from cache.threads import late_lock, reserve_standard_descriptors, running_loop, thread_library
 
 logger = logging.getLogger(__name__)
 
@@ -355,6 +355,7 @@ def _runner() -> AbstractContextManager[asyncio.Runner]:
         import uvloop  # noqa: PLC0415  # It is optional.
     except ImportError:
         return asyncio.Runner()
+    reserve_standard_descriptors()
     return asyncio.Runner(loop_factory=uvloop.new_event_loop)
 
 

@@ -29,6 +29,9 @@ R = TypeVar("R")
 THREADS_MAX: Final = 32
 """Number of threads in one pool. They start on demand."""
 
+STDERR: Final = 2
+"""The highest descriptor of a standard stream."""
+
 
 def in_thread(
     function: Callable[..., R], *arguments: object, pool: str | Executor = "disk"
@@ -172,3 +175,14 @@ def wait_readable(*pipes: int, timeout: float | None = None) -> bool:
     for pipe in pipes:
         poll.register(pipe, select.POLLIN)
     return bool(poll.poll(None if timeout is None else 1000 * timeout))
+
+
+def reserve_standard_descriptors() -> None:
+    """Open the null device in place of a closed stdin, stdout or stderr.
+
+    A new event loop would otherwise get such a descriptor, and uvloop aborts the process when it closes one.
+    """
+    with suppress(OSError):
+        while (descriptor := os.open(os.devnull, os.O_RDWR)) <= STDERR:
+            pass
+        os.close(descriptor)

@@ -17,6 +17,7 @@ from cache.cli.outcome import INTERRUPTED, NOT_FOUND, OK, USAGE, fail, say
 from cache.cluster import ClusterConfig, Node
 from cache.cluster.scope import Scope
 from cache.errors import ClosedError
+from cache.threads import reserve_standard_descriptors
 
 logger = logging.getLogger(__name__)
 
@@ -113,4 +114,5 @@ def _loop_factory(name: str) -> Callable[[], asyncio.AbstractEventLoop] | None:
         if name == "auto":
             return None
         fail("--loop uvloop: it is not installed: pip install 'cachegrid[uvloop]'", USAGE)
+    reserve_standard_descriptors()
     return uvloop.new_event_loop

@@ -1127,6 +1127,16 @@ def test_a_forked_child_that_never_calls_the_cache_exits_without_a_crash(run: Ru
     assert (0, "0") == run(FORKED_AND_IDLE)
 
 
+@pytest.mark.parametrize("closed", [0, 2])
+def test_a_process_with_a_closed_standard_stream_exits_without_a_crash(
+    run: Run, closed: int
+) -> None:
+    """libuv aborts the process when it closes a loop that has one of the descriptors 0 to 2."""
+    pytest.importorskip("uvloop")
+
+    assert (0, "1") == run(f"os.close({closed}); print(open_shop().incr('n'))")
+
+
 @pytest.mark.parametrize(
     ("before", "answer", "count"), [("", "closed", "2"), ("shop.start()", "2", "3")]
 )
