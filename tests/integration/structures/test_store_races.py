@@ -53,6 +53,31 @@ def test_a_reader_that_gives_up_does_not_fail_the_others() -> None:
     _alone(use, rows)
 
 
+def test_a_load_that_overlaps_a_write_with_an_unknown_outcome_is_not_cached() -> None:
+    """The store has the write but never confirms it, so no commit replaces the loaded value."""
+
+    class SlowResponses(RecordingStore):
+        async def load_many(self, keys: list[Key]) -> Mapping[Key, Any]:  # Any: as the base class
+            found = await super().load_many(keys)
+            await _advance(0.2)
+            return found
+
+    rows = SlowResponses()
+    rows.rows["ada"], rows.after = 36, 60.0
+
+    async def use(node: Node) -> None:
+        users = node.map("users")
+        reading = asyncio.ensure_future(users.get("ada"))
+        await _advance(0.1)
+        writing = asyncio.ensure_future(users.set("ada", 37))
+        await reading
+
+        assert 37 == await users.get("ada")
+        writing.cancel()
+
+    _alone(use, rows, write="through")
+
+
 def test_a_slow_factory_blocks_no_read_of_its_key() -> None:
     async def use(node: Node) -> None:
         users = node.map("users")
