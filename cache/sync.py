@@ -148,8 +148,8 @@ class SyncCache(Generic[V]):
     def start(self) -> None:
         """Join the cluster now instead of at the first call; idempotent.
 
-        With several hosts, call it when a worker starts. A host that has not joined has no vote, and the
-        others miss the entries in its dumps.
+        Call it when a worker starts, because a worker that has not joined holds no replicas. A host that has
+        not joined has no vote, and the others miss the entries in its dumps.
         """
         root = self._cache._root()
         if isinstance(root, ConnectedCache) and not IS_INSPECTED.get():

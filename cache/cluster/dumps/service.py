@@ -296,7 +296,7 @@ class Dumps:
             self._await_last_run()
             logger.warning(
                 "dumps.incomplete: entries of the last run may be missing, and no other host brought them"
-                " within %g s; serving without them. Other hosts join at their first call, unless they"
+                " within %.3g s; serving without them. Other hosts join at their first call, unless they"
                 " use SyncCache.start() or `async with`",
                 now - start.absent_deadline + self._config.join_timeout,
             )
