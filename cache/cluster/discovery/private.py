@@ -32,14 +32,26 @@ def runtime_folder() -> Path:
     temporary directory. The runtime directory of a login does not count. A server can outlive it, and the
     same user's services and cron jobs do not see it, so their processes would form separate clusters.
     """
-    # An exception to the rule that only the command line reads the environment: this variable is the
-    # system's setting, not the library's.
+    # An exception to the rule that only the command line reads the environment: these variables are the
+    # system's settings, not the library's.
     given = Path(os.environ.get("XDG_RUNTIME_DIR", ""))
     if given.is_absolute() and given.parent != SESSION_FOLDERS:
         with suppress(FileNotFoundError):
             if _why_not_private(given) is None:
                 return given / FOLDER
-    return Path(tempfile.gettempdir()) / f"{FOLDER}-{os.geteuid()}"
+    return _temporary_directory() / f"{FOLDER}-{os.geteuid()}"
+
+
+def _temporary_directory() -> Path:
+    """Return the directory that `tempfile` chooses while there is free space.
+
+    `tempfile` skips a directory whose disk is full. A worker that starts then would form a second cluster.
+    """
+    given = [os.environ.get(name, "") for name in ("TMPDIR", "TEMP", "TMP")]
+    for path in (*given, "/tmp", "/var/tmp"):  # noqa: S108  # `make_private_folder` checks the owner.
+        if os.access(path, os.W_OK | os.X_OK) and Path(path).is_dir():
+            return Path(path).absolute()
+    return Path(tempfile.gettempdir())
 
 
 def make_private_folder(path: Path) -> None:

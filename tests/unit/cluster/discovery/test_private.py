@@ -117,7 +117,7 @@ def test_the_runtime_directory_of_a_login_is_passed_over(
     """A logout removes it, and the workers that start later would form a second cluster."""
     monkeypatch.setattr("cache.cluster.discovery.private.SESSION_FOLDERS", place.parent)
     monkeypatch.setenv("XDG_RUNTIME_DIR", str(place))
-    monkeypatch.setattr(tempfile, "tempdir", str(place))
+    monkeypatch.setenv("TMPDIR", str(place))
 
     assert runtime_folder() == place / f"cachegrid-{os.geteuid()}"
 
@@ -130,7 +130,28 @@ def test_a_bad_runtime_directory_is_passed_over(
     (place / "open").mkdir()
     (place / "open").chmod(0o755)
     monkeypatch.setenv("XDG_RUNTIME_DIR", str(place / "open") if given == "open" else given)
-    monkeypatch.setattr(tempfile, "tempdir", str(place))
+    monkeypatch.setenv("TMPDIR", str(place))
+
+    assert runtime_folder() == place / f"cachegrid-{os.geteuid()}"
+
+
+def test_a_full_temporary_directory_is_not_passed_over(
+    place: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """`tempfile` then chooses the next directory, where a new worker would not find its siblings."""
+    monkeypatch.delenv("XDG_RUNTIME_DIR", raising=False)
+    monkeypatch.setenv("TMPDIR", str(place))
+    monkeypatch.setattr(tempfile, "tempdir", str(place / "next"))
+
+    assert runtime_folder() == place / f"cachegrid-{os.geteuid()}"
+
+
+def test_a_missing_temporary_directory_is_passed_over(
+    place: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv("XDG_RUNTIME_DIR", raising=False)
+    monkeypatch.setenv("TMPDIR", str(place / "missing"))
+    monkeypatch.setenv("TEMP", str(place))
 
     assert runtime_folder() == place / f"cachegrid-{os.geteuid()}"
 
