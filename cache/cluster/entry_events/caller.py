@@ -130,7 +130,7 @@ class EntryEvents:
         self._kinds = [1 + KINDS.index(kind) for kind in wanted]
         self._key = None if key is None else access.locate(key)[0]
         self._prefix = (prefix or "").encode()
-        self._include_value = include_value
+        self._include_value = bool(include_value)
         self._sources = {} if after is None else _parse(after)
         self._resumes = after is not None
         self._former: dict[MemberId, bool] = {}

@@ -45,6 +45,12 @@ async def find(node: Node, *, limit: int) -> object:
     return await anext(node.map("shop").find(city="Oslo", limit=limit), None)
 
 
+async def next_event(node: Node, *, include_value: Any) -> object:  # Any: a true or false value
+    async with node.map("shop").events(include_value=include_value) as events, asyncio.timeout(3):
+        await node.map("shop").set("key", 1)
+        return await anext(events)
+
+
 CALLS: dict[str, Callable[[Node], Awaitable[object]]] = {
     "map": lambda node: node.map(Text("shop")).set("key", 1),
     "tag of a load": lambda node: node.map("shop").get_or_set(node.id, load, tags=[Text("tag")]),
@@ -57,6 +63,7 @@ CALLS: dict[str, Callable[[Node], Awaitable[object]]] = {
     "match": lambda node: anext(node.map("shop").scan(match=Text("k*")), None),
     "batch": lambda node: anext(node.map("shop").scan(batch=Whole(5)), None),
     "limit": lambda node: find(node, limit=Whole(5)),
+    "include_value": lambda node: next_event(node, include_value=Whole(1)),
     "topic": lambda node: node.topic(Text("news"), reliable=True).publish(1),
     "capacity": lambda node: node.topic("news", reliable=True, capacity=Whole(5)).publish(1),
 }
