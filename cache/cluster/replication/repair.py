@@ -91,7 +91,7 @@ acknowledged write is at stake, so the limit is `CONFIRM_TIMEOUT`.
 """
 
 SETTLES_AT_ONCE: Final = 16
-"""Unequal partitions that a new owner fetches from one holder concurrently. Each takes three round trips."""
+"""Partitions that a new owner queries from one holder concurrently. Each takes several round trips."""
 
 FETCH_KEYS_FIRST: Final = 256
 """Keys in the first request of a fetch. Each later one has twice as many as the last reply covered."""
@@ -126,7 +126,7 @@ class Repair:
         self._settling: dict[Ownership, Settling] = {}
         self._table_changed = asyncio.Event()
         self._offers_due = asyncio.Event()
-        self._unsettled = asyncio.Event()
+        self._anti_entropy_due = asyncio.Event()
         self._keys_sent = metrics.counter("repair.keys_sent")
         self._keys_fetched = metrics.counter("repair.keys_fetched")
         self._differences = metrics.counter("repair.partitions_differed")
@@ -137,7 +137,7 @@ class Repair:
         """Called with the report of a merge that is complete."""
         self._copies_completed = metrics.counter("repair.copies_completed")
         replication.on_table(self._on_table)
-        replication.on_repair_needed = self._unsettled.set
+        replication.on_repair_needed = self._anti_entropy_due.set
         self._rpc.register(Offer, self._on_offer)
 
     def start(self) -> None:
@@ -166,7 +166,7 @@ class Repair:
                 self._bringing_up[holder] = self._clock.monotonic()
                 self._scope.spawn_if_open(self._bring_up(holder), name=f"bring_up.{holder}")
         if promoted:
-            self._unsettled.set()
+            self._anti_entropy_due.set()
         self._settle(old, new)
 
     # -- bring-up ----------------------------------------------------------------------------
@@ -397,7 +397,7 @@ class Repair:
             self._drop(ownership, settling.missed_evictions(ownership.replica))
         ownership.settled = True
         if self._replication.has_lower_quorum:
-            self._unsettled.set()  # Anti-entropy has skipped the partition.
+            self._anti_entropy_due.set()  # Anti-entropy has skipped the partition.
         self._replication.refresh_serving(ownership.partition)
 
     # -- one partition, one other replica ----------------------------------------------------
@@ -521,7 +521,7 @@ class Repair:
                 settling.postpone(records, operations, counted_from)
                 return None
             settling.note_fetched(records)
-            records = settling.screened(records)
+            records = settling.with_tombstones(records)
         replica, changes = ownership.replica, []
         overtaken: dict[Key, None] = {}
         for name, key, entry in self._replication.screened(replica, records, counted_from):
@@ -553,12 +553,12 @@ class Repair:
 
     async def _anti_entropy(self) -> None:
         while True:
-            self._unsettled.clear()
+            self._anti_entropy_due.clear()
             await self._compare_with_replicas()
             pause = self._config.anti_entropy_interval * self._rng.uniform(0.75, 1.25)
             if self._replication.needs_repair:
                 pause = min(pause, NEEDS_REPAIR_INTERVAL)
-            await wait_for_event(self._unsettled, pause)
+            await wait_for_event(self._anti_entropy_due, pause)
 
     async def _compare_with_replicas(self) -> None:
         by_holder: dict[MemberId, list[Ownership]] = {}

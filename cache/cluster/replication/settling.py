@@ -72,7 +72,7 @@ class Settling:
             key, version = (one.map, one.key), (one.hlc, one.origin)
             self._fetched[key] = max(version, self._fetched.get(key, version))
 
-    def screened(self, records: Iterable[EntryRecord]) -> list[EntryRecord]:
+    def with_tombstones(self, records: Iterable[EntryRecord]) -> list[EntryRecord]:
         """Return `records`, with a tombstone just above each value that a witness has evicted.
 
         Evicting such a value after its merge is not enough, because the owner may die in between.
