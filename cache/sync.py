@@ -318,15 +318,12 @@ class SyncCache(Generic[V]):
 
         Keys that are added or removed during the scan may be missed. All others are yielded.
         """
-        keys = self._cache.scan(prefix)
-        is_over = False
+        unfinished = [self._cache.scan(prefix)]
         try:
-            while not is_over:
-                taken = self._run(_take, keys)
-                is_over = len(taken) < SCAN_KEYS
-                yield from taken
+            while unfinished:
+                yield from self._run(_take, unfinished)
         finally:
-            if not is_over:
+            for keys in unfinished:
                 self._engine.close_scan(keys)
 
     def size(self) -> int:
@@ -503,13 +500,18 @@ async def _consistent_lock_of(cache: Cache[V], name: str, wait: Wait) -> _Consis
     return _ConsistentHold(cast("ClusterCache[V]", root).node.consistent.lock(name), wait)
 
 
-async def _take(keys: AsyncIterator[Key]) -> list[Key]:
-    """Return the next keys of a scan; fewer than `SCAN_KEYS` are the last ones."""
+async def _take(unfinished: list[AsyncIterator[Key]]) -> list[Key]:
+    """Return the next keys of the one scan in `unfinished`, and remove that scan after its last key.
+
+    The loop thus frees a finished scan. In the caller's thread, that would run a weakref callback of the
+    loop, in which Python ignores the exception of a signal handler.
+    """
     taken: list[Key] = []
-    async for key in keys:
+    async for key in unfinished[0]:
         taken.append(key)
         if len(taken) == SCAN_KEYS:
-            break
+            return taken
+    unfinished.clear()
     return taken
 
 

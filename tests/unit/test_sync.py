@@ -10,7 +10,7 @@ import sys
 import threading
 import time
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
@@ -276,6 +276,26 @@ def test_the_caller_does_not_free_the_task_of_its_call() -> None:
     wait_for(submit(loop, asyncio.sleep, 0))
 
     assert task() is None
+
+
+def test_the_caller_does_not_free_a_finished_scan(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The loop has a weakref callback on each async generator, as asyncio has on each task."""
+    freed_on_loop: list[bool] = []
+
+    async def keys() -> AsyncIterator[str]:
+        yield "a"
+
+    def scan(_prefix: str) -> AsyncIterator[str]:
+        iterator = keys()
+        weakref.finalize(iterator, lambda: freed_on_loop.append(loop_thread().is_current))
+        return iterator
+
+    with SyncCache.open("cluster://127.0.0.1:0/shop?partitions=1") as shop:
+        monkeypatch.setattr(shop._cache, "scan", scan)
+
+        assert ["a"] == list(shop.scan())
+
+    assert [True] == freed_on_loop
 
 
 def test_an_interruption_cancels_the_call(monkeypatch: pytest.MonkeyPatch) -> None:
