@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+from contextlib import suppress
 from copy import copy
-from typing import Any, Protocol
+from typing import Any, Final, Protocol
 
+from cache.asyncio_cleanup import time_limit
 from cache.cluster.ids import MemberId
 from cache.cluster.maps.messages import Found, Get, Modification, Modify, Value
 from cache.cluster.owner.operations import wire_ttl
@@ -33,10 +35,13 @@ from cache.codec import (
     with_tags,
 )
 from cache.durations import DEFAULT
-from cache.errors import CacheError, CodecError
+from cache.errors import CacheError, CodecError, UnavailableError
 from cache.keys import K, Key, Ttl
 from cache.serializers import Serializer
 from cache.values import ValueCodec
+
+ERROR_GRACE: Final = 0.005
+"""Seconds after a deadline in which a read may still raise its own error, which names the cause."""
 
 
 class NearReads(Protocol):
@@ -335,22 +340,30 @@ class MapAccess:
         """Read keys one by one, with retries; return their encoded values. No read starts after a failure.
 
         Raises:
-            RejectedError: some keys could not be read.
+            RejectedError: some keys could not be read by `deadline`.
         """
         found: dict[K, bytes | None] = {}
         errors: list[CacheError] = []
 
         async def read(key: K) -> None:
-            if errors:  # A first attempt would wait for its owner even after the deadline.
+            if errors:
                 return
             try:
                 found[key] = await self.read(key, deadline)
             except CacheError as error:
                 errors.append(error)
 
-        await each(keys, read)
+        # The first attempt of a read ignores the deadline, and may succeed for key after key.
+        with suppress(TimeoutError):
+            async with time_limit(deadline + ERROR_GRACE - self.now()):
+                await each(keys, read)
         if errors:
             raise errors[0]
+        if len(found) < len(keys):
+            timeout = self.router.config.operation_timeout
+            raise UnavailableError(
+                f"not all keys were read within operation_timeout={timeout} s: read fewer in one call"
+            )
         return found
 
     def recording(self, recorder: KeyRequests) -> MapAccess:

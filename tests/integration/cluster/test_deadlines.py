@@ -7,8 +7,8 @@ from functools import partial
 
 import pytest
 
-from cache.errors import CacheError
-from cache.testing import TestCluster, cluster_test
+from cache.errors import CacheError, RejectedError
+from cache.testing import TestCluster, cluster_test, run_cluster
 from tests.integration.inside import node_of, run_on
 
 TIMEOUT = 1.5
@@ -97,3 +97,25 @@ async def test_a_read_of_many_keys_from_silent_members_ends_in_time(cluster: Tes
     assert cluster.now() - started_at <= TIMEOUT + 0.01
     for index in (0, 1):
         await cluster.resume(index)
+
+
+@pytest.mark.parametrize("read_quorum", [1, 2])
+@pytest.mark.parametrize("latency", [0.8, 2.0])
+def test_a_read_of_many_keys_from_slow_members_ends_in_time(
+    latency: float, read_quorum: int
+) -> None:
+    """The batch times out. The single reads then succeed one after the other, or outlast the deadline."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        client = await cluster.client(operation_timeout=TIMEOUT)
+        await client.map("users").get_many(range(20))
+        for member in cluster.members:
+            cluster.link(member.index, client.index, latency=latency)
+        started_at = cluster.now()
+
+        with pytest.raises(RejectedError, match="operation_timeout"):
+            await client.map("users").get_many(range(500))
+
+        assert cluster.now() - started_at <= TIMEOUT + 0.01
+
+    run_cluster(scenario, size=2, read_quorum=read_quorum)
