@@ -28,6 +28,7 @@ from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.usage import MapUsage
 from cache.cluster.scope import Scope
 from cache.cluster.transport.rpc import RpcEndpoint
+from cache.cluster.waiters import TopicWaiters
 from cache.errors import (
     CacheError,
     ClosedError,
@@ -108,7 +109,8 @@ class ClientSite:
         self._unresponsive_until: dict[Address, float] = {}
         self._followed: dict[Address, asyncio.Task[None]] = {}
         """The long poll of each followed member."""
-        self._refreshing: asyncio.Task[None] | None = None
+        self._refreshing: tuple[asyncio.Task[None], TopicWaiters] | None = None
+        """The latest refresh and its callers. On the task itself, each timeout would scan them all."""
         self._adopted = metrics.counter("client.tables_adopted")
         self._queried = metrics.counter("client.tables_asked")
 
@@ -216,14 +218,15 @@ class ClientSite:
 
     async def refresh(self) -> None:
         """Request a newer table. Concurrent callers share one request."""
-        refreshing = self._refreshing
-        if refreshing is None or refreshing.done():
+        if self._refreshing is None or self._refreshing[0].done():
             try:
-                refreshing = self.scope.spawn(self._refresh(), name="refresh")
+                task = self.scope.spawn(self._refresh(), name="refresh")
             except RuntimeError as error:
                 raise ClosedError("the client is closed") from error
-            self._refreshing = refreshing
-        await asyncio.wait([refreshing])
+            callers = TopicWaiters()
+            task.add_done_callback(lambda _: callers.wake_all())
+            self._refreshing = task, callers
+        await self._refreshing[1].wait(b"", None)
 
     async def _refresh(self) -> None:
         """Request the table from one member, and from other members and seeds if that does not help."""

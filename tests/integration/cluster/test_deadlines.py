@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
+from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -119,3 +122,28 @@ def test_a_read_of_many_keys_from_slow_members_ends_in_time(
         assert cluster.now() - started_at <= TIMEOUT + 0.01
 
     run_cluster(scenario, size=2, read_quorum=read_quorum)
+
+
+@cluster_test("simulated", size=2)
+async def test_calls_that_wait_for_one_refresh_share_no_future(
+    cluster: TestCluster,
+) -> None:
+    """Each timeout would scan the callbacks of all other calls, and thousands would block the loop."""
+
+    async def count_scanned(tables: Any) -> int:  # Any: the `TableSource` of a member or client
+        waited: list[object] = []
+        wait = asyncio.wait
+
+        def record(futures: Any, **options: Any) -> Any:  # Any: as `asyncio.wait`
+            waited.extend(futures)
+            return wait(futures, **options)
+
+        with patch("asyncio.wait", record):
+            await asyncio.gather(*(tables.refresh() for _ in range(20)))
+        return max(map(waited.count, waited))
+
+    client = await cluster.client()
+
+    assert await client.run(lambda one: count_scanned(one.router._tables)) == 1
+    router = node_of(cluster, 1).map("users")._access.router
+    assert await run_on(cluster, 1, lambda: count_scanned(router._tables)) == 1
