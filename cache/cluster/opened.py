@@ -22,7 +22,7 @@ from weakref import WeakKeyDictionary, WeakSet
 
 import msgpack
 
-from cache.asyncio_cleanup import anyio_shield, mark_retrieved, shielded, time_limit
+from cache.asyncio_cleanup import anyio_shield, mark_retrieved, time_limit
 from cache.background import loop_thread
 from cache.cluster.client.messages import Inspect, Inspected
 from cache.cluster.config import ClusterConfig
@@ -35,6 +35,7 @@ from cache.cluster.maps.caller import DistributedMap
 from cache.cluster.near.settings import NearCache
 from cache.cluster.node import Node
 from cache.cluster.scope import Scope
+from cache.cluster.waiters import FutureWaiters
 from cache.durations import DEFAULT
 from cache.errors import CacheError, ClosedError, NoQuorumError, UnavailableError
 from cache.exits.children import is_pool_child
@@ -113,6 +114,7 @@ class _Instance(Generic[L]):
         self.link: L | None = None
         self.ready: asyncio.Future[DistributedMap[Any]] = self.loop.create_future()  # Any: of V
         self.ready.add_done_callback(mark_retrieved)  # Every caller may have been cancelled.
+        self.callers = FutureWaiters(self.ready)
 
 
 def _after_opening(method: F) -> F:
@@ -237,16 +239,18 @@ class OpenedCache(ConnectedCache[V], Generic[V, L]):
             UnavailableError: see `ClusterClient.start`.
             ConfigError: see `Node.map`.
         """
-        return await shielded(self._begin().ready)
+        instance = self._begin()
+        await instance.callers.wait()
+        return instance.ready.result()
 
     async def _open_for_call(self) -> DistributedMap[V]:
         """Open the cache. Calls wait for the quorum only in the first `operation_timeout` of a start."""
         instance, timeout = self._begin(), self.config.operation_timeout
         if (left := instance.started_at + timeout - instance.loop.time()) > 0:
-            await asyncio.wait([instance.ready], timeout=left)
+            await instance.callers.wait(left)
         while not instance.ready.done():
             self._check_start(instance.starting)
-            await asyncio.wait([instance.ready], timeout=timeout)
+            await instance.callers.wait(timeout)
         return instance.ready.result()
 
     def _check_start(self, starting: L | None) -> None:

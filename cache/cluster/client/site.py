@@ -28,7 +28,7 @@ from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.usage import MapUsage
 from cache.cluster.scope import Scope
 from cache.cluster.transport.rpc import RpcEndpoint
-from cache.cluster.waiters import TopicWaiters
+from cache.cluster.waiters import FutureWaiters
 from cache.errors import (
     CacheError,
     ClosedError,
@@ -109,8 +109,7 @@ class ClientSite:
         self._unresponsive_until: dict[Address, float] = {}
         self._followed: dict[Address, asyncio.Task[None]] = {}
         """The long poll of each followed member."""
-        self._refreshing: tuple[asyncio.Task[None], TopicWaiters] | None = None
-        """The latest refresh and its callers. On the task itself, each timeout would scan them all."""
+        self._refreshing: FutureWaiters | None = None
         self._adopted = metrics.counter("client.tables_adopted")
         self._queried = metrics.counter("client.tables_asked")
 
@@ -218,15 +217,13 @@ class ClientSite:
 
     async def refresh(self) -> None:
         """Request a newer table. Concurrent callers share one request."""
-        if self._refreshing is None or self._refreshing[0].done():
+        if self._refreshing is None or self._refreshing.future.done():
             try:
                 task = self.scope.spawn(self._refresh(), name="refresh")
             except RuntimeError as error:
                 raise ClosedError("the client is closed") from error
-            callers = TopicWaiters()
-            task.add_done_callback(lambda _: callers.wake_all())
-            self._refreshing = task, callers
-        await self._refreshing[1].wait(b"", None)
+            self._refreshing = FutureWaiters(task)
+        await self._refreshing.wait()
 
     async def _refresh(self) -> None:
         """Request the table from one member, and from other members and seeds if that does not help."""

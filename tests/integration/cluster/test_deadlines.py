@@ -10,6 +10,8 @@ from unittest.mock import patch
 
 import pytest
 
+from cache.cluster import ClusterConfig
+from cache.cluster.opened import ClusterCache
 from cache.errors import CacheError, RejectedError
 from cache.testing import TestCluster, cluster_test, run_cluster
 from tests.integration.inside import node_of, run_on
@@ -124,26 +126,37 @@ def test_a_read_of_many_keys_from_slow_members_ends_in_time(
     run_cluster(scenario, size=2, read_quorum=read_quorum)
 
 
+async def count_scanned(call: Callable[[], Awaitable[object]]) -> int:
+    """Make 20 concurrent calls; return the largest number of them that waited on one future."""
+    waited: list[object] = []
+    wait = asyncio.wait
+
+    def record(futures: Any, **options: Any) -> Any:  # Any: as `asyncio.wait`
+        waited.extend(futures)
+        return wait(futures, **options)
+
+    with patch("asyncio.wait", record):
+        await asyncio.gather(*(call() for _ in range(20)))
+    return max(map(waited.count, waited))
+
+
+@pytest.mark.parametrize("method", ["open", "size"])
+async def test_calls_that_wait_for_a_start_share_no_future(method: str) -> None:
+    """Thousands of timeouts would block the loop so long that the start could not go on."""
+    shop: ClusterCache[int] = ClusterCache(ClusterConfig.local(partition_count=2), "shop")
+    try:
+        assert 1 == await count_scanned(getattr(shop, method))
+    finally:
+        await shop.close()
+
+
 @cluster_test("simulated", size=2)
 async def test_calls_that_wait_for_one_refresh_share_no_future(
     cluster: TestCluster,
 ) -> None:
     """Each timeout would scan the callbacks of all other calls, and thousands would block the loop."""
-
-    async def count_scanned(tables: Any) -> int:  # Any: the `TableSource` of a member or client
-        waited: list[object] = []
-        wait = asyncio.wait
-
-        def record(futures: Any, **options: Any) -> Any:  # Any: as `asyncio.wait`
-            waited.extend(futures)
-            return wait(futures, **options)
-
-        with patch("asyncio.wait", record):
-            await asyncio.gather(*(tables.refresh() for _ in range(20)))
-        return max(map(waited.count, waited))
-
     client = await cluster.client()
 
-    assert await client.run(lambda one: count_scanned(one.router._tables)) == 1
+    assert await client.run(lambda one: count_scanned(one.router._tables.refresh)) == 1
     router = node_of(cluster, 1).map("users")._access.router
-    assert await run_on(cluster, 1, lambda: count_scanned(router._tables)) == 1
+    assert await run_on(cluster, 1, lambda: count_scanned(router._tables.refresh)) == 1
