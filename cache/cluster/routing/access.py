@@ -361,8 +361,10 @@ class MapAccess:
             raise errors[0]
         if len(found) < len(keys):
             timeout = self.router.config.operation_timeout
+            owner = self.owner_of(next(key for key in keys if key not in found))
             raise UnavailableError(
-                f"not all keys were read within operation_timeout={timeout} s: read fewer in one call"
+                f"not all keys were read within operation_timeout={timeout} s: the first missing one belongs"
+                f" to {owner}; if that member is healthy, read fewer keys in one call"
             )
         return found
 

@@ -104,6 +104,21 @@ async def test_a_read_of_many_keys_from_silent_members_ends_in_time(cluster: Tes
         await cluster.resume(index)
 
 
+@cluster_test("simulated", size=1)
+async def test_a_read_of_many_keys_that_times_out_names_the_silent_owner(
+    cluster: TestCluster,
+) -> None:
+    """With a short timeout the deadline passes during the first single read, which has no error yet."""
+    users = (await cluster.client(operation_timeout=0.5)).map("users")
+    await users.get(0)
+    await cluster.pause(0)
+
+    with pytest.raises(RejectedError, match=cluster.member(0).id):
+        await users.get_many([0])
+
+    await cluster.resume(0)
+
+
 @pytest.mark.parametrize("read_quorum", [1, 2])
 @pytest.mark.parametrize("latency", [0.8, 2.0])
 def test_a_read_of_many_keys_from_slow_members_ends_in_time(
