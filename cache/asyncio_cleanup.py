@@ -10,7 +10,7 @@ import asyncio
 import sys
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Generic, TypeVar
 
 T = TypeVar("T")
 
@@ -93,6 +93,46 @@ async def shielded(future: asyncio.Future[T]) -> T:
         if future.done():
             mark_retrieved(future)
     return future.result()
+
+
+class FutureWaiters(Generic[T]):
+    """Lets many tasks wait for one future, without cancelling it.
+
+    In `shielded` and `asyncio.wait`, each timeout or cancellation scans the callbacks of all other waiters.
+    Thousands of them would block the event loop.
+    """
+
+    __slots__ = ("_waiting", "future")
+
+    def __init__(self, future: asyncio.Future[T]) -> None:
+        self.future = future
+        self._waiting: dict[asyncio.Future[None], None] = {}
+        future.add_done_callback(self._wake)
+
+    def _wake(self, _: object) -> None:
+        for waiter in self._waiting:
+            if not waiter.done():
+                waiter.set_result(None)
+
+    async def wait(self, timeout: float | None = None) -> None:
+        """Wait until the future is done, or for `timeout` seconds."""
+        if self.future.done():
+            return
+        waiter = self.future.get_loop().create_future()
+        self._waiting[waiter] = None
+        try:
+            await (waiter if timeout is None else asyncio.wait([waiter], timeout=timeout))
+        finally:
+            del self._waiting[waiter]
+
+    async def result(self) -> T:
+        """Return the result of the future, or raise its error."""
+        try:
+            await self.wait()
+        finally:
+            if self.future.done():
+                mark_retrieved(self.future)
+        return self.future.result()
 
 
 if sys.version_info >= (3, 11, 3):

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Any, Generic, TypeVar, cast
 from weakref import WeakKeyDictionary
 
-from cache.asyncio_cleanup import cancel_and_wait, shielded
+from cache.asyncio_cleanup import FutureWaiters, cancel_and_wait
 from cache.durations import DEFAULT, Default, parse_ttl
 from cache.entries import CacheEntry
 from cache.errors import CacheError, ClosedError
@@ -66,6 +66,7 @@ class Flight(Generic[V]):
         "task",
         "twins",
         "waiter_count",
+        "waiters",
         "waits",
     )
 
@@ -79,6 +80,7 @@ class Flight(Generic[V]):
         """Loads of the same key on other event loops. Their values are not stored."""
         self.tags = dict.fromkeys(tags)
         self.task: asyncio.Task[V]  # The creator sets it before sharing the flight.
+        self.waiters: FutureWaiters[V]
         self.waiter_count = 0
         self.is_outdated = False
         """Whether the key was, or may have been, written during the load."""
@@ -190,7 +192,7 @@ class SingleFlight(Generic[V]):
     async def _wait(self, key: Key, flight: Flight[V]) -> V:
         flight.waiter_count += 1
         try:
-            return await shielded(flight.task)
+            return await flight.waiters.result()
         except asyncio.CancelledError:
             current = asyncio.current_task()
             if flight.task.cancelled() and current is not None and not current.cancelling():
@@ -287,6 +289,7 @@ class SingleFlight(Generic[V]):
 
         flight.task = asyncio.get_running_loop().create_task(load(), name="cache.load")
         self._tasks[flight.task] = None
+        flight.waiters = FutureWaiters(flight.task)
         flight.task.add_done_callback(self._ended)
 
     def detach(self, key: Key, flight: Flight[V]) -> None:

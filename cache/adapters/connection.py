@@ -20,7 +20,7 @@ from typing import Any, Final, cast
 from hiredis import ProtocolError, Reader, ReplyError, pack_command
 
 from cache.adapters.failures import failure_of
-from cache.asyncio_cleanup import shielded, time_limit_at
+from cache.asyncio_cleanup import FutureWaiters, time_limit_at
 from cache.errors import (
     ClosedError,
     ConnectionLostError,
@@ -103,7 +103,7 @@ class Connection(asyncio.Protocol):
         self._out: list[bytes] = []
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = math.inf  # uvloop's timers lack `when` if they are due.
-        self._writable: asyncio.Future[None] | None = None
+        self._writable: FutureWaiters[None] | None = None
         self._reason = "the server closed the connection"
         self.transport: asyncio.Transport | None = None
         self.is_lost = False
@@ -148,12 +148,12 @@ class Connection(asyncio.Protocol):
 
     def pause_writing(self) -> None:
         """Make new callers wait, because the write buffer is full."""
-        self._writable = self._loop.create_future()
+        self._writable = FutureWaiters(self._loop.create_future())
 
     def resume_writing(self) -> None:
         """Wake the callers that wait to write."""
-        if self._writable is not None and not self._writable.done():
-            self._writable.set_result(None)
+        if self._writable is not None and not self._writable.future.done():
+            self._writable.future.set_result(None)
         self._writable = None
 
     def connection_lost(self, error: Exception | None) -> None:
@@ -185,7 +185,7 @@ class Connection(asyncio.Protocol):
         while self._writable is not None:
             try:
                 async with time_limit_at(deadline):
-                    await shielded(self._writable)
+                    await self._writable.wait()
             except TimeoutError:
                 raise UnavailableError(
                     f"{self._place}: the server is not reading; not sent"

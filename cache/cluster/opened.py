@@ -22,7 +22,7 @@ from weakref import WeakKeyDictionary, WeakSet
 
 import msgpack
 
-from cache.asyncio_cleanup import anyio_shield, mark_retrieved, time_limit
+from cache.asyncio_cleanup import FutureWaiters, anyio_shield, mark_retrieved, time_limit
 from cache.background import loop_thread
 from cache.cluster.client.messages import Inspect, Inspected
 from cache.cluster.config import ClusterConfig
@@ -35,7 +35,6 @@ from cache.cluster.maps.caller import DistributedMap
 from cache.cluster.near.settings import NearCache
 from cache.cluster.node import Node
 from cache.cluster.scope import Scope
-from cache.cluster.waiters import FutureWaiters
 from cache.durations import DEFAULT
 from cache.errors import CacheError, ClosedError, NoQuorumError, UnavailableError
 from cache.exits.children import is_pool_child
@@ -239,9 +238,7 @@ class OpenedCache(ConnectedCache[V], Generic[V, L]):
             UnavailableError: see `ClusterClient.start`.
             ConfigError: see `Node.map`.
         """
-        instance = self._begin()
-        await instance.callers.wait()
-        return instance.ready.result()
+        return await self._begin().callers.result()
 
     async def _open_for_call(self) -> DistributedMap[V]:
         """Open the cache. Calls wait for the quorum only in the first `operation_timeout` of a start."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable
-from typing import Any
 
 from cache.asyncio_cleanup import time_limit
 
@@ -56,21 +55,3 @@ class TopicWaiters:
     def wake_all(self) -> None:
         """Wake every waiting task."""
         self.wake(list(self._futures))
-
-
-class FutureWaiters:
-    """Lets many tasks wait for one future, without cancelling it.
-
-    In `asyncio.wait`, each timeout or cancellation scans the callbacks of all other waiters. Thousands of
-    them would block the event loop.
-    """
-
-    def __init__(self, future: asyncio.Future[Any]) -> None:  # Any: the result is not read
-        self.future = future
-        self._waiters = waiters = TopicWaiters()
-        future.add_done_callback(lambda _: waiters.wake_all())
-
-    async def wait(self, timeout: float | None = None) -> None:
-        """Wait until the future is done, or for `timeout` seconds."""
-        if not self.future.done():
-            await self._waiters.wait(b"", timeout)

@@ -14,6 +14,7 @@ from collections.abc import Callable
 from random import Random
 from typing import Final
 
+from cache.asyncio_cleanup import FutureWaiters
 from cache.clock import Clock
 from cache.cluster.client.following import follow
 from cache.cluster.client.messages import ClusterView, FetchView
@@ -28,7 +29,6 @@ from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.usage import MapUsage
 from cache.cluster.scope import Scope
 from cache.cluster.transport.rpc import RpcEndpoint
-from cache.cluster.waiters import FutureWaiters
 from cache.errors import (
     CacheError,
     ClosedError,
@@ -109,7 +109,7 @@ class ClientSite:
         self._unresponsive_until: dict[Address, float] = {}
         self._followed: dict[Address, asyncio.Task[None]] = {}
         """The long poll of each followed member."""
-        self._refreshing: FutureWaiters | None = None
+        self._refreshing: FutureWaiters[None] | None = None
         self._adopted = metrics.counter("client.tables_adopted")
         self._queried = metrics.counter("client.tables_asked")
 

@@ -29,7 +29,7 @@ from typing import Final, NoReturn
 
 import msgspec
 
-from cache.asyncio_cleanup import shielded
+from cache.asyncio_cleanup import FutureWaiters
 from cache.clock import Clock
 from cache.cluster.consistent.earlier_log import reject_other_groups
 from cache.cluster.consistent.frames import FRAME_BYTES_MAX
@@ -201,7 +201,7 @@ class SharedReplica:
         """The result of `_latest_file` when the damage was found."""
         self._is_prepared = False
         self._touched_at = -TOUCH_INTERVAL
-        self._moving: asyncio.Future[CacheError | None] | None = None
+        self._moving: FutureWaiters[CacheError | None] | None = None
         """Pending while a thread writes or reads a large state; otherwise None."""
 
         self._writer = secrets.randbits(62)
@@ -364,7 +364,7 @@ class SharedReplica:
         """Apply everything that was written before this call."""
         while True:
             while self._moving is not None:  # Another move may begin before this task resumes.
-                if (failure := await shielded(self._moving)) is not None:
+                if (failure := await self._moving.result()) is not None:
                     raise failure
             if self._closed:
                 raise self._closed_error()
@@ -646,7 +646,8 @@ class SharedReplica:
     def _run_exclusively(self, work: Coroutine[None, None, None]) -> None:
         """Run `work` in a task, and apply nothing until it is done."""
         assert self._moving is None, "one move at a time"
-        moving = self._moving = asyncio.get_running_loop().create_future()
+        moving = asyncio.get_running_loop().create_future()
+        self._moving = FutureWaiters(moving)
         self._scope.spawn(self._moved(work, moving), name=f"move.{self._name}")
 
     async def _moved(

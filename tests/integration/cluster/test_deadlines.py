@@ -13,6 +13,7 @@ import pytest
 from cache.cluster import ClusterConfig
 from cache.cluster.opened import ClusterCache
 from cache.errors import CacheError, RejectedError
+from cache.flights import SingleFlight
 from cache.testing import TestCluster, cluster_test, run_cluster
 from tests.integration.inside import node_of, run_on
 
@@ -152,7 +153,7 @@ async def count_scanned(call: Callable[[], Awaitable[object]]) -> int:
 
     with patch("asyncio.wait", record):
         await asyncio.gather(*(call() for _ in range(20)))
-    return max(map(waited.count, waited))
+    return max(map(waited.count, waited), default=1)
 
 
 @pytest.mark.parametrize("method", ["open", "size"])
@@ -163,6 +164,12 @@ async def test_calls_that_wait_for_a_start_share_no_future(method: str) -> None:
         assert 1 == await count_scanned(getattr(shop, method))
     finally:
         await shop.close()
+
+
+async def test_calls_that_wait_for_one_load_share_no_future() -> None:
+    flights: SingleFlight[int] = SingleFlight()
+
+    assert 1 == await count_scanned(lambda: flights.run("ada", lambda: 1))
 
 
 @cluster_test("simulated", size=2)
