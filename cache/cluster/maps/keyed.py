@@ -236,6 +236,8 @@ class KeyOperations(OwnedReads[V]):
         """Store `value` only if `key` is absent; return whether it was."""
         raw = self._access.encode(value, check_tags(tags), key=key)
         stored = await self._access.modify(Modification.ADD, key, raw, ttl) is not None
+        if stored:
+            self._flights.outdate(key)
         self._counts.sets += stored
         return stored
 
@@ -245,6 +247,8 @@ class KeyOperations(OwnedReads[V]):
         """Store `value` only if `key` is present; return whether it was."""
         raw = self._access.encode(value, check_tags(tags), key=key)
         stored = await self._access.modify(Modification.REPLACE, key, raw, ttl) is not None
+        if stored:
+            self._flights.outdate(key)
         self._counts.sets += stored
         return stored
 
@@ -307,6 +311,8 @@ class KeyOperations(OwnedReads[V]):
         raw = await self._access.modify(Modification.INCREMENT, key, start, ttl, number=int(delta))
         if raw is None:
             raise KeyError(key)
+        if self._flights.loading:
+            self._flights.outdate(key)
         self._counts.sets += 1
         return cast(int, decode_value(raw))  # The owner stores only integers here.
 

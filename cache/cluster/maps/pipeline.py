@@ -151,6 +151,7 @@ class Pipeline(Generic[V]):
 
     def __init__(self, access: MapAccess, state: MapState) -> None:
         self._router = access.router
+        self._flights = state.flights
         self._map: KeyOperations[V] = KeyOperations(access.recording(Recorder()), state)
         self._operations: list[_Operation] = []
 
@@ -251,6 +252,9 @@ class Pipeline(Generic[V]):
                 operation.outcome = error
                 operation.end()
             raise
+        for operation in operations if self._flights.loading else ():
+            if operation.is_write:  # A load may have begun since the operation was queued.
+                self._flights.outdate(operation.key)
         deadline = self._router.deadline()
         first = self._router.operations.begin(len(operations) + 1)
         _number(operations, first, self._router.operations.lowest())

@@ -458,6 +458,34 @@ async def test_a_write_on_any_member_beats_a_load_on_any_other(cluster: TestClus
         assert {"set": "written"}.get(write) == await users.get(KEY)
 
 
+@pytest.mark.parametrize("write", ["pipeline", "add", "incr"])
+def test_a_call_after_a_write_of_its_member_joins_no_older_load(write: str) -> None:
+    """A pipeline writes when it is sent, not when it is filled. The other writes expire before the call."""
+
+    async def scene(cluster: TestCluster) -> None:
+        users = node_of(cluster, 0).map("users")
+        old, new = Loads("old", released=False), Loads("new")
+        batch = users.pipeline()
+        batch.delete(KEY)
+        caller = _get(cluster, 0, old)
+        await _begun(cluster, old)
+        writes: dict[str, Any] = {  # Any: functions that return a coroutine
+            "pipeline": partial(batch.__aexit__, None, None, None),
+            "add": partial(users.add, KEY, "added", ttl=0.05),
+            "incr": partial(users.incr, KEY, ttl=0.05),
+        }
+
+        await run_on(cluster, 0, writes[write])
+        await cluster.sleep(0.1)
+        later = _get(cluster, 0, new)
+        await cluster.sleep(0.1)
+        old.released.set()
+
+        assert ["old", "new"] == [await caller, await later]
+
+    run_cluster(scene, size=2, partition_count=1)
+
+
 @cluster_test("simulated", size=2, partition_count=8)
 async def test_clearing_a_namespace_beats_its_loads_on_other_members(cluster: TestCluster) -> None:
     """The keys and loads outside the namespace stay."""
