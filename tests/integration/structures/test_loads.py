@@ -458,21 +458,22 @@ async def test_a_write_on_any_member_beats_a_load_on_any_other(cluster: TestClus
         assert {"set": "written"}.get(write) == await users.get(KEY)
 
 
-@pytest.mark.parametrize("write", ["pipeline", "add", "incr"])
+@pytest.mark.parametrize("write", ["pipeline", "add", "incr", "invalidate_tags"])
 def test_a_call_after_a_write_of_its_member_joins_no_older_load(write: str) -> None:
-    """A pipeline writes when it is sent, not when it is filled. The other writes expire before the call."""
+    """A pipeline writes when it is sent, not when it is filled. New values expire before the call."""
 
     async def scene(cluster: TestCluster) -> None:
         users = node_of(cluster, 0).map("users")
         old, new = Loads("old", released=False), Loads("new")
         batch = users.pipeline()
         batch.delete(KEY)
-        caller = _get(cluster, 0, old)
+        caller = _get(cluster, 0, old, tags=["team"])
         await _begun(cluster, old)
         writes: dict[str, Any] = {  # Any: functions that return a coroutine
             "pipeline": partial(batch.__aexit__, None, None, None),
             "add": partial(users.add, KEY, "added", ttl=0.05),
             "incr": partial(users.incr, KEY, ttl=0.05),
+            "invalidate_tags": partial(users.invalidate_tags, "team"),
         }
 
         await run_on(cluster, 0, writes[write])
