@@ -31,6 +31,15 @@ USUAL_NAMES: Final[Mapping[str, str]] = {
 }
 """Maps option names of other libraries to ours, for suggestions in errors."""
 
+USUAL_CLUSTER_NAMES: Final[Mapping[str, str]] = {
+    **USUAL_NAMES,
+    **dict.fromkeys(
+        ("capacity", "max_bytes", "max_entries", "maxmemory", "maxsize", "size"),
+        "limits.memory_bytes_max",
+    ),
+}
+"""Suggestions for `cluster://`, where the similar `near_cache.max_bytes` would not limit the entries."""
+
 SECRET_INSIDE: Final = re.compile(r"(secret|password|http_token)\s*=|://.*:.*@", re.IGNORECASE)
 """Finds a secret that a typo has put into another part of a URL, or the password of an inner URL."""
 
@@ -231,7 +240,8 @@ def read_options(
 def _value(scheme: str, name: str, value: object, table: Mapping[str, Option]) -> Any:
     option = table.get(name)
     if option is None:
-        raise ConfigError(f"{scheme}://: {unknown('option', name, table)}")
+        usual_names = USUAL_CLUSTER_NAMES if scheme == "cluster" else USUAL_NAMES
+        raise ConfigError(f"{scheme}://: {unknown('option', name, table, usual_names=usual_names)}")
     if not isinstance(value, str):
         return value
     try:
@@ -278,10 +288,12 @@ def require_one(scheme: str, values: Mapping[str, Any], *names: str) -> None:
         )
 
 
-def unknown(kind: str, name: str, names: Iterable[str]) -> str:
+def unknown(
+    kind: str, name: str, names: Iterable[str], *, usual_names: Mapping[str, str] = USUAL_NAMES
+) -> str:
     """Return the error text for an unknown name, with the closest match and all valid names."""
     known = sorted(names)
-    usual = USUAL_NAMES.get(name.lower())
+    usual = usual_names.get(name.lower())
     close = [usual] if usual in known else difflib.get_close_matches(name, known, n=1, cutoff=0.6)
     hint = f"; did you mean {close[0]!r}?" if close else ";"
     listed = ", ".join(known) if known else "none"
