@@ -221,6 +221,7 @@ class Node:
         """Bind the address, join the cluster and wait until the node can serve.
 
         If the cluster has lost members, this waits without a timeout until it has `member_quorum` again.
+        It also waits without a timeout for a live coordinator that accepts no connection.
         With `admit="ask"`, a new member waits here for its approval.
 
         Cancelling this call acts like `close`: a node that already holds entries finishes its start and

@@ -61,6 +61,9 @@ The wait until those count as dead uses up the same time.
 QUORUM_WARNING_INTERVAL: Final = 10.0
 """Seconds between two warnings of a start that waits for the member quorum."""
 
+COORDINATOR_WARNING_INTERVAL: Final = 10.0
+"""Seconds before each warning of a start that cannot reach the coordinator."""
+
 BATCH_INTERVAL: Final = 0.005
 """Seconds in which reports are gathered before the next table is computed."""
 
@@ -176,6 +179,7 @@ class PartitionService:
         """
         quorum, warn_at = self._config.member_quorum, 0.0
         now = asyncio.get_running_loop().time
+        check_at = now() + COORDINATOR_WARNING_INTERVAL
         while self._me not in self.table.addresses:
             self._adopted.clear()
             if not await wait_for_event(self._adopted, RETRY_INTERVAL):
@@ -192,6 +196,24 @@ class PartitionService:
                         quorum,
                     )
                 await self.refresh()
+                if now() >= check_at and self._me not in self.table.addresses:
+                    check_at = now() + COORDINATOR_WARNING_INTERVAL
+                    await self._warn_if_coordinator_is_unreachable()
+
+    async def _warn_if_coordinator_is_unreachable(self) -> None:
+        """A member without free file descriptors still gossips, so it stays the coordinator."""
+        member = self._membership.member(self.coordinator_id())
+        if member is None or member.id == self._me:
+            return
+        try:
+            await self._rpc.call(member.address, FetchTable(), timeout=CALL_TIMEOUT)
+        except CacheError as error:
+            logger.warning(
+                "node.awaits_coordinator coordinator=%s error=%s: this start waits until it responds;"
+                " check that it has free file descriptors and can be reached, or restart it",
+                member.id,
+                error,
+            )
 
     def coordinator_id(self) -> MemberId:
         """Return the member that publishes tables, see `elect`."""

@@ -14,7 +14,7 @@ from cache.cluster.ids import Address
 from cache.cluster.transport.base import ProtocolFactory
 from cache.cluster.transport.detours import DIRECT_INTERVAL
 from cache.testing import MapHandle, TestCluster, cluster_test, run_cluster
-from tests.integration.inside import node_of, run_on
+from tests.integration.inside import forbid_tunnels, node_of, run_on
 
 KEYS = [f"key{number}" for number in range(40)]
 
@@ -278,3 +278,24 @@ async def test_quorum_reads_continue_while_the_route_to_a_backup_changes(
     await run_on(cluster, 1, lambda: asyncio.gather(*map(read, KEYS)))
 
     assert 0 == node.stats().readings["rpc.tunnels"]
+
+
+def test_a_start_that_cannot_reach_the_coordinator_warns(caplog: pytest.LogCaptureFixture) -> None:
+    """Gossip keeps the coordinator alive, as it does for one without free file descriptors."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await cluster.remove_member(3)
+        forbid_tunnels(cluster)
+        coordinator = node_of(cluster, 0)._services.partitions.coordinator_id()
+        index = next(member.index for member in cluster.members if member.id == coordinator)
+        cluster.partition([index], [3])
+
+        starting = asyncio.ensure_future(cluster.restart(3))
+        await cluster.sleep(30.0)
+
+        assert not starting.done()
+        assert f"node.awaits_coordinator coordinator={coordinator}" in caplog.text
+        cluster.heal()
+        await starting
+
+    run_cluster(scenario, world="simulated", size=4, partition_count=16)
