@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import inspect
 from collections.abc import Callable, Coroutine, Iterable
 from contextlib import nullcontext
@@ -10,6 +9,7 @@ from contextvars import copy_context
 from functools import partial
 from typing import Any, Protocol, TypeVar, runtime_checkable
 
+from cache.asyncio_cleanup import FutureWaiters
 from cache.cached_factory import CachedFactory
 from cache.decorator.decisions import Args, Call, Decisions, Kwargs, Load, Plan
 from cache.decorator.policy import FAULTS, Freshness
@@ -57,7 +57,7 @@ class AsyncCache(Protocol):
         """Return the value of `key`. If it is absent, call `factory` and store the result."""
 
 
-class AsyncCalls(Decisions[asyncio.Task[Any]]):
+class AsyncCalls(Decisions[FutureWaiters[Any]]):
     """Serves the calls of one function from an async cache.
 
     It needs no event loop before the first call. Each loop runs its own reloads.
@@ -178,12 +178,13 @@ class AsyncCalls(Decisions[asyncio.Task[Any]]):
 
     # -- in the background -------------------------------------------------------------------
 
-    def _run_soon(self, key: Key | None, work: Work) -> asyncio.Task[Any] | None:
+    def _run_soon(self, key: Key | None, work: Work) -> FutureWaiters[Any] | None:
         return self._tasks.start(key, work)
 
-    async def _wait_for(self, refresh: asyncio.Task[Any], seconds: float) -> Any:
-        await asyncio.wait([refresh], timeout=seconds)
-        return refresh.result() if refresh.done() and not refresh.cancelled() else ABSENT
+    async def _wait_for(self, refresh: FutureWaiters[Any], seconds: float) -> Any:
+        await refresh.wait(seconds)
+        task = refresh.future
+        return task.result() if task.done() and not task.cancelled() else ABSENT
 
     async def close(self) -> None:
         """Cancel background reloads and loads that bypass a failing cache, and wait until they stop."""

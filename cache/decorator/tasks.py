@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any, Final  # Any: the results of any work
 
+from cache.asyncio_cleanup import FutureWaiters
 from cache.decorator.policy import REFRESHES_MAX
 from cache.keys import Key
 from cache.waits import detached_context
@@ -19,23 +20,24 @@ class BackgroundTasks:
     """The reloads and probes of one cached function, or the removals and probes of one HTTP cache."""
 
     def __init__(self) -> None:
-        self._tasks: dict[asyncio.AbstractEventLoop, dict[Key | None, asyncio.Task[Any]]] = {}
+        self._tasks: dict[asyncio.AbstractEventLoop, dict[Key | None, FutureWaiters[Any]]] = {}
 
-    def start(self, key: Key | None, work: Work) -> asyncio.Task[Any] | None:
-        """Return the task of `key`, and start it if necessary. Return None if too many are running."""
+    def start(self, key: Key | None, work: Work) -> FutureWaiters[Any] | None:
+        """Start the task of `key` if necessary, and return its waiters; None if too many are running."""
         loop = asyncio.get_running_loop()
         for other in self._tasks.copy():
             if other.is_closed():
                 self._tasks.pop(other, None)
         tasks = self._tasks.setdefault(loop, {})
         if key not in tasks and len(tasks) < REFRESHES_MAX:
-            tasks[key] = loop.create_task(work(), name=TASK_NAME, context=detached_context())
-            tasks[key].add_done_callback(lambda _: tasks.pop(key))
+            task = loop.create_task(work(), name=TASK_NAME, context=detached_context())
+            task.add_done_callback(lambda _: tasks.pop(key))
+            tasks[key] = FutureWaiters(task)
         return tasks.get(key)
 
     async def cancel(self) -> None:
         """Cancel the tasks of the running loop, and wait until they stop."""
-        tasks = list(self._tasks.pop(asyncio.get_running_loop(), {}).values())
+        tasks = [one.future for one in self._tasks.pop(asyncio.get_running_loop(), {}).values()]
         for task in tasks:
             task.cancel()
         if tasks:

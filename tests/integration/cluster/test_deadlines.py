@@ -10,6 +10,7 @@ from unittest.mock import patch
 
 import pytest
 
+from cache import LocalCache, cached
 from cache.cluster import ClusterConfig
 from cache.cluster.opened import ClusterCache
 from cache.errors import CacheError, RejectedError
@@ -170,6 +171,18 @@ async def test_calls_that_wait_for_one_load_share_no_future() -> None:
     flights: SingleFlight[int] = SingleFlight()
 
     assert 1 == await count_scanned(lambda: flights.run("ada", lambda: 1))
+
+
+async def test_calls_that_wait_for_one_reload_share_no_future() -> None:
+    """All calls of a popular key reach their `soft_timeout` while its reload is slow."""
+
+    @cached(LocalCache(), key="price", ttl=1e-9, stale="1h", soft_timeout="1h")
+    async def price() -> int:
+        return 1
+
+    await price()
+
+    assert 1 == await count_scanned(price)
 
 
 @cluster_test("simulated", size=2)

@@ -140,9 +140,9 @@ def test_a_reload_of_a_loop_that_was_torn_down_is_not_waited_for() -> None:
     lost = asyncio.new_event_loop()
 
     async def reload() -> object:
-        task = tasks.start("read:it", here.source.read)
-        assert task is not None
-        return await task
+        waiters = tasks.start("read:it", here.source.read)
+        assert waiters is not None
+        return await waiters.result()
 
     tasks._tasks[lost] = {"read:it": lost.create_future()}  # type: ignore[dict-item]  # as a task
     lost.close()
