@@ -32,7 +32,7 @@ class TopicWaiters:
         """Return whether any task waits."""
         return bool(self._futures)
 
-    async def wait(self, topic: bytes, timeout: float | None) -> bool:
+    async def wait(self, topic: bytes, timeout: float) -> bool:
         """Wait until `topic` is woken; return False after `timeout` seconds."""
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         waiting = self._futures.setdefault(topic, {})

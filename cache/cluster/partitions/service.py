@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple, TypeVar
 
-from cache.asyncio_cleanup import time_limit
+from cache.asyncio_cleanup import FutureWaiters, time_limit
 from cache.cluster.config import ClusterConfig
 from cache.cluster.ids import MemberId
 from cache.cluster.membership.members import Member, MemberState, quorum_count
@@ -37,7 +37,7 @@ from cache.cluster.partitions.messages import (
 from cache.cluster.partitions.table import Table, TableVersion
 from cache.cluster.scope import Scope
 from cache.cluster.transport.rpc import Peer, RpcEndpoint
-from cache.cluster.waiters import TopicWaiters, wait_for_event
+from cache.cluster.waiters import wait_for_event
 from cache.cluster.wire.messages import Done
 from cache.cluster.wire.registry import Reply
 from cache.errors import CacheError
@@ -128,8 +128,7 @@ class PartitionService:
         self._pushing: dict[MemberId, None] = {}
         self._updates = _TableUpdates()
         self._releasing: dict[MemberId, None] = {}
-        self._refreshing: TopicWaiters | None = None
-        """The callers that wait for the running refresh. On one future, each timeout would scan them all."""
+        self._refreshing: FutureWaiters[None] | None = None
         self._tables_adopted = metrics.counter("partitions.tables_adopted")
         self._partitions_lost = metrics.counter("partitions.lost")
         self._forks_merged = metrics.counter("partitions.forks_merged")
@@ -387,14 +386,15 @@ class PartitionService:
     async def refresh(self) -> None:
         """Fetch the coordinator's table. Concurrent callers share one request."""
         if self._refreshing is not None:
-            await self._refreshing.wait(b"", None)
+            await self._refreshing.wait()
             return
-        callers = self._refreshing = TopicWaiters()
+        done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._refreshing = FutureWaiters(done)
         try:
             await self._refresh()
         finally:
             self._refreshing = None
-            callers.wake_all()
+            done.set_result(None)
 
     async def _refresh(self) -> None:
         member = self._membership.member(self.coordinator_id())
