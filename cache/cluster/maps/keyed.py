@@ -129,7 +129,7 @@ class KeyOperations(OwnedReads[V]):
             ttl: the time to live.
             tags: labels for `invalidate_tags`.
             expire_at: the expiry time, instead of `ttl`: a Unix timestamp or a `datetime` with a time zone.
-                A time in the past removes the key. A write that is delayed expires that much later.
+                A time in the past removes the key. A delay of the write also delays the expiry.
             keep_ttl: keep the key's current time to live.
             if_absent: store only if the key is absent.
             if_present: store only if the key is present.

@@ -200,7 +200,11 @@ class PartitionService:
                     await self._warn_if_coordinator_is_unreachable()
 
     async def _warn_if_coordinator_is_unreachable(self) -> None:
-        """A member without free file descriptors still gossips, so it stays the coordinator."""
+        """Log a warning if the coordinator does not respond to a request.
+
+        A member without free file descriptors accepts no connection. It still gossips, so it stays the
+        coordinator.
+        """
         member = self._membership.member(self.coordinator_id())
         if member is None or member.id == self._me:
             return
