@@ -33,6 +33,8 @@ class Scope:
     def spawn(self, coroutine: Coroutine[Any, Any, None], *, name: str) -> asyncio.Task[None]:
         """Run `coroutine` as a task of this scope; an escaping exception is logged and counted.
 
+        The task never begins before this call has returned, so the caller can record it first.
+
         Raises:
             RuntimeError: the scope is closed, or no event loop is running, for example during garbage
                 collection. The coroutine is closed in both cases.
@@ -45,7 +47,11 @@ class Scope:
         except RuntimeError:
             coroutine.close()
             raise
-        task = loop.create_task(coroutine, name=f"{self._name}.{name}")
+        name = f"{self._name}.{name}"
+        if loop.get_task_factory() is None:
+            task = loop.create_task(coroutine, name=name)
+        else:  # The application's factory may start tasks eagerly.
+            task = asyncio.Task(coroutine, name=name)
         self._tasks[task] = None
         task.add_done_callback(self._finished)
         return task

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
+import sys
 from contextlib import suppress
 
 import pytest
@@ -18,6 +19,18 @@ async def _for_ever(ended: list[str], name: str) -> None:
         await asyncio.Event().wait()
     finally:
         ended.append(name)
+
+
+@pytest.mark.skipif(sys.version_info < (3, 12), reason="Python 3.11 has no eager tasks")
+async def test_a_task_begins_after_its_spawn_on_a_loop_with_eager_tasks() -> None:
+    """A store's query would otherwise end before it is recorded, and later reads would reuse its result."""
+    asyncio.get_running_loop().set_task_factory(vars(asyncio)["eager_task_factory"])
+    coroutine = asyncio.sleep(0)
+
+    task = Scope("node").spawn(coroutine, name="query")
+
+    assert inspect.getcoroutinestate(coroutine) == inspect.CORO_CREATED
+    await task
 
 
 async def test_close_ends_every_task() -> None:
