@@ -118,5 +118,6 @@ def describe_receipt(receipt: dict[str, Any]) -> str:  # Any: MessagePack values
     dumped = receipt.get("dumped")
     return (
         f"drained {outcome}: {receipt['partitions']} partitions, {receipt['keys']} keys "
-        f"in {receipt['seconds']:.2f} s" + (f", {dumped} of them to a dump" if dumped else "")
+        f"in {receipt['seconds']:.2f} s"
+        + (f"; dumped {dumped} entries, including tombstones" if dumped else "")
     )

@@ -15,6 +15,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from cache.cli.commands import cli
+from cache.cli.inspecting import describe_receipt
 from cache.cli.options import Target
 from cache.cli.outcome import exit_code
 from cache.cluster import GroupInfo, Siblings
@@ -614,3 +615,12 @@ def test_no_command_prints_past_the_escaping() -> None:
     printing = {one.name for one in files if re.search(r"echo\(|\bprint\(", one.read_text())}
 
     assert {"outcome.py", "entry.py"} == printing
+
+
+def test_a_drain_does_not_report_the_dumped_entries_as_a_part_of_the_keys() -> None:
+    """A dump also holds tombstones, so it can have more entries than the member has keys."""
+    receipt = {"complete": True, "partitions": 3, "keys": 5, "seconds": 0.1, "dumped": 7}
+
+    line = describe_receipt(receipt)
+
+    assert line.endswith("5 keys in 0.10 s; dumped 7 entries, including tombstones")
