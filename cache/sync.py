@@ -493,8 +493,8 @@ async def _consistent_lock_of(cache: Cache[V], name: str, wait: Wait) -> _Consis
     root = cache._root()
     if not (isinstance(root, ConnectedCache) and root.is_member):
         raise ConfigError(
-            f"consistent_lock({name!r}): {type(root).__name__} has no node; caches that were opened with "
-            "cluster:// have one"
+            f"consistent_lock({name!r}): {type(root).__name__} has no node; open the cache with a "
+            "cluster:// URL, and add data=false if this process should hold no entries"
         )
     await root._open_for_call()
     return _ConsistentHold(cast("ClusterCache[V]", root).node.consistent.lock(name), wait)

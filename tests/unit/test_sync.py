@@ -668,7 +668,7 @@ def test_a_cache_of_one_process_has_no_locks(local: SyncCache[Any]) -> None:
     """It says what has."""
     with pytest.raises(ConfigError, match=r"LocalCache has no locks.*threading\.Lock"):
         local.lock("k").__enter__()
-    with pytest.raises(ConfigError, match=r"LocalCache has no node.*cluster://"):
+    with pytest.raises(ConfigError, match=r"LocalCache has no node.*cluster://.*data=false"):
         local.consistent_lock("k").__enter__()
 
 
