@@ -112,6 +112,11 @@ class SocketTransport:
         self._packets: _Packets | None = None
         self._streams: dict[asyncio.Transport, None] = {}
         self._handshakes: dict[socket.socket, None] = {}
+        self._inherited: list[object] = []
+        """Keeps the parent's sockets from being finalized in a forked child.
+
+        A daemon closes all descriptors after its fork, so a finalizer would close one of its new files.
+        """
         self._scope = Scope("tls")
         watch(self, SocketTransport._forked)
         self._prune_at = 64
@@ -334,6 +339,7 @@ class SocketTransport:
             held.extend(self._packets.sockets())
         held.extend(stream.get_extra_info("socket") for stream in self._streams)
         let_go(held)
+        self._inherited += [self._server, self._unix_server, self._packets, *self._streams, *held]
         self._server = self._unix_server = self._packets = self._own_path = None
         self._streams.clear()
 

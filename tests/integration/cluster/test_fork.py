@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 import sys
+import tempfile
 from pathlib import Path
 from typing import Final
 
@@ -79,6 +81,23 @@ async def main():
 asyncio.run(main())
 """
 
+DAEMON: Final = """
+import gc, os, sys, warnings
+warnings.simplefilter("ignore")
+from cache import SyncCache
+
+with SyncCache.open("cluster://siblings/shop") as shop:
+    shop.set("ada", 1)
+    gc.disable()
+    if os.fork() == 0:
+        os.closerange(3, 100)
+        files = [os.open(os.devnull, os.O_WRONLY) for _ in range(3, 100)]
+        gc.collect()
+        print([file for file in files if not os.path.exists(f"/dev/fd/{file}")], flush=True)
+        os._exit(0)
+    os.wait()
+"""
+
 
 def test_a_forked_child_refuses_and_its_parent_goes_on() -> None:
     """C85: it would read what is as old as the fork, and its writes nobody would see."""
@@ -104,5 +123,20 @@ def test_a_grandchild_keeps_the_files_that_the_child_has_opened(tmp_path: Path) 
         timeout=20,
         check=True,
     )
+
+    assert [] == json.loads(run.stdout)
+
+
+def test_a_child_that_closes_all_descriptors_keeps_its_new_files() -> None:
+    """A daemon does that, so its files get the numbers of the parent's sockets."""
+    with tempfile.TemporaryDirectory(prefix="pc") as folder:  # A Unix socket needs a short path.
+        run = subprocess.run(
+            [sys.executable, "-c", DAEMON],
+            env={**os.environ, "TMPDIR": folder, "XDG_RUNTIME_DIR": ""},
+            capture_output=True,
+            text=True,
+            timeout=20,
+            check=True,
+        )
 
     assert [] == json.loads(run.stdout)
