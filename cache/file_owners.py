@@ -42,6 +42,7 @@ def make_folders(folder: Path) -> None:
 
     `Path.mkdir(parents=True)` ignores the mode for the parents, and siblings reject such an outer folder.
     """
-    for path in reversed((folder, *folder.parents)):
-        if not path.is_dir():
+    for path in reversed(folder.parents):
+        if not path.exists():
             path.mkdir(mode=0o700, exist_ok=True)
+    folder.mkdir(mode=0o700, exist_ok=True)

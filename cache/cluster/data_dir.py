@@ -18,6 +18,7 @@ from typing import Final
 
 from cache.cluster.config.cluster import NAME_PATTERN
 from cache.errors import CorruptStorageError, StorageFailedError, StorageMismatchError
+from cache.file_owners import make_folders
 from cache.folders import sync_folder
 from cache.storage.sqlite import DATABASE
 
@@ -62,7 +63,7 @@ def _reject_named(folder: Path) -> None:
 
 def _write_once(path: Path, name: str) -> None:
     """Create the file atomically and durably, unless another process has created it first."""
-    path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    make_folders(path.parent)
     draft = path.with_name(f"{NAME}.{os.getpid()}.{threading.get_ident()}")
     draft.unlink(missing_ok=True)  # A crash may have left a file, or another user a link.
     descriptor = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o644)

@@ -44,7 +44,7 @@ from cache.errors import (
     StorageMismatchError,
 )
 from cache.file_locks import HAS_FILE_LOCKS, lock_file
-from cache.file_owners import check_owners
+from cache.file_owners import check_owners, make_folders
 from cache.folders import sync_data, sync_folder
 from cache.forks import watch
 from cache.storage import records
@@ -149,7 +149,7 @@ class SqliteStorage(RecordedStorage):
     def _take_lock(self) -> None:
         if not HAS_FILE_LOCKS:
             raise StorageFailedError(f"{self.directory}: a store needs flock, which Windows lacks")
-        self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        make_folders(self.directory)
         _check_owners(self.directory)
         descriptor = os.open(self.directory / LOCK, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
         if not lock_file(descriptor):

@@ -37,7 +37,7 @@ from cache.cluster.environment import Environment
 from cache.cluster.replication.repair import CALL_TIMEOUT
 from cache.cluster.replication.service import ReplicationService
 from cache.errors import ConfigError
-from cache.file_owners import check_owners
+from cache.file_owners import check_owners, make_folders
 from cache.forks import watch
 from cache.metrics import Metrics
 
@@ -161,7 +161,7 @@ class DumpFolder:
         if folder is not None and (given := config.dump_dir or config.data_dir) is not None:
             name = "data_dir" if config.dump_dir is None else "dump_dir"
             try:
-                folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+                make_folders(folder)
                 check_owners(folder)
                 tempfile.TemporaryFile(dir=folder).close()
             except OSError as error:

@@ -1491,6 +1491,26 @@ async def test_siblings_of_two_names_may_share_a_volume(folder: Path, field: str
                 assert run == await node.consistent.counter("runs").get()
 
 
+@pytest.mark.parametrize("kind", ["siblings", "named", "unnamed"])
+async def test_a_start_creates_no_folder_that_others_may_write_to(folder: Path, kind: str) -> None:
+    """A daemon may run with a umask of 0, and whoever may write to a folder can replace what it holds."""
+    config = ClusterConfig.local(bind="127.0.0.1:0", data_dir=str(folder / "volume" / "data"))
+    changes: dict[str, Any] = {  # Any: field values
+        "siblings": {"discovery": Siblings("shop", folder)},
+        "named": {"name": "one", "dump_lifetime": None},
+        "unnamed": {},
+    }
+
+    before = os.umask(0)
+    try:
+        async with Node(config.with_changes(partition_count=8, **changes[kind])):
+            pass
+    finally:
+        os.umask(before)
+
+    assert 0o700 == (folder / "volume").stat().st_mode & 0o777
+
+
 @pytest.mark.parametrize(("before", "after"), [(None, "b"), ("a", None), ("a", "b")])
 async def test_a_change_of_data_dir_begins_no_second_log(
     folder: Path, before: str | None, after: str | None
