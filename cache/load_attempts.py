@@ -78,6 +78,7 @@ class Attempt(ABC):
 
     async def load(self, codec: Codec, unusable: Unusable) -> LoadResult:
         """Run the factory under the lease, and send its value. A failure to send is the result's `fault`."""
+        current_waits().got_lease()
         loaded = await self._run_factory()
         tags = loaded._tags_with(self._tags)
         ttl = loaded.ttl if isinstance(loaded.ttl, Default) else parse_ttl(loaded.ttl)
@@ -93,9 +94,16 @@ class Attempt(ABC):
                 self._may_hold = False
         return result
 
+    async def load_without_lease(self) -> Loaded[Any]:
+        """Run the factory in place of `acquire` and `load`, and send no value.
+
+        The grantor rejects the first renewal that it responds to. Later callers then begin their own load,
+        because nothing reports writes of the key to this one.
+        """
+        return await self._run_factory()
+
     async def _run_factory(self) -> Loaded[Any]:
         """Run the factory while renewing the lease. Keep its error for the waiters."""
-        current_waits().got_lease()
         async with asyncio.TaskGroup() as group:
             renewing = group.create_task(self._keep_renewing(), name="load.renew")
             try:

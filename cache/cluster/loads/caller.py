@@ -8,6 +8,7 @@ the caller gets the value, unless its `min_ttl` is infinite.
 from __future__ import annotations
 
 import math
+from functools import partial
 from typing import Any, Final
 
 from cache.cached_factory import RequestLimit, is_counted, limit_of, unlimited
@@ -29,7 +30,7 @@ from cache.cluster.routing.state import MapState
 from cache.cluster.wire.messages import NEVER, Done
 from cache.entries import ABSENT
 from cache.errors import NO_RESPONSE, CacheError, LoaderError
-from cache.flights import Factory, Loaded, SingleFlight, load_value
+from cache.flights import Factory, Loaded, SingleFlight
 from cache.keys import Key
 from cache.load_attempts import Attempt
 from cache.remote_errors import unpack_error
@@ -104,10 +105,11 @@ class Loader:
         result: LoadResult | None = None
         needed_ttl = max(0.0, min_ttl)
         reason: CacheError | str = "the key's owner changed, or the lease ended, during the load"
+        new_attempt = partial(
+            OwnerAttempt, access, self._flights, key=key, factory=factory, ttl=ttl, tags=tags
+        )
         for _ in range(LOADS_MAX):
-            with OwnerAttempt(
-                access, self._flights, key=key, factory=factory, ttl=ttl, tags=tags, until=until
-            ) as attempt:
+            with new_attempt(until=until) as attempt:
                 try:
                     raw = await attempt.acquire(needed_ttl)
                 except CacheError as error:
@@ -130,7 +132,8 @@ class Loader:
             until = _wait_deadline(access)
         if result is None:
             self._counts.misses += is_counted(factory)
-            result = self._unusable.loaded(access, (await load_value(factory)).value, ())
+            loaded = await new_attempt(until=until).load_without_lease()
+            result = self._unusable.loaded(access, loaded.value, ())
         if isinstance(reason, CacheError):
             result.fault = reason
         self._unusable.log_not_stored(reason)

@@ -23,7 +23,7 @@ from cache.cluster.wire.messages import NEVER
 from cache.codec import encode_key, encode_value
 from cache.errors import CacheError, LoaderError
 from cache.flights import Loaded
-from cache.load_attempts import LEASE_SECONDS
+from cache.load_attempts import LEASE_SECONDS, RENEW_SECONDS
 from cache.testing import TestCluster, cluster_test, run_cluster
 from tests.integration.inside import halfway, node_of, run_on
 
@@ -284,6 +284,32 @@ async def test_a_silent_owner_holds_up_no_load_for_long(cluster: TestCluster) ->
     assert cluster.now() - began_at <= UNRESPONSIVE_OWNER_TIMEOUT + 0.01
     assert 2 == len(loads.started)
     await cluster.resume(owner)
+
+
+@pytest.mark.parametrize("has_lease", [True, False])
+def test_a_call_joins_no_load_that_was_outdated_a_renewal_ago(has_lease: bool) -> None:
+    """The owner grants no lease while it is paused. Later deletes must still reach the loading member."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        _, owner, (first, second) = await _placed(cluster)
+        old = Loads("old", released=False)
+        if not has_lease:
+            await cluster.pause(owner)
+        early = _get(cluster, first, old)
+        await cluster.sleep(UNRESPONSIVE_OWNER_TIMEOUT + 0.01)
+        if not has_lease:
+            await cluster.resume(owner)
+        await cluster.wait_for_convergence()
+
+        await cluster.member(second).map("users").delete(KEY)
+        await cluster.sleep(RENEW_SECONDS + 0.1)
+        late = _get(cluster, first, Loads("new"))
+        await cluster.sleep(0.1)
+        old.released.set()
+
+        assert ["old", "new"] == list(await asyncio.gather(early, late))
+
+    run_cluster(scenario, size=3, partition_count=8, replica_count=2)
 
 
 @cluster_test("simulated", size=1, partition_count=1)
