@@ -306,6 +306,11 @@ class SingleFlight(Generic[V]):
         if flight := self.loading.pop(key, None):
             flight.is_outdated = True
 
+    def outdate_current(self, key: Key) -> None:
+        """Outdate the load of `key` that runs this code. Callers may still join a later load of the key."""
+        if (flight := self.loading.get(key)) and flight.waits is CURRENT.get():
+            self.outdate(key)
+
     def outdate_all(self, prefix: str = "") -> None:
         """Record a write of every key that begins with `prefix`."""
         for key in tuple(self.loading):

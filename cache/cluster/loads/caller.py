@@ -154,7 +154,7 @@ class OwnerAttempt(Attempt):
         tags: tuple[str, ...],
         until: float,
     ) -> None:
-        super().__init__(key, factory, tags=tags, on_outdated=flights.outdate)
+        super().__init__(key, factory, tags=tags, on_outdated=flights.outdate_current)
         encoded, self._partition = access.locate(key)
         self._access = access
         self._router = access.router

@@ -312,6 +312,28 @@ def test_a_call_joins_no_load_that_was_outdated_a_renewal_ago(has_lease: bool) -
     run_cluster(scenario, size=3, partition_count=8, replica_count=2)
 
 
+@cluster_test("simulated", size=3, partition_count=8, replica_count=2)
+async def test_a_rejected_renewal_leaves_a_later_load_of_the_key_shared(
+    cluster: TestCluster,
+) -> None:
+    """The value cannot be encoded, so a call that waits on the owner instead runs the factory again."""
+    _, _, (index, _) = await _placed(cluster)
+    old, new = Loads("old", released=False), Loads(object(), released=False)
+    calls = [_get(cluster, index, old)]
+    await cluster.sleep(0.1)
+    await cluster.member(index).map("users").delete(KEY)
+    calls.append(_get(cluster, index, new))
+    await cluster.sleep(RENEW_SECONDS + 0.1)
+
+    calls.append(_get(cluster, index, new))
+    await cluster.sleep(0.1)
+    old.released.set()
+    new.released.set()
+    await asyncio.gather(*calls)
+
+    assert [index] == new.started
+
+
 @cluster_test("simulated", size=1, partition_count=1)
 async def test_a_processor_that_deletes_an_absent_key_outdates_its_load(
     cluster: TestCluster,
