@@ -398,7 +398,8 @@ class PartitionService:
             await self._refresh()
         finally:
             self._refreshing = None
-            done.set_result(None)
+            if not done.get_loop().is_closed():  # The garbage collector may end this call.
+                done.set_result(None)
 
     async def _refresh(self) -> None:
         member = self._membership.member(self.coordinator_id())
