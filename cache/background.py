@@ -19,6 +19,7 @@ import traceback
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
+from types import FrameType
 from typing import Any, Final, Protocol, TypeVar
 from weakref import WeakKeyDictionary, WeakSet
 
@@ -53,8 +54,8 @@ below the 30 s after which gunicorn and Kubernetes kill a process. A busy worker
 STOP_MARGIN: Final = 1.0
 """Seconds that the loop may take to stop after `EXIT_TIMEOUT`."""
 
-IMPORT_CHECK_INTERVAL: Final = 0.25
-"""Seconds between checks whether the loop waits for an import of a thread that waits for the loop."""
+DEADLOCK_CHECK_INTERVAL: Final = 0.25
+"""Seconds between checks whether the loop waits for a lock of a thread that waits for the loop."""
 
 TOO_LATE: Final = (
     "this process is exiting, or the parent of its pool is, and the member has left. End requests"
@@ -270,26 +271,20 @@ class LoopThread:
         if self._loop is not None and closables:
             _close_on(self._loop, closables)
 
-    def check_import(self) -> None:
-        """Raise `IndeterminateError` if the loop waits for a module that the calling thread is importing.
+    def check_deadlock(self) -> None:
+        """Raise `IndeterminateError` if the loop waits for an import or logging handler of this thread.
 
-        Python reports such a deadlock only if both threads wait for modules, so this reads the loop's frame.
+        Python reports a deadlock only if both threads wait for modules, so this reads the loop's frame.
         """
         if all(
-            own.f_code.co_name != "_find_and_load"
+            own.f_code.co_qualname not in ("_find_and_load", "Handler.handle")
             for own, _ in traceback.walk_stack(sys._getframe())
         ):
             return  # `_current_frames` can deadlock with the garbage collector (gh-106883).
         frame = sys._current_frames().get(getattr(self._thread, "ident", 0))
-        if frame is None or frame.f_code.co_qualname != "_ModuleLock.acquire":
-            return
-        lock = frame.f_locals["self"]
-        if lock.owner == threading.get_ident():
-            raise IndeterminateError(
-                f"the cache's event loop waits for the import of {lock.name!r}, which waits for this call; "
-                "make the call after the import, or move pickled classes and the setup function to another "
-                "package"
-            )
+        if frame is not None:
+            _check_import(frame)
+            _check_logging_handler(frame)
 
     def _is_too_late(self) -> bool:
         """Return whether nothing would close a cache that starts now."""
@@ -335,6 +330,33 @@ class LoopThread:
         thread.join(STOP_MARGIN)
         with self._lock():
             self._loop = self._thread = self._stopping = None
+
+
+def _check_import(frame: FrameType) -> None:
+    """Raise if the loop's `frame` waits for a module that the calling thread is importing."""
+    if frame.f_code.co_qualname != "_ModuleLock.acquire":
+        return
+    lock = frame.f_locals["self"]
+    if lock.owner == threading.get_ident():
+        raise IndeterminateError(
+            f"the cache's event loop waits for the import of {lock.name!r}, which waits for this call; "
+            "make the call after the import, or move pickled classes and the setup function to another "
+            "package"
+        )
+
+
+def _check_logging_handler(frame: FrameType) -> None:
+    """Raise if the loop's `frame` waits for a logging handler whose lock the calling thread holds."""
+    # Since Python 3.13, `handle` takes the lock without calling `acquire`.
+    if frame.f_code.co_qualname not in ("Handler.acquire", "Handler.handle"):
+        return
+    handler = frame.f_locals.get("self")
+    lock = getattr(handler, "lock", None)
+    if getattr(lock, "_is_owned", bool)():
+        raise IndeterminateError(
+            f"the cache's event loop waits for the logging handler {type(handler).__name__}, which waits "
+            "for this call; call the cache in a filter, or put the handler behind a `QueueHandler`"
+        )
 
 
 def _runner() -> AbstractContextManager[asyncio.Runner]:
@@ -437,12 +459,12 @@ class Call(concurrent.futures.Future[R]):
 
     def wait(self) -> None:
         """Block until the call has ended. A call that its loop has discarded ends as cancelled."""
-        while not self._has_ended and not self._end.acquire(timeout=IMPORT_CHECK_INTERVAL):
+        while not self._has_ended and not self._end.acquire(timeout=DEADLOCK_CHECK_INTERVAL):
             if self._loop.is_closed():
                 self._discard_unstarted()
                 self.cancel()
             else:
-                loop_thread().check_import()
+                loop_thread().check_deadlock()
 
     def abandon(self) -> None:
         """Have the loop cancel the call, because its thread was interrupted."""

@@ -18,7 +18,7 @@ from functools import partial
 from typing import Any, Protocol, TypeVar, runtime_checkable
 
 from cache.background import (
-    IMPORT_CHECK_INTERVAL,
+    DEADLOCK_CHECK_INTERVAL,
     check_may_wait,
     delay_exit,
     loop_thread,
@@ -283,10 +283,10 @@ class FactoryRelay:
     def _next_request(self) -> asyncio.Future[Outcome] | None:
         while True:
             with suppress(queue.Empty):
-                return self._requests.get(timeout=IMPORT_CHECK_INTERVAL)
+                return self._requests.get(timeout=DEADLOCK_CHECK_INTERVAL)
             if self._loop.is_closed():
                 return None
-            loop_thread().check_import()
+            loop_thread().check_deadlock()
 
     def leave(self) -> None:
         """Fail current and later requests, because the thread was interrupted. Runs on the loop."""

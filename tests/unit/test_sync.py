@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import importlib
 import itertools
+import logging
 import signal
 import sys
 import threading
@@ -238,7 +239,7 @@ def test_a_signal_handler_may_wait_for_the_loop_at_any_step_of_a_call(
 ) -> None:
     """The loop would otherwise block on a lock of the interrupted call, and the member could not leave."""
     for module in ("background", "engines"):
-        monkeypatch.setattr(f"cache.{module}.IMPORT_CHECK_INTERVAL", 0.0001)
+        monkeypatch.setattr(f"cache.{module}.DEADLOCK_CHECK_INTERVAL", 0.0001)
     loop = loop_thread().loop()
 
     async def take_turns() -> None:
@@ -300,8 +301,8 @@ def test_the_caller_does_not_free_a_finished_scan(monkeypatch: pytest.MonkeyPatc
 
 def test_an_interruption_cancels_the_call(monkeypatch: pytest.MonkeyPatch) -> None:
     """The task would otherwise keep running without a caller."""
-    monkeypatch.setattr("cache.background.IMPORT_CHECK_INTERVAL", 0.0001)
-    monkeypatch.setattr(LoopThread, "check_import", Mock(side_effect=KeyboardInterrupt))
+    monkeypatch.setattr("cache.background.DEADLOCK_CHECK_INTERVAL", 0.0001)
+    monkeypatch.setattr(LoopThread, "check_deadlock", Mock(side_effect=KeyboardInterrupt))
     call = submit(loop_thread().loop(), asyncio.Event().wait)
 
     with pytest.raises(KeyboardInterrupt):
@@ -321,12 +322,37 @@ def test_a_call_during_an_import_that_the_loop_needs_raises(
     (tmp_path / "rates.py").write_text(f"from holder import shop\nclass Rates: ...\n{call}")
     monkeypatch.syspath_prepend(tmp_path)
     for module in ("background", "engines"):
-        monkeypatch.setattr(f"cache.{module}.IMPORT_CHECK_INTERVAL", 0.005)
+        monkeypatch.setattr(f"cache.{module}.DEADLOCK_CHECK_INTERVAL", 0.005)
 
     with SyncCache[Any].open(URLS["cluster"], serializer=SignedPickle(b"k" * 32)) as shop:
         monkeypatch.setitem(sys.modules, "holder", Mock(shop=shop))
         with pytest.raises(IndeterminateError, match="the import of 'rates'"):
             importlib.import_module("rates")
+
+
+@pytest.mark.parametrize(("method", "argument"), [("incr", 1), ("get_or_set", int)])
+def test_a_call_in_a_logging_handler_that_the_loop_needs_raises(
+    method: str, argument: object, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The loop logs, so it waits for the handler's lock, whose holder waits for the loop."""
+    for module in ("background", "engines"):
+        monkeypatch.setattr(f"cache.{module}.DEADLOCK_CHECK_INTERVAL", 0.005)
+    handled: list[str] = []
+
+    class Throttle(logging.Handler):
+        def emit(self, record: logging.LogRecord) -> None:
+            handled.append(record.msg)
+            if record.msg == "request failed":
+                died = logging.makeLogRecord({"msg": "member died"})
+                loop_thread().loop().call_soon_threadsafe(self.handle, died)
+                getattr(shop, method)("mails", argument)
+
+    with SyncCache[Any].open(URLS["cluster"]) as shop:
+        with pytest.raises(IndeterminateError, match="logging handler"):
+            Throttle().handle(logging.makeLogRecord({"msg": "request failed"}))
+
+        assert shop.set("k", 1)
+        assert ["request failed", "member died"] == handled
 
 
 def test_a_factory_may_use_the_cache(cache: SyncCache[Any]) -> None:
@@ -818,8 +844,10 @@ def test_a_call_that_the_loop_accepts_just_before_it_closes_raises(
 ) -> None:
     """A loop discards its pending callbacks when it closes."""
     for module in ("background", "engines"):
-        monkeypatch.setattr(f"cache.{module}.IMPORT_CHECK_INTERVAL", 0.0001)
-    monkeypatch.setattr(LoopThread, "check_import", Mock(side_effect=AssertionError("still waits")))
+        monkeypatch.setattr(f"cache.{module}.DEADLOCK_CHECK_INTERVAL", 0.0001)
+    monkeypatch.setattr(
+        LoopThread, "check_deadlock", Mock(side_effect=AssertionError("still waits"))
+    )
     with closing(asyncio.new_event_loop()) as loop:
         relay = FactoryRelay(loop, int)
         call = submit(loop, relay.request, on_end=relay.finished)
