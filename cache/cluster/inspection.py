@@ -137,7 +137,7 @@ class Inspection:
         members = self._membership.members()
         live = {member.id: None for member in members}
         holders = sum(not m.leaving and m.holds_data for m in members)
-        wanted = min(self._config.replica_count, holders)
+        wanted = min(self._partitions.replica_count(), holders)
         return sum(
             sum(replica in live for replica in row.replicas) < wanted
             for row in self._partitions.table.rows

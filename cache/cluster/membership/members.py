@@ -17,6 +17,7 @@ from typing import Final
 
 from xxhash import xxh3_64_intdigest
 
+from cache.cluster.config.cluster import REPLICA_COUNT_MAX
 from cache.cluster.ids import (
     PROCESS_TAG_BYTES,
     STORE_DIGITS,
@@ -74,6 +75,8 @@ class Member:
     """The `store` of an earlier instance, if this one found Raft logs on its disk."""
     has_lower_quorum: bool = False
     """Whether the member acknowledges writes that a backup lacks, see `ClusterConfig.write_quorum`."""
+    replica_count: int = 2
+    """The member's `ClusterConfig.replica_count`. It applies to the cluster while the member coordinates."""
     lag: float = field(default=0.0, compare=False)
     """Longest stall of the member's event loop in the last minutes, in seconds. It comes from the member's
     own packets and is not part of membership updates.
@@ -119,6 +122,7 @@ class Member:
             votes=self.votes,
             resumed_store=self.resumed_store,
             has_lower_quorum=self.has_lower_quorum,
+            replica_count=self.replica_count,
         )
 
 
@@ -133,6 +137,7 @@ def member_from_record(record: MemberRecord) -> Member | None:
         and 0 <= record.state <= MemberState.LEFT
         and _bytes(record.resumed_store) <= STORE_DIGITS
         and 0 <= record.weight <= 1000
+        and 1 <= record.replica_count <= REPLICA_COUNT_MAX
         and 1 <= record.seniority <= SENIORITY_MAX
         and _bytes(record.host) + _bytes(record.zone) + _bytes(*record.tags, *record.tags.values())
         <= DESCRIPTION_BYTES_MAX
@@ -153,6 +158,7 @@ def member_from_record(record: MemberRecord) -> Member | None:
         votes=record.votes,
         resumed_store=record.resumed_store,
         has_lower_quorum=record.has_lower_quorum,
+        replica_count=record.replica_count,
     )
 
 

@@ -27,6 +27,7 @@ class MemberRecord(WireMessage, frozen=True):
     votes: bool = True
     resumed_store: str = ""
     has_lower_quorum: bool = False
+    replica_count: int = 2
 
 
 class PushPull(WireMessage, frozen=True, tag=20):

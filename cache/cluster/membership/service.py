@@ -152,17 +152,7 @@ class MembershipService:
         self._metrics = metrics
         self._scope = scope
         self._codec = PacketCodec(cluster_name=config.cluster_name, secret=config.secret)
-        needs_all = config.write_quorum in (None, config.replica_count)
-        local = Member(
-            id=member,
-            address=address,
-            weight=config.weight if config.data else 0,
-            host=config.host,
-            zone=config.zone,
-            tags=config.tags,
-            votes=config.data if config.consistent.votes is None else config.consistent.votes,
-            has_lower_quorum=config.data and not needs_all,
-        )
+        local = _local_member(config, member, address)
         self._swim = Swim(local, config, self._codec, rng)
         self._codec.is_member = lambda sender: self.member(MemberId(sender)) is not None
         self._driver: Driver[Event, Output] = Driver(
@@ -644,3 +634,19 @@ def _are_all_leaving(responses: Sequence[PushPull]) -> bool:
     live = _live_members(responses)
     holders = [one for one in live if one.holds_data] or live
     return bool(holders) and all(one.leaving for one in holders)
+
+
+def _local_member(config: ClusterConfig, member: MemberId, address: Address) -> Member:
+    """Return this member's first record."""
+    needs_all = config.write_quorum in (None, config.replica_count)
+    return Member(
+        id=member,
+        address=address,
+        weight=config.weight if config.data else 0,
+        host=config.host,
+        zone=config.zone,
+        tags=config.tags,
+        votes=config.data if config.consistent.votes is None else config.consistent.votes,
+        has_lower_quorum=config.data and not needs_all,
+        replica_count=config.replica_count,
+    )

@@ -229,7 +229,7 @@ class History:
         if not events or any(row.joining for row in table.rows):
             return
         holders = {one.id for one in self._known.values() if one.holds_data and not one.leaving}
-        wanted = min(self._config.replica_count, len(holders))
+        wanted = min(self._partitions.replica_count(), len(holders))
         placed = {holder for row in table.rows for holder in row.replicas}
         if not holders or placed - holders or len(placed) < min(len(holders), len(table.rows)):
             return

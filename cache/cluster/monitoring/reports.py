@@ -83,7 +83,8 @@ class Monitoring:
         if self._replication.member not in live:
             raise UnavailableError("the member has left the cluster")
         staying = sum(one.holds_data and not one.leaving for one in live.values())
-        possible = max(1, min(config.replica_count, staying))
+        wanted = self._replication.partitions.replica_count()
+        possible = max(1, min(wanted, staying))
         held = [sum(holder in live for holder in row.replicas) for row in table.rows]
         discovery, own = config.discovery, self._replication.member
         standing = self._membership.standing()
@@ -107,7 +108,7 @@ class Monitoring:
             ),
             "table": f"{table.id}/{origin_hash(' '.join(live)):x}",
             "partitions": len(table.rows),
-            "wanted": config.replica_count,
+            "wanted": wanted,
             "possible": possible,
             "missing": sum(max(0, possible - count) for count in held),
             "unheld": held.count(0),

@@ -223,6 +223,11 @@ class PartitionService:
         elected = elect(self._membership.members())
         return self._me if elected is None else elected.id  # None once this one left.
 
+    def replica_count(self) -> int:
+        """Return the coordinator's `replica_count`. This member's own may differ during a deploy."""
+        elected = elect(self._membership.members())
+        return self._config.replica_count if elected is None else elected.replica_count
+
     def unsettled(self) -> int:
         """Count the partitions that still have to move, or return 0 if this member is not coordinating."""
         return self._coordinator.unsettled() if self.coordinator_id() == self._me else 0

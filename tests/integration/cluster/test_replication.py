@@ -89,3 +89,21 @@ async def test_delete_many_counts_every_member(cluster: TestCluster) -> None:
     assert await users.delete_many([*KEYS[:300], "absent"]) == 300
     assert await users.size() == 0
     assert await cluster.key_copies("users") == {}
+
+
+@cluster_test("simulated", size=3, replica_count=2, partition_count=8)
+async def test_a_rolling_deploy_that_changes_replica_count_settles_after_each_step(
+    cluster: TestCluster,
+) -> None:
+    """The coordinator's setting applies, so no member waits for replicas that the table will not get."""
+    await cluster.member(0).map("users").set("ada", 1)
+
+    steps = []
+    for oldest, setting in enumerate([3, 3, 3, 1, 1, 1]):
+        await cluster.remove_member(oldest)
+        restarted = await cluster.add_member(replica_count=setting)
+        await cluster.wait_for_convergence(3)
+        view = await restarted.inspect("view")
+        steps.append((len(await cluster.copies("users", "ada")), view["wanted"], view["missing"]))
+
+    assert [(count, count, 0) for count in (2, 2, 3, 3, 3, 1)] == steps
