@@ -356,7 +356,7 @@ class Leaving:
         """Return the partitions held here that lack an owner or replicas among the staying members."""
         table = self._replication.partitions.table
         staying = {} if self._has_unresponsive_successors else self._staying()
-        wanted = min(self._replication.config.replica_count, len(staying))
+        wanted = min(self._replication.partitions.replica_count(), len(staying))
         return [
             partition
             for partition in table.held_by(self._replication.member)

@@ -107,3 +107,20 @@ async def test_a_rolling_deploy_that_changes_replica_count_settles_after_each_st
         steps.append((len(await cluster.copies("users", "ada")), view["wanted"], view["missing"]))
 
     assert [(count, count, 0) for count in (2, 2, 3, 3, 3, 1)] == steps
+
+
+@cluster_test("simulated", size=3, replica_count=2, partition_count=64)
+async def test_a_member_with_a_lower_replica_count_leaves_no_key_with_a_single_replica(
+    cluster: TestCluster,
+) -> None:
+    """The leave waits for the coordinator's number of replicas, so one crash after it loses nothing."""
+    await cluster.member(0).map("users").set_many(dict.fromkeys(KEYS, 1))
+    script = await cluster.add_member(replica_count=1)
+    await cluster.wait_for_convergence(4)
+    cluster.link(1, 2, latency=0.2)
+
+    await cluster.remove_member(script.index)
+    await cluster.kill(1)
+    await cluster.wait_for_convergence(2)
+
+    assert len(KEYS) == await cluster.member(0).map("users").size()
