@@ -148,10 +148,11 @@ class Dumps:
     def _has_capacity(self) -> bool:
         """Return whether the partitions are spread over enough members to take the found dumps."""
         needed, table = self.folder.members_needed(), self._replication.partitions.table
+        replica_count = self._replication.partitions.replica_count()
         return needed == 1 or (
             len(self._others()) + 1 >= needed
             and self._settled_version() != UNSETTLED
-            and all(len(row.replicas) <= self._config.replica_count for row in table.rows)
+            and all(len(row.replicas) <= replica_count for row in table.rows)
         )
 
     def _warn_of_few_members(self) -> None:
@@ -464,7 +465,7 @@ class Dumps:
         if not self.folder.kept or self._stage is Stage.STARTING:
             return
         possible = sum(one.holds_data for one in self._membership.members())
-        wanted = min(self._config.replica_count, possible)
+        wanted = min(self._replication.partitions.replica_count(), possible)
         rows = self._replication.partitions.table.rows
         is_old = self._clock.monotonic() >= self.folder.kept[0][0] + LOADED_LIFETIME
         if is_old or all(len(row.replicas) >= wanted for row in rows):

@@ -1582,6 +1582,34 @@ async def test_a_restart_keeps_more_entries_than_one_worker_can_hold(
 
 
 @pytest.mark.slow
+async def test_hosts_with_a_lower_replica_count_load_their_dumps_once_all_have_started(
+    folder: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The table has the coordinator's number of replicas, so it never shrinks to theirs."""
+    ports = [free_port() for _ in range(5)]
+
+    def hosts(*replica_counts: int) -> list[Node]:
+        settings = {"partition_count": 20, "join_timeout": 8.0, **LIMITED["max_entries"]}
+        return [
+            host(folder, ports, index, replica_count=count, **settings)
+            for index, count in enumerate(replica_counts)
+        ]
+
+    async def is_balanced() -> bool:
+        return all(one._services.replication.budget.replicas_per_member == 8 for one in old)
+
+    old = hosts(2, 2, 2, 2, 2)
+    await asyncio.gather(*(one.start() for one in old))
+    await eventually(is_balanced, within=15.0, what="balanced partitions")
+    await old[0].map("shop").set_many(KEYS)
+    await asyncio.gather(*(one.close() for one in old))
+
+    await first_looks(hosts(3, 2, 2, 2, 2))
+
+    assert "dumps.few_members" not in caplog.text
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("limit", ["memory", "max_entries"])
 async def test_a_reload_does_not_migrate_everything_into_the_first_new_worker(
     folder: Path, monkeypatch: pytest.MonkeyPatch, limit: str
