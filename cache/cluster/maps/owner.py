@@ -303,6 +303,7 @@ class MapOwner:
             return response
         entry, reply, records = decide(message, ownership)
         if entry is None:
+            self._expire_idle(ownership, message.map, (message.key,))
             return reply
         self.stores.check_memory(message.map, ownership, message.key, entry)
         changes = self.stores.changes(message.map, message.key, entry)
@@ -315,6 +316,14 @@ class MapOwner:
             else:
                 self._leases.follow(place, touched.version, entry.version)
         return reply if pending is None else after(reply, pending)
+
+    def _expire_idle(self, ownership: Ownership, map_name: str, keys: Iterable[bytes]) -> None:
+        """Expire the idle `keys` on all replicas, because an operation has treated them as absent.
+
+        The next owner would count them as just used, which would undo a delete.
+        """
+        if ended := ownership.replica.idle_among(map_name, keys, self._now()):
+            self._commits.commit(ownership, ended, merging=True)
 
     def _on_modify(self, message: Modify, peer: Peer | None) -> ReplyOrAwaitable:
         self._replication.check_size(message.key, message.value)
@@ -346,6 +355,7 @@ class MapOwner:
             )
         except ExecutionError as error:
             return Raised(error.packed)
+        self._expire_idle(ownership, name, keys)
         for key, one in zip(keys, entries, strict=True):
             if one.was_deleted:
                 self._leases.outdate((message.partition, name, key))

@@ -176,6 +176,8 @@ class Removals:
         """Delete keys of one partition; return how many the operation has deleted in all."""
         if not keys and ownership.pending:  # An unconfirmed write may have removed the last one.
             confirmations += ownership.unconfirmed(message.map).values()
+            if discard := ownership.last_discard(message.map):
+                confirmations.append(discard.future)
         if not keys and not ownership.replica.operations:  # Nothing to remove, and no retry.
             return 0
         removal = self._begin(ownership, message, keys, self._replication.next_timestamp())

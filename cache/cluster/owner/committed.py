@@ -4,6 +4,9 @@ The owner applies a write before it replicates it. If the owner died in between,
 write on the next owner, possibly after other writes. An earlier reader would have seen a value that never
 existed. This applies to reads, and to conditional writes that change nothing, such as a rejected `add`.
 
+A write that finds its key absent also waits for the key's eviction or idle expiry. A backup would otherwise
+keep the value after an acknowledged delete. Reads do not wait for these, because that value is not outdated.
+
 The check must directly follow the read, because a write may be rolled back during an await. A handler that
 returns a coroutine therefore calls `once_committed` itself.
 """
@@ -24,6 +27,9 @@ from cache.errors import UnavailableError, WrongTypeError
 
 Reading = Get | GetMany | GetEntry | TimeToLive | BeginLoad | Modify | Execute
 """Requests whose response shows the state of a key."""
+
+Writing = Modify | Execute
+"""Requests that may remove a key."""
 
 
 def read_committed(
@@ -71,6 +77,10 @@ def _unconfirmed(replication: ReplicationService, request: Reading) -> list[Unco
     writes: list[Unconfirmed] = []
     for partition, key in places:
         ownership = replication.owned.get(partition)
-        if ownership and ownership.pending and (write := ownership.last_write(request.map, key)):
+        if not (ownership and ownership.pending):
+            continue
+        if write := ownership.last_write(request.map, key):
+            writes.append(write)
+        if isinstance(request, Writing) and (write := ownership.last_discard(request.map, key)):
             writes.append(write)
     return writes

@@ -146,6 +146,16 @@ class PendingWrite:
                 return not self.merging
         return False
 
+    def discards(self, map_name: str, key: bytes | None) -> bool:
+        """Return whether this write evicts or expires `key`. None stands for any key of the map."""
+        for victim in self.evicted:
+            if key in (None, victim.key) and victim.map == map_name:
+                return True
+        return self.merging and any(
+            key in (None, changed) and name == map_name and entry.value is None
+            for name, changed, entry in self.changes
+        )
+
     def evicted_since(self) -> list[KeyVersion]:
         """Return the changes whose keys the owner has evicted since this write.
 
@@ -537,6 +547,13 @@ class Ownership:
         """Return the last write of `key` if it is not confirmed yet."""
         for write in reversed(self.pending):
             if write.changes_key(map_name, key):
+                return None if write.is_over else write
+        return None
+
+    def last_discard(self, map_name: str, key: bytes | None = None) -> PendingWrite | None:
+        """Return the last unconfirmed write that evicts or expires `key`, by default any key of the map."""
+        for write in reversed(self.pending):
+            if isinstance(write, PendingWrite) and write.discards(map_name, key):
                 return None if write.is_over else write
         return None
 

@@ -634,12 +634,22 @@ class PartitionReplica:
         for map_name, bookkeeping in self.bookkeeping.items():
             entries = self._maps[map_name]
             looked += bookkeeping.settle(now, entries)
-            for key in bookkeeping.idle(now, limit):
-                entry = entries[key]
-                tombstone = Entry(None, entry.hlc, entry.origin, now + self._tombstone_lifetime)
-                ended.append((map_name, key, tombstone))
-                self._usage.of(map_name).expired += 1
+            ended += [self._expiry_of(map_name, key, now) for key in bookkeeping.idle(now, limit)]
         return ended, looked + len(ended)
+
+    def idle_among(
+        self, map_name: str, keys: Iterable[bytes], now: float
+    ) -> list[tuple[str, bytes, Entry]]:
+        """Return tombstones for those `keys` that exceeded `max_idle`. The caller must commit them."""
+        if (bookkeeping := self.bookkeeping.get(map_name)) is None:
+            return []
+        return [self._expiry_of(map_name, k, now) for k in keys if bookkeeping.is_idle(k, now)]
+
+    def _expiry_of(self, map_name: str, key: bytes, now: float) -> tuple[str, bytes, Entry]:
+        """Count an idle entry as expired, and return a tombstone of its version."""
+        self._usage.of(map_name).expired += 1
+        hlc, origin = self.version(map_name, key)
+        return map_name, key, Entry(None, hlc, origin, now + self._tombstone_lifetime)
 
     def demote(self) -> None:
         """Discard the tracked uses, because another member owns the partition."""

@@ -1,0 +1,99 @@
+"""A removal that finds nothing is acknowledged only when the backups have lost the value, too."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+import pytest
+
+from cache.cluster import DistributedMap, LimitsConfig, MapPolicy, MutableEntry
+from cache.codec import encode_key
+from cache.testing import TestCluster, run_cluster
+from tests.integration.inside import node_of, run_on
+
+KEY: Final = "ada"
+IDLE: Final = 2.0
+LIMIT_BYTES: Final = 1 << 20
+LATENCY: Final = 0.02
+
+Users = DistributedMap[str]
+
+
+async def delete_in_pipeline(users: Users) -> None:
+    async with users.pipeline() as pipeline:
+        pipeline.delete(KEY)
+
+
+def delete_last(*entries: MutableEntry) -> None:
+    entries[-1].delete()
+
+
+REMOVALS: Final[dict[str, Callable[[Users], Awaitable[object]]]] = {
+    "delete": lambda users: users.delete(KEY),
+    "pop": lambda users: users.pop(KEY),
+    "delete_many": lambda users: users.delete_many([KEY]),
+    "pipeline": delete_in_pipeline,
+    "processor": lambda users: users.execute(KEY, "delete_last"),
+    "transaction": lambda users: users._execute_together(["other", KEY], "delete_last"),
+    "clear": lambda users: users.clear(),
+    "invalidate_tags": lambda users: users.invalidate_tags("admins"),
+}
+
+
+async def stored(cluster: TestCluster) -> tuple[int, Users]:
+    """Store the key and delay the link to its backup. Return the owner and its map."""
+    owner = await cluster.owner_of(0)
+    node = node_of(cluster, owner)
+    node.register_processor("delete_last", delete_last)
+    users: Users = node.map("users")
+    await run_on(cluster, owner, lambda: users.set(KEY, "old", tags=["admins"]))
+    cluster.link(owner, 1 - owner, latency=LATENCY)
+    return owner, users
+
+
+def value_on(cluster: TestCluster, index: int) -> bytes | None:
+    """Return the key's value in the replica of a member, or None if it is idle there."""
+    replication = node_of(cluster, index)._services.replication
+    return replication.replicas[0].peek("users", encode_key(KEY), replication.clock.monotonic())
+
+
+@pytest.mark.parametrize("is_swept", [False, True])
+@pytest.mark.parametrize("name", REMOVALS)
+def test_the_removal_of_an_idle_key_reaches_the_backup(name: str, is_swept: bool) -> None:
+    """The next owner would count the entry as just used."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        owner, users = await stored(cluster)
+        replica = node_of(cluster, owner)._services.replication.replicas[0]
+        while value_on(cluster, owner) or (is_swept and replica.value_count):
+            await cluster.sleep(LATENCY / 4)
+        assert value_on(cluster, 1 - owner)
+
+        await run_on(cluster, owner, lambda: REMOVALS[name](users))
+
+        assert None is value_on(cluster, 1 - owner)
+
+    run_cluster(scenario, size=2, partition_count=1, maps={"users": MapPolicy(max_idle=IDLE)})
+
+
+@pytest.mark.parametrize("name", REMOVALS)
+def test_the_removal_of_an_evicted_key_waits_for_the_eviction(name: str) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        owner, users = await stored(cluster)
+        files = node_of(cluster, owner).map("files")
+        evicting = asyncio.ensure_future(
+            run_on(cluster, owner, lambda: files.set("large", bytes(LIMIT_BYTES)))
+        )
+        await cluster.sleep(LATENCY / 4)
+        assert value_on(cluster, 1 - owner)
+        assert not value_on(cluster, owner)
+
+        await run_on(cluster, owner, lambda: REMOVALS[name](users))
+
+        assert None is value_on(cluster, 1 - owner)
+        await evicting
+
+    limits = LimitsConfig(memory_bytes_max=LIMIT_BYTES)
+    run_cluster(scenario, size=2, partition_count=1, limits=limits)
