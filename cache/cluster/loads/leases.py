@@ -42,6 +42,8 @@ class Lease:
     renewed_at: float
     ttl: float = NEVER
     """See `BeginLoad.ttl`."""
+    is_reload: bool = False
+    """Whether the holder has a `min_ttl`, so that it may have to replace a value."""
     marks: bytes = b""
     """See `RenewLoad.marks`."""
     invalidated: dict[str, None] = field(default_factory=dict)

@@ -92,6 +92,7 @@ class LoadService:
                     tags=frozenset(message.tags),
                     renewed_at=now,
                     ttl=message.ttl,
+                    is_reload=message.min_ttl > 0,
                 ),
             )
             self._given.add()
@@ -161,7 +162,10 @@ class LoadService:
         if is_overtaken or any(tag in lease.invalidated for tag in tags_of(message.value)):
             self._outdated.add()
             self.leases.finish(key)
-            is_left = self._is_old_value_left(message, ownership)
+            if lease.is_reload:  # A merge leaves the lease valid, and its value may be old.
+                is_left = self._live_version(message, ownership) is not None
+            else:
+                is_left = self._is_old_value_left(message, ownership)
             return LoadTurn(LOAD_BUSY, b"") if is_left else Done()
         stamper = self._replication.stamper(message.map)
         has_store = message.map in self._replication.config.stores

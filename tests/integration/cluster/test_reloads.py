@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
@@ -90,6 +91,35 @@ async def count_at_starts(
         return int(await (await cluster.restart(index)).map("shop").incr(key))
 
     return sorted(await asyncio.gather(count(first, 0.0), count(second, 2.0)))
+
+
+def test_a_reload_replaces_a_value_that_a_late_dump_brings(tmp_path: Path) -> None:
+    """The first host is so heavy that it keeps the partitions, and therefore the leases."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await fill_and_stop(cluster, tmp_path, 3, COUNTERS)
+        await cluster.restart(0, weight=100)
+        shop, has_merged = node_of(cluster, 0).map("shop"), asyncio.Event()
+
+        async def load() -> int:
+            await has_merged.wait()
+            return 2
+
+        async def reload() -> None:
+            await asyncio.gather(*(shop.get_or_set(k, load, min_ttl=math.inf) for k in COUNTERS))
+
+        reloading = asyncio.ensure_future(run_on(cluster, 0, reload))
+        await cluster.sleep(0.1)
+        await asyncio.gather(cluster.restart(1), cluster.restart(2))
+        await cluster.sleep(3.0)
+        assert COUNTERS == await cluster.member(0).map("shop").get_many(COUNTERS)
+
+        await run_on(cluster, 0, has_merged.set)
+        await reloading
+
+        assert dict.fromkeys(COUNTERS, 2) == await cluster.member(0).map("shop").get_many(COUNTERS)
+
+    run_cluster(scenario, size=0, partition_count=8, replica_count=1)
 
 
 def test_two_hosts_with_every_partition_wait_for_the_last_write_of_the_third(
