@@ -40,9 +40,24 @@ def _lines(group: dict[str, Any], at: str) -> list[str]:  # Any: fields of `Grou
         return [*lines, f"  none yet     {group['waits_for']}"]
     if group.get("shared_log"):
         return [*lines, *_lines_of_shared(group)]
-    role = group["role"] or ("no replica" if group["replica"] is None else "stopped")
-    lines += [
-        f"  role         {role}" + (f" ({group['replica']})" if group["replica"] else ""),
+    lines += _lines_without_replica(group) if group["replica"] is None else _lines_of_replica(group)
+    if group["other_groups"]:
+        others = ", ".join(group["other_groups"])
+        lines.append(f"  other groups {others}: members were started apart from each other")
+    return lines
+
+
+def _lines_without_replica(group: dict[str, Any]) -> list[str]:  # Any: fields of `GroupInfo`
+    return [
+        "  role         no replica",
+        f"  leader       {group['leader'] or 'unknown'}",
+        "  voters       unknown to this member; query another one with --at",
+    ]
+
+
+def _lines_of_replica(group: dict[str, Any]) -> list[str]:  # Any: fields of `GroupInfo`
+    lines = [
+        f"  role         {group['role'] or 'stopped'} ({group['replica']})",
         f"  leader       {group['leader'] or 'nobody'}",
         f"  term         {group['term']:,}",
         f"  commit       {group['commit']:,}",
@@ -54,9 +69,6 @@ def _lines(group: dict[str, Any], at: str) -> list[str]:  # Any: fields of `Grou
     lines += [f"  learner      {_member(group, one)}" for one in group["learners"]]
     if group["halted"]:
         lines.append(f"  stopped      {group['halted']}")
-    if group["other_groups"]:
-        others = ", ".join(group["other_groups"])
-        lines.append(f"  other groups {others}: members were started apart from each other")
     return lines
 
 

@@ -397,6 +397,29 @@ def test_raft_info_says_why_there_is_no_group_yet(fake: type[FakeClient]) -> Non
     assert "none yet     it waits for 3 members, sees 2" in run("raft", "info").stdout
 
 
+@pytest.mark.parametrize("leader", ["", "ada/01"])
+def test_raft_info_of_a_member_without_a_replica_does_not_show_an_empty_group(
+    fake: type[FakeClient], leader: str
+) -> None:
+    """An operator who waits for a voter to leave the list must not take that member's view for the list."""
+    fields: dict[str, Any] = {
+        "replica": None,
+        "role": None,
+        "leader": leader,
+        "voters": [],
+        "learners": [],
+    }
+    fake.results["consensus"] = {"main": GROUP | fields}
+
+    printed = run("raft", "info").stdout
+
+    assert [
+        "  role         no replica",
+        f"  leader       {leader or 'unknown'}",
+        "  voters       unknown to this member; query another one with --at",
+    ] == printed.splitlines()[1:]
+
+
 def test_raft_info_as_json_has_every_field(fake: type[FakeClient]) -> None:
     """Those of `GroupInfo`."""
     fake.results["consensus"] = {"main": GROUP}
