@@ -17,6 +17,7 @@ The suffix and the lock (`flock`) show the state of a file:
 from __future__ import annotations
 
 import errno
+import io
 import os
 import stat
 import sys
@@ -33,8 +34,9 @@ from cache.cluster.dumps.footprint import Footprint
 from cache.cluster.dumps.messages import Share
 from cache.cluster.dumps.rules import Runs
 from cache.cluster.replication.messages import Evictions, OperationRecord
-from cache.file_locks import HAS_FILE_LOCKS, lock_file
+from cache.file_locks import HAS_FILE_LOCKS, lock_file, unlock_file
 from cache.file_owners import make_folders
+from cache.forks import watch
 
 MAGIC: Final = b"cachegrid dump "
 """The first bytes of a dump, in every format version."""
@@ -154,6 +156,28 @@ _ENCODER: Final = msgspec.msgpack.Encoder()
 _DECODER: Final = msgspec.msgpack.Decoder(Record)
 
 
+class _DumpFile(io.BufferedRandom):
+    """An open dump whose lock stays with this process, although a forked child inherits open files."""
+
+    def __init__(self, raw: io.RawIOBase) -> None:
+        self._pid = os.getpid()
+        super().__init__(raw)
+        watch(self, _DumpFile.close)
+
+    def close(self) -> None:
+        """Close the file. Only the process that opened it flushes and unlocks it. Idempotent."""
+        if os.getpid() != self._pid:
+            self.raw.close()  # A thread of the parent may have held the buffer's lock at the fork.
+        elif not self.closed:
+            try:
+                self.flush()
+                if HAS_FILE_LOCKS:
+                    with suppress(OSError):
+                        unlock_file(self.fileno())  # A child may still have the descriptor.
+            finally:
+                super().close()
+
+
 def create(folder: Path, name: str) -> BinaryIO:
     """Create a dump file, locked against readers until it is closed.
 
@@ -162,9 +186,9 @@ def create(folder: Path, name: str) -> BinaryIO:
     """
     make_folders(folder)
     draft = folder / f"{name}{NEW}"
-    flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | _FLAGS
+    flags = os.O_RDWR | os.O_CREAT | os.O_EXCL | _FLAGS
     try:
-        file = os.fdopen(os.open(draft, flags, 0o600), "wb")
+        file = _DumpFile(os.fdopen(os.open(draft, flags, 0o600), "r+b", 0))
     except (SystemExit, KeyboardInterrupt):  # A signal handler raised it; the member tries again.
         draft.unlink(missing_ok=True)
         raise
@@ -196,15 +220,17 @@ def open_locked(path: Path) -> BinaryIO | None:
         OSError: the file cannot be read and written, or belongs to another user.
     """
     try:
-        file = _open(path, os.O_RDWR)  # NFS grants an exclusive lock only with write access.
+        raw = _open(path, "r+")  # NFS grants an exclusive lock only with write access.
     except FileNotFoundError:
         return None
+    file: BinaryIO = raw
     try:
         status = os.fstat(file.fileno())
         if not _is_ours(status):
             raise PermissionError(errno.EPERM, "another user owns it")
         if not stat.S_ISREG(status.st_mode):
             raise OSError(errno.EINVAL, "it is not a regular file")
+        file = _DumpFile(raw)
         if lock(file) and os.path.samestat(status, path.lstat()):
             return file
     except FileNotFoundError:
@@ -216,9 +242,9 @@ def open_locked(path: Path) -> BinaryIO | None:
     return None
 
 
-def _open(path: Path, access: int = os.O_RDONLY) -> BinaryIO:
-    # Unlike `os.fdopen`, `open` closes the descriptor if the path turns out to be a folder.
-    return open(path, "rb", opener=lambda name, _: os.open(name, access | _READ_FLAGS))
+def _open(path: Path, mode: str = "r") -> io.FileIO:
+    # Unlike `os.fdopen`, `FileIO` closes the descriptor if the path turns out to be a folder.
+    return io.FileIO(path, mode, opener=lambda name, flags: os.open(name, flags | _READ_FLAGS))
 
 
 def _is_ours(status: os.stat_result) -> bool:
