@@ -303,7 +303,6 @@ class MapOwner:
             return response
         entry, reply, records = decide(message, ownership)
         if entry is None:
-            self._expire_idle(ownership, message.map, (message.key,))
             return reply
         self.stores.check_memory(message.map, ownership, message.key, entry)
         changes = self.stores.changes(message.map, message.key, entry)
@@ -421,6 +420,8 @@ class MapOwner:
             self._leases.outdate((message.partition, message.map, message.key))
         if entry is None and outdates and message.map in self.stores.writing:
             entry = stamper.tombstone()  # The key is absent here, but the store may have it.
+        if entry is None:
+            self._expire_idle(ownership, message.map, (message.key,))
         if entry is None and may_run_again:
             self._remember_unchanged(message, reply)
         return entry, reply, () if entry is None else _records(message, pack_reply(reply))

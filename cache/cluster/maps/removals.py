@@ -174,10 +174,8 @@ class Removals:
         confirmations: Confirmations,
     ) -> int:
         """Delete keys of one partition; return how many the operation has deleted in all."""
-        if not keys and ownership.pending:  # An unconfirmed write may have removed the last one.
-            confirmations += ownership.unconfirmed(message.map).values()
-            if discard := ownership.last_discard(message.map):
-                confirmations.append(discard.future)
+        if not keys and ownership.pending:
+            confirmations += _unconfirmed(ownership, message.map)
         if not keys and not ownership.replica.operations:  # Nothing to remove, and no retry.
             return 0
         removal = self._begin(ownership, message, keys, self._replication.next_timestamp())
@@ -229,13 +227,14 @@ class Removals:
         async with self._through.locked(name, [(partition, key) for key in keys], deadline):
             if self._replication.admit(partition, frees=True) is not ownership:
                 raise NotOwnerError(f"partition {partition} moved away and back during the clear")
-            replica, now = ownership.replica, self._clock.monotonic()
+            replica = ownership.replica
+            # Idle keys are included, because the next owner would count them as just used.
+            live = frozenset(replica.keys(name, self._clock.monotonic()))
             present = [
-                key
-                for key in keys
-                if replica.peek(name, key, now) is not None
-                and replica.version(name, key)[0] < timestamp
+                key for key in keys if key in live and replica.version(name, key)[0] < timestamp
             ]
+            if not present:
+                confirmations += _unconfirmed(ownership, name)
             removal = self._begin(ownership, message, present, timestamp)
             stamper, done = self._replication.stamper(name), [removal.done]
             deletes = [
@@ -249,3 +248,14 @@ class Removals:
                     f"some keys were removed; then: {failure_to_exception(reply)}"
                 )
         return count
+
+
+def _unconfirmed(ownership: Ownership, map_name: str) -> Confirmations:
+    """Return the confirmations of the pending writes that may have removed keys of a map.
+
+    A removal that finds no key waits for them, because a backup may still have those keys.
+    """
+    confirmations = list(ownership.unconfirmed(map_name).values())
+    if discard := ownership.last_discard(map_name):
+        confirmations.append(discard.future)
+    return confirmations

@@ -8,9 +8,9 @@ from typing import Final
 
 import pytest
 
-from cache.cluster import DistributedMap, LimitsConfig, MapPolicy, MutableEntry
+from cache.cluster import DistributedMap, LimitsConfig, MapPolicy, MutableEntry, StoreConfig
 from cache.codec import encode_key
-from cache.testing import TestCluster, run_cluster
+from cache.testing import RecordingStore, TestCluster, run_cluster
 from tests.integration.inside import node_of, run_on
 
 KEY: Final = "ada"
@@ -30,16 +30,33 @@ def delete_last(*entries: MutableEntry) -> None:
     entries[-1].delete()
 
 
+def delete_present(entry: MutableEntry) -> None:
+    if entry.exists:
+        entry.delete()
+
+
 REMOVALS: Final[dict[str, Callable[[Users], Awaitable[object]]]] = {
     "delete": lambda users: users.delete(KEY),
     "pop": lambda users: users.pop(KEY),
     "delete_many": lambda users: users.delete_many([KEY]),
     "pipeline": delete_in_pipeline,
     "processor": lambda users: users.execute(KEY, "delete_last"),
+    "conditional": lambda users: users.execute(KEY, "delete_present"),
     "transaction": lambda users: users._execute_together(["other", KEY], "delete_last"),
     "clear": lambda users: users.clear(),
     "invalidate_tags": lambda users: users.invalidate_tags("admins"),
 }
+
+CASES: Final = [
+    *((name, False) for name in REMOVALS),
+    *((name, True) for name in REMOVALS if name != "transaction"),
+]
+"""Each removal, and whether the map writes through. A map with a store has no transactions."""
+
+
+def stores(*, is_through: bool) -> dict[str, StoreConfig]:
+    through = StoreConfig(store=RecordingStore(), read=False, write="through")
+    return {"users": through} if is_through else {}
 
 
 async def stored(cluster: TestCluster) -> tuple[int, Users]:
@@ -47,6 +64,7 @@ async def stored(cluster: TestCluster) -> tuple[int, Users]:
     owner = await cluster.owner_of(0)
     node = node_of(cluster, owner)
     node.register_processor("delete_last", delete_last)
+    node.register_processor("delete_present", delete_present)
     users: Users = node.map("users")
     await run_on(cluster, owner, lambda: users.set(KEY, "old", tags=["admins"]))
     cluster.link(owner, 1 - owner, latency=LATENCY)
@@ -60,8 +78,10 @@ def value_on(cluster: TestCluster, index: int) -> bytes | None:
 
 
 @pytest.mark.parametrize("is_swept", [False, True])
-@pytest.mark.parametrize("name", REMOVALS)
-def test_the_removal_of_an_idle_key_reaches_the_backup(name: str, is_swept: bool) -> None:
+@pytest.mark.parametrize(("name", "is_through"), CASES)
+def test_the_removal_of_an_idle_key_reaches_the_backup(
+    name: str, is_through: bool, is_swept: bool
+) -> None:
     """The next owner would count the entry as just used."""
 
     async def scenario(cluster: TestCluster) -> None:
@@ -75,11 +95,14 @@ def test_the_removal_of_an_idle_key_reaches_the_backup(name: str, is_swept: bool
 
         assert None is value_on(cluster, 1 - owner)
 
-    run_cluster(scenario, size=2, partition_count=1, maps={"users": MapPolicy(max_idle=IDLE)})
+    maps = {"users": MapPolicy(max_idle=IDLE)}
+    run_cluster(
+        scenario, size=2, partition_count=1, maps=maps, stores=stores(is_through=is_through)
+    )
 
 
-@pytest.mark.parametrize("name", REMOVALS)
-def test_the_removal_of_an_evicted_key_waits_for_the_eviction(name: str) -> None:
+@pytest.mark.parametrize(("name", "is_through"), CASES)
+def test_the_removal_of_an_evicted_key_waits_for_the_eviction(name: str, is_through: bool) -> None:
     async def scenario(cluster: TestCluster) -> None:
         owner, users = await stored(cluster)
         files = node_of(cluster, owner).map("files")
@@ -96,4 +119,23 @@ def test_the_removal_of_an_evicted_key_waits_for_the_eviction(name: str) -> None
         await evicting
 
     limits = LimitsConfig(memory_bytes_max=LIMIT_BYTES)
-    run_cluster(scenario, size=2, partition_count=1, limits=limits)
+    run_cluster(
+        scenario, size=2, partition_count=1, limits=limits, stores=stores(is_through=is_through)
+    )
+
+
+@pytest.mark.parametrize("first", ["delete", "invalidate_tags"])
+def test_a_clear_that_writes_through_waits_for_an_earlier_removal(first: str) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        owner, users = await stored(cluster)
+        removing = asyncio.ensure_future(run_on(cluster, owner, lambda: REMOVALS[first](users)))
+        while value_on(cluster, owner):
+            await cluster.sleep(LATENCY / 4)
+        assert value_on(cluster, 1 - owner)
+
+        await run_on(cluster, owner, users.clear)
+
+        assert None is value_on(cluster, 1 - owner)
+        await removing
+
+    run_cluster(scenario, size=2, partition_count=1, stores=stores(is_through=True))
