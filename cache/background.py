@@ -15,6 +15,7 @@ import functools
 import logging
 import sys
 import threading
+import time
 import traceback
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import AbstractContextManager
@@ -228,6 +229,7 @@ class LoopThread:
 
     async def _serve(self, ready: concurrent.futures.Future[None]) -> None:
         self._loop = asyncio.get_running_loop()
+        _pin_clock(self._loop)
         self._stopping = asyncio.Event()
         ready.set_result(None)
         await self._stopping.wait()
@@ -379,6 +381,17 @@ def _runner() -> AbstractContextManager[asyncio.Runner]:
         return asyncio.Runner()
     reserve_standard_descriptors()
     return asyncio.Runner(loop_factory=uvloop.new_event_loop)
+
+
+def _pin_clock(loop: asyncio.AbstractEventLoop) -> None:
+    """Make a new loop of asyncio read the system's clock directly, as uvloop does.
+
+    An application's tests may replace `time.monotonic`, as freezegun does. The loop's timers would then
+    stop, including all timeouts, and those from that period would never be due afterwards.
+    """
+    if sys.platform != "win32" and isinstance(loop, asyncio.BaseEventLoop):
+        clock = functools.partial(time.clock_gettime, time.CLOCK_MONOTONIC)
+        loop.time = clock  # type: ignore[method-assign]
 
 
 def _close_on(loop: asyncio.AbstractEventLoop, caches: Sequence[Closable]) -> None:

@@ -4,6 +4,7 @@ import asyncio
 import errno
 import os
 import sys
+import threading
 from types import SimpleNamespace
 from unittest.mock import Mock
 
@@ -123,6 +124,21 @@ def test_the_loop_is_uvloop_if_that_is_installed(
 
     assert package == type(loop).__module__.partition(".")[0]
     assert loop.is_closed()
+
+
+def test_timers_run_while_the_application_freezes_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Under freezegun, a member's calls and its `close` would otherwise wait without end."""
+    monkeypatch.setitem(sys.modules, "uvloop", None)
+    thread, fired = LoopThread(), threading.Event()
+    loop = thread.loop()
+
+    with monkeypatch.context() as frozen:
+        frozen.setattr("time.monotonic", lambda: 1e9)
+        loop.call_soon_threadsafe(loop.call_later, 0.001, fired.set)
+        has_fired = fired.wait(5)
+    thread.stop()
+
+    assert has_fired
 
 
 def test_a_loop_that_cannot_be_created_fails_only_that_call(
