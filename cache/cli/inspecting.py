@@ -52,25 +52,31 @@ def _number(value: object) -> str:
 @click.option(
     "--wait", default=0.0, metavar="SECONDS", help="How long to keep checking.  [default: once]"
 )
+@click.option(
+    "--for-restart", is_flag=True, help="Also require that the cluster can spare a member or host."
+)
 @target_options
-def ready(wait: float, *, target: Target) -> None:
+def ready(wait: float, *, for_restart: bool, target: Target) -> None:
     """Exit with 0 if this member serves and nothing is left to copy or move, else with 1.
 
-    In a rolling restart, wait for this before you stop the next member. It does not check that the
-    quorums can spare one; `cache members` does.
+    In a rolling restart, wait for this before you stop the next member. With --for-restart, it also checks
+    that the quorums can spare one, as `cache members` does.
     """
-    unfinished = observe(target, lambda members: _ready(members, wait))
+    unfinished = observe(target, lambda members: _ready(members, wait, for_restart=for_restart))
     say("ready" if not unfinished else f"not ready: {unfinished}")
     if unfinished:
         raise SystemExit(NOT_FOUND)
 
 
-async def _ready(members: Members, wait: float) -> str:
+async def _ready(members: Members, wait: float, *, for_restart: bool) -> str:
     """Return a description of the unfinished work, or "" if the member is ready."""
     deadline = time.monotonic() + wait
     while True:
         try:
             unfinished = _unfinished(await (await members.first()).inspect("status"))
+            if for_restart and not unfinished:
+                restart = (await members.observer.overview())["restart"]
+                unfinished = "" if restart["safe"] else restart["why"]
         except ClosedError:
             unfinished = "the member is starting or stopping"
         except (UnavailableError, IndeterminateError):  # The process may not listen yet.

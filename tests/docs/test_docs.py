@@ -8,7 +8,6 @@ import json
 import os
 import re
 import shlex
-import shutil
 import subprocess
 import sys
 import tempfile
@@ -227,20 +226,3 @@ def test_links_lead_to_files_and_headings(page: str) -> None:
         if "://" not in link:
             assert target.exists(), link
             assert not anchor or anchor in anchors_of(target), link
-
-
-@pytest.mark.skipif(shutil.which("jq") is None, reason="needs jq")
-@pytest.mark.parametrize("page", ["docs/dashboard.md", "docs/several_hosts.md"])
-def test_the_check_before_a_restart_fails_if_no_member_responds(page: str) -> None:
-    """`cache members` prints nothing then, and `jq -e` before version 1.7 succeeds on empty input."""
-    [check] = re.findall(r"`cache members [^`|]*--json \| ([^`]+)`", (ROOT / page).read_text())
-    outputs = ["", *(json.dumps({"restart": {"safe": safe}}) for safe in (False, True))]
-
-    results = [
-        subprocess.run(
-            ["sh", "-c", check], input=output, text=True, capture_output=True, check=False
-        )
-        for output in outputs
-    ]
-
-    assert [False, False, True] == [result.returncode == 0 for result in results]

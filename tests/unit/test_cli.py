@@ -9,7 +9,7 @@ import subprocess
 import sys
 from pathlib import Path
 from typing import Any, Self
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 from click.testing import CliRunner, Result
@@ -523,6 +523,26 @@ def test_ready_says_what_is_unfinished(
 
     assert code == result.exit_code
     assert said in result.output
+
+
+@pytest.mark.parametrize(
+    ("options", "safe", "code", "said"),
+    [
+        ("", [], 0, "ready"),
+        ("--for-restart", [False], 1, "not ready: No majority."),
+        ("--for-restart --wait 60", [False, True], 0, "ready"),
+    ],
+)
+def test_ready_can_wait_until_a_restart_is_safe(
+    fake: type[FakeClient], options: str, safe: list[bool], code: int, said: str
+) -> None:
+    fake.results["status"] = {"settled": True}
+    overviews = [{"restart": {"safe": one, "why": "No majority."}} for one in safe]
+
+    with patch("cache.cluster.monitoring.observer.Observer.overview", side_effect=overviews):
+        result = run("ready", *options.split())
+
+    assert (code, f"{said}\n") == (result.exit_code, result.output)
 
 
 def test_a_member_that_is_starting_is_not_ready(fake: type[FakeClient]) -> None:
