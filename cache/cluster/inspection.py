@@ -41,7 +41,10 @@ class NodeStats:
     backups: int
     """Partitions of which this member holds a complete backup."""
     under_replicated: int
-    """Partitions in the cluster with fewer complete replicas than they could have."""
+    """Partitions in the cluster with fewer complete replicas than they could have.
+
+    With a lower `write_quorum`, this includes owned partitions whose backup may lack an acknowledged write.
+    """
     migrating: int
     """Partitions in the cluster with a replica that is being filled."""
     unsettled: int
@@ -140,7 +143,8 @@ class Inspection:
         wanted = min(self._partitions.replica_count(), holders)
         return sum(
             sum(replica in live for replica in row.replicas) < wanted
-            for row in self._partitions.table.rows
+            or self._replication.has_overdue_write(partition)
+            for partition, row in enumerate(self._partitions.table.rows)
         )
 
     def report(self, what: str) -> Any:  # Any: MessagePack values

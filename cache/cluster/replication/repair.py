@@ -297,6 +297,9 @@ class Repair:
             if not ownership.settled and ownership not in self._settling:
                 ahead = self._replication.holders_ahead(ownership.partition, old, new)
                 self._settling[ownership] = Settling(ahead)
+                if self._replication.has_lower_quorum:
+                    # The other backups may lack writes that the former owner acknowledged.
+                    self._replication.request_repair(ownership.partition)
                 for holder in ahead:
                     fresh.setdefault(holder, []).append(ownership)
         for holder, batch in fresh.items():

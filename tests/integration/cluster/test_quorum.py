@@ -760,6 +760,23 @@ async def test_a_postponed_merge_extends_no_time_to_live(cluster: TestCluster) -
     assert await users.get("ada") is None
 
 
+@cluster_test("simulated", size=3, replica_count=3, write_quorum=2, partition_count=1)
+async def test_a_promoted_backup_is_not_settled_while_another_backup_lacks_a_write(
+    cluster: TestCluster,
+) -> None:
+    """A deploy script would otherwise stop the only member that has the write."""
+    owner, promoted, lagging = replicas_of_first(cluster)
+    cluster.link(owner, lagging, latency=30.0)
+    await cluster.member(owner).map("users").set("ada", 1)
+    cluster.link(promoted, lagging, latency=0.05)
+
+    await cluster.kill(owner)
+
+    while not ((stats := node_of(cluster, promoted).stats()).owned and stats.settled):
+        await cluster.sleep(0.001)
+    assert await cluster.member(lagging).holds("users", "ada")
+
+
 def _evict_all(replica: PartitionReplica) -> None:
     while (victim := replica.victim("users", ())) is not None:
         replica.drop(victim)
