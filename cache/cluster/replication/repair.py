@@ -297,9 +297,6 @@ class Repair:
             if not ownership.settled and ownership not in self._settling:
                 ahead = self._replication.holders_ahead(ownership.partition, old, new)
                 self._settling[ownership] = Settling(ahead)
-                if self._replication.has_lower_quorum:
-                    # The other backups may lack writes that the former owner acknowledged.
-                    self._replication.request_repair(ownership.partition)
                 for holder in ahead:
                     fresh.setdefault(holder, []).append(ownership)
         for holder, batch in fresh.items():
@@ -314,6 +311,7 @@ class Repair:
         while todo := [one for one in taken if self._waits_for(one, holder)]:
             if self._clock.monotonic() >= give_up_at:
                 for ownership in todo:
+                    self._note_difference(ownership)
                     self._mark_queried(ownership, holder)
                 return
             try:
@@ -326,6 +324,14 @@ class Repair:
     def _waits_for(self, ownership: Ownership, holder: MemberId) -> bool:
         return ownership in self._settling and holder in self._settling[ownership].unasked
 
+    def _note_difference(self, ownership: Ownership) -> None:
+        """Request a repair, because a backup may lack writes that the former owner acknowledged.
+
+        Equal replicas get no request, because it delays handovers until anti-entropy has finished a round.
+        """
+        if self._replication.has_lower_quorum:
+            self._replication.request_repair(ownership.partition)
+
     async def _learn(self, holder: MemberId, batch: Sequence[Ownership], timeout: float) -> None:
         address = self._replication.address_of(holder)
         if address is None:
@@ -334,6 +340,8 @@ class Repair:
         is_empty = {one.ownership: one.is_empty for one in found}
         todo: list[tuple[Ownership, bool]] = []
         for ownership in batch:
+            if ownership in is_empty:
+                self._note_difference(ownership)
             if self._is_witness(ownership, holder) or not is_empty.get(ownership, True):
                 todo.append((ownership, ownership in is_empty))
             else:
@@ -401,6 +409,10 @@ class Repair:
         ownership.settled = True
         if self._replication.has_lower_quorum:
             self._anti_entropy_due.set()  # Anti-entropy has skipped the partition.
+        if self._replication.has_overdue_write(ownership.partition):
+            # Handovers wait for this repair, and a round over all partitions takes long under writes.
+            repair = self._compare_with_replicas([ownership.partition])
+            self._scope.spawn_if_open(repair, name=f"repair.{ownership.partition}")
         self._replication.refresh_serving(ownership.partition)
 
     # -- one partition, one other replica ----------------------------------------------------
@@ -557,28 +569,28 @@ class Repair:
     async def _anti_entropy(self) -> None:
         while True:
             self._anti_entropy_due.clear()
-            await self._compare_with_replicas()
+            await self._compare_with_replicas(range(self._config.partition_count))
             pause = self._config.anti_entropy_interval * self._rng.uniform(0.75, 1.25)
             if self._replication.needs_repair:
                 pause = min(pause, NEEDS_REPAIR_INTERVAL)
             await wait_for_event(self._anti_entropy_due, pause)
 
-    async def _compare_with_replicas(self) -> None:
+    async def _compare_with_replicas(self, partitions: Sequence[int]) -> None:
         by_holder: dict[MemberId, list[Ownership]] = {}
-        for partition in sorted(self._replication.owned):
-            ownership = self._replication.owned[partition]
+        for ownership in filter(None, map(self._replication.owned.get, partitions)):
             for holder in ownership.row.replicas[1:]:
                 by_holder.setdefault(holder, []).append(ownership)
-        needs_repair = dict(self._replication.needs_repair)  # Later ones wait for the next round.
+        requests = self._replication.needs_repair
+        earlier = {p: requests[p] for p in partitions if p in requests}  # Later ones stay open.
         failed: dict[int, None] = {}
         for holder, owned in by_holder.items():
             for start in range(0, len(owned), DIGEST_BATCH):
                 batch = owned[start : start + DIGEST_BATCH]
                 if not await self._compare_with(holder, batch):
                     failed.update((ownership.partition, None) for ownership in batch)
-        for partition, since in needs_repair.items():
-            if partition not in failed and self._replication.needs_repair[partition] == since:
-                del self._replication.needs_repair[partition]
+        for partition, since in earlier.items():
+            if partition not in failed and requests.get(partition) == since:
+                del requests[partition]
 
     async def _compare_with(self, holder: MemberId, batch: Sequence[Ownership]) -> bool:
         address = self._replication.address_of(holder)

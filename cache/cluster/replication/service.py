@@ -314,7 +314,9 @@ class ReplicationService:
 
     def has_overdue_write(self, partition: int) -> bool:
         """Return whether a backup may lack an acknowledged write that is no longer pending."""
-        return self.has_lower_quorum and partition in self.needs_repair
+        ownership = self.owned.get(partition)
+        is_settling = ownership is not None and not ownership.settled
+        return self.has_lower_quorum and (is_settling or partition in self.needs_repair)
 
     def check_write_quorum(self, ownership: Ownership) -> None:
         """Raise `NoQuorumError` if the table lists fewer replicas than the write quorum."""

@@ -2,6 +2,7 @@
 
 import asyncio
 import itertools
+from contextlib import suppress
 from unittest.mock import patch
 
 import pytest
@@ -15,7 +16,7 @@ from cache.cluster.replication.repair import SETTLE_TIMEOUT, Repair
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.wire.messages import NEVER
 from cache.codec import encode_key, encode_value
-from cache.errors import NoQuorumError
+from cache.errors import CacheError, NoQuorumError
 from cache.testing import RecordingStore, TestCluster, cluster_test, run_cluster
 from tests.integration.inside import forbid_tunnels, node_of, run_on
 
@@ -775,6 +776,38 @@ async def test_a_promoted_backup_is_not_settled_while_another_backup_lacks_a_wri
     while not ((stats := node_of(cluster, promoted).stats()).owned and stats.settled):
         await cluster.sleep(0.001)
     assert await cluster.member(lagging).holds("users", "ada")
+
+
+@pytest.mark.parametrize("first", ["remove_member", "kill"])
+def test_a_promotion_under_writes_does_not_delay_the_next_leave(first: str) -> None:
+    """Writes in flight make all digests differ, so a round of anti-entropy outlasts `leave_timeout`."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        users = cluster.member(0).map("users")
+        for other in (0, 1, 3):
+            cluster.link(2, other, latency=0.1)
+            cluster.link(other, 2, latency=0.1)
+
+        async def write() -> None:
+            with suppress(CacheError):
+                await users.set_many(dict.fromkeys(range(100), 1))
+
+        async def depart() -> None:
+            await cluster.sleep(0.5)
+            await getattr(cluster, first)(3)
+            while node_of(cluster, 0).stats().members > 3:
+                await cluster.sleep(0.05)
+            receipt = await cluster.remove_member(1)
+            assert receipt["complete"]
+            assert receipt["seconds"] < 8
+
+        async with asyncio.TaskGroup() as group:
+            departing = group.create_task(depart())
+            while not departing.done():
+                group.create_task(write())
+                await cluster.sleep(0.1)
+
+    run_cluster(scenario, size=4, replica_count=3, write_quorum=2, partition_count=64)
 
 
 def _evict_all(replica: PartitionReplica) -> None:
