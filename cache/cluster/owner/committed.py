@@ -29,7 +29,7 @@ Reading = Get | GetMany | GetEntry | TimeToLive | BeginLoad | Modify | Execute
 """Requests whose response shows the state of a key."""
 
 Writing = Modify | Execute
-"""Requests that may remove a key."""
+"""Writes whose response may show that a key is absent."""
 
 
 def read_committed(

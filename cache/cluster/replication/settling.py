@@ -3,8 +3,8 @@
 With a lower `write_quorum`, a quorum may have overwritten and evicted a key while other replicas kept the
 old value. The only evidence is a complete replica that lacks the key and has a later watermark. A merge goes
 to all replicas, so it would destroy that evidence. The owner therefore postpones its merges until it has
-compared every complete replica. It postpones no longer, because a burst of merges delays the confirmations of
-healthy backups, and the coordinator then removes them.
+compared every complete replica. After that, it merges entries as they arrive. A burst of merges would delay
+the confirmations of healthy backups, and the coordinator would remove those backups.
 """
 
 from __future__ import annotations
