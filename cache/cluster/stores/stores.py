@@ -22,7 +22,7 @@ from itertools import accumulate
 from traceback import format_exception_only
 from typing import Any, Final, NamedTuple
 
-from cache.asyncio_cleanup import shielded, time_limit
+from cache.asyncio_cleanup import FutureWaiters, shielded, time_limit
 from cache.cluster.config.cluster import OPERATION_TIMEOUT_MAX
 from cache.cluster.config.maps import QUEUE
 from cache.cluster.config.stores import BEHIND, THROUGH, StoreConfig, overrides
@@ -90,7 +90,7 @@ Row = tuple[bytes, float] | StoreError | None
 class StoreQuery(NamedTuple):
     """One load from a store. It has its own task, so it continues if the reader that started it gives up."""
 
-    task: asyncio.Task[None]
+    waiters: FutureWaiters[None]
     rows: dict[Place, Row]
     """The results that were still valid when the task ended."""
 
@@ -529,8 +529,9 @@ class Stores:
                 return found
             async with self._until(map_name, deadline):
                 queries |= self._queries(map_name, missing)
-                ended, _ = await asyncio.wait([queries[place].task for place in missing])
-            for task in ended:
+                for place in missing:
+                    await queries[place].waiters.wait()
+            for task in (queries[place].waiters.future for place in missing):
                 if task.cancelled():
                     raise UnavailableError("the key's owner closed during a load")
                 task.result()
@@ -590,7 +591,7 @@ class Stores:
             return LoadTurn(LOAD_PRESENT, waiting.value[1:])
         lease.renewed_at = self._replication.clock.monotonic()
         lease.check = lease.check or self._queries(name, {place: ownership})[place]
-        await asyncio.wait([lease.check.task], timeout=WAIT_SECONDS)
+        await asyncio.wait([lease.check.waiters.future], timeout=WAIT_SECONDS)
         if place not in lease.check.rows:
             return busy
         if isinstance(row := lease.check.rows[place], StoreError):
@@ -632,8 +633,9 @@ class Stores:
         if new := {p: (missing[p], lease) for p, lease in leases.items() if lease.query is None}:
             rows: dict[Place, Row] = {}
             task = self._replication.scope.spawn(self._query(map_name, new, rows), name="load")
+            query = StoreQuery(FutureWaiters(task), rows)
             for _, lease in new.values():
-                lease.query = StoreQuery(task, rows)
+                lease.query = query
         return {place: lease.query for place, lease in leases.items()}
 
     def _lease(self, map_name: str, place: Place, ownership: Ownership) -> Lease:

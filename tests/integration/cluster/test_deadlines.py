@@ -11,11 +11,11 @@ from unittest.mock import patch
 import pytest
 
 from cache import LocalCache, cached
-from cache.cluster import ClusterConfig
+from cache.cluster import ClusterConfig, StoreConfig
 from cache.cluster.opened import ClusterCache
 from cache.errors import CacheError, RejectedError
 from cache.flights import SingleFlight
-from cache.testing import TestCluster, cluster_test, run_cluster
+from cache.testing import RecordingStore, TestCluster, cluster_test, run_cluster
 from tests.integration.inside import node_of, run_on
 
 TIMEOUT = 1.5
@@ -171,6 +171,17 @@ async def test_calls_that_wait_for_one_load_share_no_future() -> None:
     flights: SingleFlight[int] = SingleFlight()
 
     assert 1 == await count_scanned(lambda: flights.run("ada", lambda: 1))
+
+
+def test_reads_that_wait_for_one_query_of_a_store_share_no_future() -> None:
+    """All reads of a popular key time out together while the store is slow."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        read = partial(node_of(cluster, 0).map("users").get, "ada")
+
+        assert 1 == await run_on(cluster, 0, lambda: count_scanned(read))
+
+    run_cluster(scenario, size=1, stores={"users": StoreConfig(store=RecordingStore())})
 
 
 async def test_calls_that_wait_for_one_reload_share_no_future() -> None:
