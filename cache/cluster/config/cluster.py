@@ -113,7 +113,9 @@ class ClusterConfig:
     """Number of partitions, fixed while the cluster runs. 1024 balances up to 100 members within 10 %."""
 
     replica_count: int = 2
-    """Replicas of each key, including the owner's. 2 survives any single crash."""
+    """Replicas of each key, including the owner's. 2 survives any single crash. If members differ, the
+    setting of the oldest member with data applies to the whole cluster.
+    """
 
     write_quorum: int | None = None
     """Replicas that must store a write before it is acknowledged. The default is every replica in the

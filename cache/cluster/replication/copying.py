@@ -209,7 +209,7 @@ class Copier:
     def _window_to(self, address: Address, ownership: Ownership) -> Window:
         """Return the window for a transfer. It is larger while the partition lacks replicas."""
         config = self._replication.config
-        is_urgent = len(ownership.row.replicas) < config.replica_count
+        is_urgent = len(ownership.row.replicas) < self._replication.partitions.replica_count()
         chunks = config.chunk_window * (URGENT if is_urgent else 1)
         if (address, is_urgent) not in self._windows:
             # An address has two windows. Together they stop at half of the send buffer, because

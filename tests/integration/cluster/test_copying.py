@@ -179,6 +179,15 @@ async def test_more_chunks_are_under_way_while_copies_are_missing(cluster: TestC
     assert 3 * URGENT == await chunks_under_way(cluster, entry_bytes=1000)
 
 
+@cluster_test("simulated", size=1, replica_count=2, **SMALL_CHUNKS)
+async def test_a_member_with_a_higher_replica_count_keeps_its_window(cluster: TestCluster) -> None:
+    """The coordinator's setting applies, so no partition lacks a replica during this join."""
+    await cluster.add_member(replica_count=3)
+    await cluster.wait_for_convergence(2)
+
+    assert 3 == await chunks_under_way(cluster, entry_bytes=1000)
+
+
 @cluster_test("simulated", size=2, replica_count=1, partition_count=64)
 async def test_copies_of_few_entries_are_made_at_once(cluster: TestCluster) -> None:
     """All fit into one chunk: none waits for the answer to another."""
