@@ -152,7 +152,7 @@ class Connection(asyncio.Protocol):
 
     def resume_writing(self) -> None:
         """Wake the callers that wait to write."""
-        if self._writable is not None and not self._writable.future.done():
+        if self._writable is not None:
             self._writable.future.set_result(None)
         self._writable = None
 
