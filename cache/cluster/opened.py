@@ -113,7 +113,7 @@ class _Instance(Generic[L]):
         self.link: L | None = None
         self.ready: asyncio.Future[DistributedMap[Any]] = self.loop.create_future()  # Any: of V
         self.ready.add_done_callback(mark_retrieved)  # Every caller may have been cancelled.
-        self.callers = FutureWaiters(self.ready)
+        self.waiters = FutureWaiters(self.ready)
 
 
 def _after_opening(method: F) -> F:
@@ -238,16 +238,16 @@ class OpenedCache(ConnectedCache[V], Generic[V, L]):
             UnavailableError: see `ClusterClient.start`.
             ConfigError: see `Node.map`.
         """
-        return await self._begin().callers.result()
+        return await self._begin().waiters.result()
 
     async def _open_for_call(self) -> DistributedMap[V]:
         """Open the cache. Calls wait for the quorum only in the first `operation_timeout` of a start."""
         instance, timeout = self._begin(), self.config.operation_timeout
         if (left := instance.started_at + timeout - instance.loop.time()) > 0:
-            await instance.callers.wait(left)
+            await instance.waiters.wait(left)
         while not instance.ready.done():
             self._check_start(instance.starting)
-            await instance.callers.wait(timeout)
+            await instance.waiters.wait(timeout)
         return instance.ready.result()
 
     def _check_start(self, starting: L | None) -> None:
