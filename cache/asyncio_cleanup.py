@@ -84,7 +84,7 @@ async def shielded(future: asyncio.Future[T]) -> T:
     """Return the result of `future`. A cancellation of the caller does not cancel it.
 
     From Python 3.14 on, `asyncio.shield` logs an error if the future fails after a caller was cancelled,
-    even if other callers handle that failure.
+    even if other callers handle that failure. Use `FutureWaiters` if many tasks may wait for one future.
     """
     try:
         if not future.done():

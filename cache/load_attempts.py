@@ -95,7 +95,7 @@ class Attempt(ABC):
         return result
 
     async def load_without_lease(self) -> Loaded[Any]:
-        """Run the factory in place of `acquire` and `load`, and send no value.
+        """Run the factory in place of `acquire` and `load`, and send no value. It needs no `with` block.
 
         The grantor rejects the first renewal that it responds to. Later callers then begin their own load,
         because nothing reports writes of the key to this one.

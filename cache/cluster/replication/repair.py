@@ -327,7 +327,7 @@ class Repair:
     def _note_difference(self, ownership: Ownership) -> None:
         """Request a repair, because a backup may lack writes that the former owner acknowledged.
 
-        Equal replicas get no request, because it delays handovers until anti-entropy has finished a round.
+        Callers request none for equal replicas, because a handover of the partition waits for the repair.
         """
         if self._replication.has_lower_quorum:
             self._replication.request_repair(ownership.partition)
