@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from typing import Any, Final
 
@@ -77,7 +78,7 @@ class Inspection:
         self,
         *,
         config: ClusterConfig,
-        worker: MemberId | None,
+        awaits_worker: Callable[[], bool],
         membership: MembershipService,
         partitions: PartitionService,
         replication: ReplicationService,
@@ -95,8 +96,7 @@ class Inspection:
         self._started_at = replication.clock.monotonic()
         self.has_met_others = False
         """Whether `min_members` were in view at some change of the members."""
-        self._worker = worker
-        """The worker that runs this host member, and may join after it. None for other members."""
+        self._awaits_worker = awaits_worker
         membership.subscribe(self._on_members)
 
     def _on_members(self) -> None:
@@ -186,15 +186,15 @@ class Inspection:
             "missing_members": self.missing_members(),
             "ready": ready,
             "refusal": self._membership.standing().refusal,
-            "settled": ready and stats.settled and not self._awaits_holder(),
+            "settled": ready
+            and stats.settled
+            and not (self._awaits_worker() or self._awaits_holder()),
             "version": PROTOCOL_VERSION,
         }
 
     def _awaits_holder(self) -> bool:
         """Return whether a starting member is about to get replicas that the table does not show yet."""
         members, listed = self._membership.members(), self._partitions.table.addresses
-        if self._worker is not None and all(member.id != self._worker for member in members):
-            return True
         return any(member.holds_data and member.id not in listed for member in members)
 
     def members(self) -> list[ListedMember]:

@@ -173,7 +173,7 @@ class Node:
         self._host_settings = host_member
         self._is_beside_port = host_member is not None
         """Whether the configured port is the host member's. This node then only joins a cluster."""
-        self._worker: MemberId | None = None
+        self._worker: Node | None = None
         """The worker that runs this node, if this node is a host member."""
         self._host_member: Takeover[Node] | None = None
         self._host_seen_at = math.inf
@@ -380,13 +380,20 @@ class Node:
             make_folders(folder)
             config = config.with_changes(data_dir=str(folder / str(config.name)))
         node = Node(config.with_changes(peers=peers), environment=self._given_environment)
-        node._worker = self._id
+        node._worker = self
         await node.start()
         if isinstance(siblings, Siblings) and folder is not None:
             record_host_folder(folder, siblings.log_link())
         if self._is_beside_port and (self._draining.locked() or self._drain_result):
             node._services.membership.announce_leaving()
         return node
+
+    def _awaits_worker(self) -> bool:
+        """Return whether this is a host member whose worker still starts, or is not yet in its view."""
+        if (worker := self._worker) is None:
+            return False
+        is_in_view = any(one.id == worker.id for one in self._services.membership.members())
+        return worker._state is _State.STARTING or not is_in_view
 
     def _is_host_missing(self, config: ClusterConfig) -> bool:
         """Return whether the host member has not been in view for longer than a start takes."""
@@ -420,7 +427,7 @@ class Node:
                 finder=self._finder,
                 storage=self._storage,
                 member=self._id,
-                worker=self._worker,
+                awaits_worker=self._awaits_worker,
                 address=self._address,
                 transport=transport,
                 rpc=self._rpc,

@@ -102,8 +102,8 @@ class NodeContext:
     storage: Storage | None
     """The store for consensus logs; None keeps them in memory."""
     member: MemberId
-    worker: MemberId | None
-    """The worker that runs this node, if this node is a host member."""
+    awaits_worker: Callable[[], bool]
+    """Returns whether this node is a host member whose worker does not serve yet."""
     address: Address
     transport: Transport
     rpc: RpcEndpoint
@@ -234,7 +234,7 @@ def build_services(context: NodeContext) -> Services:
     consensus = _consensus(context, membership, agreed)
     inspection = Inspection(
         config=config,
-        worker=context.worker,
+        awaits_worker=context.awaits_worker,
         membership=membership,
         partitions=partitions,
         replication=replication,

@@ -12,8 +12,9 @@ import socket
 import sys
 import tempfile
 from collections.abc import AsyncIterator, Iterator, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 from unittest.mock import Mock
@@ -24,6 +25,7 @@ import cache
 from cache.cluster import ClusterConfig, Node, Siblings, siblings_config
 from cache.cluster.client.client import member_at
 from cache.cluster.ids import PROCESS_TAG
+from cache.errors import CacheError
 from cache.testing import TestCluster, cluster_test
 from cache.testing.worlds.lan import Lan, why_unavailable
 from tests.docs.documented import ROOT
@@ -580,28 +582,31 @@ async def test_members_of_one_process_do_not_back_each_other_up(cluster: TestClu
     }
 
 
+def worker_on(
+    host: int, *, folder: Path, peers: Sequence[str], **settings: Any
+) -> Node:  # Any: fields
+    """Return a worker of the pretended host with the address `peers[host]`."""
+    config = siblings_config(
+        "shop",
+        discovery=Siblings("shop", folder / f"{host}"),
+        peers=peers,
+        advertise=peers[host],
+        host=f"host{host}",
+        secret=SECRET,
+        partition_count=16,
+        **settings,
+    )
+    return Node(config)
+
+
 async def test_a_starting_host_is_not_ready_before_the_table_has_its_worker(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """`cache ready` queries the host member, which joins first. The other host has all replicas."""
     port = free_port()
     peers = (f"127.0.0.1:{port}", f"127.0.0.2:{port}")
+    worker = partial(worker_on, folder=folder, peers=peers, dump_lifetime=None)
     settled: dict[str, bool] = {}
-
-    def worker(host: int) -> Node:
-        siblings = Siblings("shop", folder / f"{host}")
-        return Node(
-            siblings_config(
-                "shop",
-                discovery=siblings,
-                peers=peers,
-                advertise=peers[host],
-                host=f"host{host}",
-                secret=SECRET,
-                partition_count=16,
-                dump_lifetime=None,
-            )
-        )
 
     start_host_member = Node._start_host_member
 
@@ -636,6 +641,39 @@ async def test_a_starting_host_is_not_ready_before_the_table_has_its_worker(
 
             assert {"no worker": False, "worker joined": False} == settled
             assert all(late.id in row.replicas for row in late.partition_table().rows)
+
+
+async def test_a_host_is_not_ready_while_its_worker_waits_for_dumps(folder: Path) -> None:
+    """The host member serves during that wait, and the table already lists the worker."""
+    port = free_port()
+    peers = (f"127.0.0.1:{port}", f"127.0.0.2:{port}")
+    worker = partial(worker_on, folder=folder, peers=peers)
+
+    async def status() -> dict[str, Any]:  # Any: MessagePack values
+        async with member_at(peers[0], secret=SECRET) as host:
+            return dict(await host.inspect("status"))
+
+    async def is_ready() -> bool:
+        return bool((await status())["settled"])
+
+    async def is_in_table() -> bool:
+        with suppress(CacheError):  # The host member does not serve yet.
+            return bool((await status())["ready"])
+        return False
+
+    async with worker(1) as last, worker(0):
+        await last.map("shop").set("key", 1)
+        await eventually(is_ready, within=20, what="a host that is ready")
+
+    async with AsyncExitStack() as stack:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(stack.enter_async_context(worker(0)))
+            await eventually(is_in_table, within=20, what="a table with the host member")
+            was_ready = await is_ready()
+            await stack.enter_async_context(worker(1))
+        await eventually(is_ready, within=20, what="a host that is ready")
+
+    assert not was_ready
 
 
 async def test_a_lite_member_with_the_name_of_a_host_becomes_ready() -> None:
