@@ -8,12 +8,13 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import pickle
 import signal
 import subprocess
 import sys
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import asdict, replace
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -22,6 +23,7 @@ from cache.cluster.config import ClusterConfig
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.system import system_environment
 from cache.cluster.transport.base import Transport
+from cache.errors import ConfigError
 from cache.testing.worlds.base import UnsupportedFaultError
 from cache.testing.worlds.machine import RealMachine
 
@@ -131,10 +133,8 @@ class ProcessesWorld(RealMachine):
         backend = ProcessBackend(process, log)
         assert process.stdin is not None, "started with a pipe"
         try:
-            fields = asdict(config)
-            if self._relays is not None:
-                fields["relays"] = self._relays.settings(index)
-            process.stdin.write(json.dumps(fields).encode() + b"\n")
+            relays = None if self._relays is None else self._relays.settings(index)
+            process.stdin.write(_pickled(config, relays))
             process.stdin.flush()
             await backend.connect(config, transport)
         except BaseException:
@@ -174,3 +174,18 @@ class ProcessesWorld(RealMachine):
             self._members.clear()
         finally:
             await self._close_rest()
+
+
+def _pickled(config: ClusterConfig, relays: object) -> bytes:
+    """Return the standard input of `process_main`.
+
+    Raises:
+        ConfigError: a setting cannot be pickled.
+    """
+    try:
+        return pickle.dumps((config, relays))
+    except (pickle.PicklingError, AttributeError, TypeError) as error:
+        raise ConfigError(
+            f"a member in its own process needs settings that can be pickled: {error}. "
+            'Define stores and callbacks at the top of a module, or use the world "sockets".'
+        ) from error

@@ -64,7 +64,7 @@ class Relays:
         return detouring(LocalGuide(self.links, self._switch_address, index), tls)
 
     def settings(self, index: int) -> dict[str, Any]:
-        """Return the JSON settings with which a member in another process finds its routes."""
+        """Return the settings with which a member in another process finds its routes."""
         return {"server": self._server_address, "index": index}
 
     async def close(self) -> None:

@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-import dataclasses
-import json
 from typing import Any
 
 import pytest
 
 import cache
-from cache.cluster.config import ClusterConfig, ConsistentConfig, GossipConfig, RaftConfig
+from cache.cluster.config import ClusterConfig, ConsistentConfig, RaftConfig
 from cache.cluster.opened import ClusterCache
 from cache.errors import ConfigError
-from cache.testing.worlds.process_main import parse_config
 from tests.unit.test_cli_node import parsed
 
 
@@ -123,15 +120,3 @@ def test_the_command_line_changes_the_preset() -> None:
     assert ConsistentConfig.wan(expected_size=5) == config.consistent
     assert "/var/lib/app" == config.data_dir
     assert ClusterConfig.wan(bind="127.0.0.1:7400") == preset
-
-
-def test_settings_reach_a_process_of_the_test_cluster() -> None:
-    """The processes world sends them as one line of JSON."""
-    raft = RaftConfig(election_timeout_min=0.5, election_timeout_max=0.7)
-    config = ClusterConfig.local(
-        gossip=GossipConfig(probe_interval=0.7),
-        data_dir="/tmp/x",
-        consistent=ConsistentConfig(expected_size=2, voters=5, groups=3, raft=raft),
-    )
-
-    assert config == parse_config(json.dumps(dataclasses.asdict(config)))

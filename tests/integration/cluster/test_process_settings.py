@@ -1,0 +1,44 @@
+"""The settings of a test cluster reach members that run in their own processes."""
+
+from __future__ import annotations
+
+import pytest
+
+from cache.cluster import MapPolicy, MapStore, StoreConfig
+from cache.errors import ConfigError
+from cache.keys import Key
+from cache.testing import TestCluster, cluster_test, run_cluster
+
+
+class Echo(MapStore):
+    """A store in which each key is its own value."""
+
+    async def load(self, key: Key) -> Key:
+        return key
+
+
+@cluster_test(
+    "processes",
+    size=1,
+    maps={"few": MapPolicy(max_entries=1)},
+    stores={"echo": StoreConfig(store=Echo(), write=None)},
+)
+async def test_policies_and_stores_apply_in_a_process(cluster: TestCluster) -> None:
+    few = cluster.member(0).map("few")
+    await few.set("a", 1)
+    await few.set("b", 2)
+
+    assert {"b": 2} == await few.get_many(["a", "b"])
+    assert "k" == await cluster.member(0).map("echo").get("k")
+
+
+def test_a_store_that_cannot_be_pickled_is_named() -> None:
+    class Local(Echo):
+        pass
+
+    async def scenario(cluster: TestCluster) -> None:
+        pytest.fail("no member can start")
+
+    stores = {"echo": StoreConfig(store=Local(), write=None)}
+    with pytest.raises(ConfigError, match=r"can be pickled: .*Local.*top of a module"):
+        run_cluster(scenario, world="processes", size=1, stores=stores)
