@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from typing import Final, TypeVar, Union
 
 from cache.cluster.ids import MemberId
@@ -486,6 +486,17 @@ class Ownership:
     def settling(self) -> bool:
         """Whether this owner only waits for the comparison with the other replicas."""
         return not self.settled and self.fence <= self.epoch
+
+    def has_write_below(self, quorum: int, live: Container[MemberId]) -> bool:
+        """Return whether an acknowledged write that is still pending has fewer than `quorum` live replicas.
+
+        The write has had its quorum, so a backup that confirmed it is gone.
+        """
+        replicas = {one for one in self.row.replicas if one in live}
+        return any(
+            write.is_over and len(replicas.difference(write.waiting)) < min(quorum, len(replicas))
+            for write in self.pending
+        )
 
     def update(self, row: Row) -> None:
         """Follow a newer table in which this member still owns the partition."""

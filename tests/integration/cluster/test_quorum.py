@@ -778,6 +778,23 @@ async def test_a_promoted_backup_is_not_settled_while_another_backup_lacks_a_wri
     assert await cluster.member(lagging).holds("users", "ada")
 
 
+@cluster_test("simulated", size=3, replica_count=3, write_quorum=2, partition_count=1)
+async def test_an_owner_is_not_settled_while_only_a_dead_backup_has_confirmed_a_write(
+    cluster: TestCluster,
+) -> None:
+    """A backup that lags unsettles nothing until the write has lost its quorum."""
+    owner, fast, lagging = replicas_of_first(cluster)
+    cluster.link(owner, lagging, latency=0.3)
+    await cluster.member(owner).map("users").set("ada", 1)
+    assert node_of(cluster, owner).stats().settled
+
+    await cluster.kill(fast)
+
+    while not ((stats := node_of(cluster, owner).stats()).members == 2 and stats.settled):
+        await cluster.sleep(0.001)
+    assert await cluster.member(lagging).holds("users", "ada")
+
+
 @pytest.mark.parametrize("first", ["remove_member", "kill"])
 def test_a_promotion_under_writes_does_not_delay_the_next_leave(first: str) -> None:
     """Writes in flight make all digests differ, so a round of anti-entropy outlasts `leave_timeout`."""
