@@ -141,13 +141,10 @@ class Inspection:
         live = {member.id: None for member in members}
         holders = sum(not m.leaving and m.holds_data for m in members)
         wanted = min(self._partitions.replica_count(), holders)
-        quorum, owned = self._config.write_quorum, self._replication.owned
         return sum(
             sum(replica in live for replica in row.replicas) < wanted
-            or self._replication.has_overdue_write(partition)
-            or bool(
-                quorum and partition in owned and owned[partition].has_write_below(quorum, live)
-            )
+            or self._replication.may_lack_write(partition)
+            or self._replication.has_write_below_quorum(partition, live)
             for partition, row in enumerate(self._partitions.table.rows)
         )
 

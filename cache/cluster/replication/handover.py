@@ -72,8 +72,8 @@ class Handover:
             return []
         released = []
         for ownership in frozen:
-            is_overdue = self._replication.has_overdue_write(ownership.partition)
-            if is_overdue or any(pending.waiting for pending in ownership.pending):
+            may_lack_write = self._replication.may_lack_write(ownership.partition)
+            if may_lack_write or any(pending.waiting for pending in ownership.pending):
                 self._thaw(ownership)
             else:
                 released.append(ownership)
@@ -123,8 +123,8 @@ class Handover:
         ownerships = [replication.owned.get(partition) for partition in message.partitions]
         for ownership in filter(None, ownerships):
             ownership.mark_retiring(peer.member)
-        is_overdue = any(map(replication.has_overdue_write, message.partitions))
-        if is_overdue or not all(one and one.can_spare_retiring for one in ownerships):
+        may_lack_write = any(map(replication.may_lack_write, message.partitions))
+        if may_lack_write or not all(one and one.can_spare_retiring for one in ownerships):
             raise UnavailableError(f"{replication.member} still relies on the leaving backup")
         return Done()
 

@@ -409,7 +409,7 @@ class Repair:
         ownership.settled = True
         if self._replication.has_lower_quorum:
             self._anti_entropy_due.set()  # Anti-entropy has skipped the partition.
-        if self._replication.has_overdue_write(ownership.partition):
+        if self._replication.may_lack_write(ownership.partition):
             # Handovers wait for this repair, and a round over all partitions takes long under writes.
             repair = self._compare_with_replicas([ownership.partition])
             self._scope.spawn_if_open(repair, name=f"repair.{ownership.partition}")

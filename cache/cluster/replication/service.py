@@ -7,7 +7,7 @@ and `upkeep.py` expires entries.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from typing import Final
 
 from xxhash import xxh3_64_intdigest
@@ -312,11 +312,18 @@ class ReplicationService:
         self.needs_repair[partition] = self.clock.monotonic()
         self.on_repair_needed()
 
-    def has_overdue_write(self, partition: int) -> bool:
+    def may_lack_write(self, partition: int) -> bool:
         """Return whether a backup may lack an acknowledged write that is no longer pending."""
         ownership = self.owned.get(partition)
         is_settling = ownership is not None and not ownership.settled
         return self.has_lower_quorum and (is_settling or partition in self.needs_repair)
+
+    def has_write_below_quorum(self, partition: int, live: Container[MemberId]) -> bool:
+        """Return whether fewer than `write_quorum` of the `live` replicas have an acknowledged write."""
+        quorum, ownership = self.config.write_quorum, self.owned.get(partition)
+        if quorum is None or ownership is None:
+            return False
+        return ownership.has_write_below(quorum, live)
 
     def check_write_quorum(self, ownership: Ownership) -> None:
         """Raise `NoQuorumError` if the table lists fewer replicas than the write quorum."""
