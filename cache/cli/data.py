@@ -34,7 +34,8 @@ def get(key: str, map_name: str | None, *, as_json: bool, target: Target) -> Non
     """
     found = _call(target, map_name, "get_many", keys=[key])
     if key not in found:
-        fail(f"no key {key!r} in map {_map_of(target, map_name)!r}", NOT_FOUND)
+        remedy = "" if map_name else "; name another map with --map"
+        fail(f"no key {key!r} in map {_map_of(target, map_name)!r}{remedy}", NOT_FOUND)
     value = found[key]
     if as_json or not isinstance(value, str | bytes):
         value = json.dumps(_for_json(value), ensure_ascii=False)

@@ -305,6 +305,7 @@ def test_get_of_an_absent_key_exits_with_1(fake: type[FakeClient]) -> None:
     assert result.exit_code == 1
     assert result.stdout == ""
     assert result.stderr == "cache: no key 'k' in map 'users'\n"
+    assert "in map 'default'; name another map with --map" in run("get", "k").stderr
 
 
 @pytest.mark.parametrize(

@@ -445,7 +445,8 @@ class MembershipService:
         if signs:
             raise UnavailableError(
                 f"members are running, but none admitted this one within {self._config.join_timeout:g} s "
-                f"(join_timeout): {'; '.join(map(str, signs))}"
+                f"(join_timeout): {'; '.join(map(str, signs))}. Check that they are not paused or "
+                "overloaded, and that no other program listens on their ports."
             )
 
     async def _warn_if_still_alone(self, peers: Sequence[Address]) -> None:
