@@ -82,6 +82,8 @@ nav:
       - From other job runners: from_job_runners.md
   - Run in production:
       - Deploys: deploys.md
+      - Process exits: exits.md
+      - Dumps in detail: dumps.md
       - Dashboard: dashboard.md
       - Metrics and traces: metrics.md
       - security.md

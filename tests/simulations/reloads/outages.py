@@ -1,7 +1,7 @@
 """Full stops and restarts of simulated hosts that have a `member_quorum`.
 
 Hosts stop and start in any order, and every worker calls the cache from its first instant to its last. The
-scenario stays within the promises of `docs/deploys.md`:
+scenario stays within the promises of `docs/dumps.md`:
 
 * The stop takes less than `tombstone_lifetime`. Below the quorum, any time may pass between two starts.
 * Once enough workers run to meet the quorum, the others start within `join_timeout`.
