@@ -520,8 +520,11 @@ class Node:
     def _on_members(self) -> None:
         """Fail the calls to members that are gone, and update the quorums."""
         self._fail_calls_to_dead()
-        if any(one.has_lower_quorum for one in self._services.membership.members()):
+        members = self._services.membership.members()
+        if any(one.has_lower_quorum for one in members):
             self._services.replication.has_lower_quorum = True
+        counts = [one.replica_count for one in members if one.holds_data]
+        self._services.replication.set_replica_counts(counts)
         standing = self._services.membership.standing()
         self._services.replication.awaits_approval = standing.awaits_approval
         self._services.replication.set_quorum(reached=standing.refusal is None)

@@ -8,7 +8,7 @@
   table can remove a backup, because the backup must not be promoted without the write.
 * A migration may drop the only backup that has a write. From the moment a new replica is complete until the
   old one is dropped, writes therefore wait for all holders, whatever the quorum. The same holds from the
-  moment a backup retires until it is gone.
+  moment a backup retires until it is gone, and while a member's `replica_count` is below the partition's.
 * Plain writes of one message with the same holders form one `PendingBatch`. Before anything but a
   confirmation happens to one of them, the batch is split, because each write has its own outcome.
 """
@@ -413,6 +413,7 @@ class Ownership:
         "pending",
         "quorum_of",
         "replica",
+        "replica_count_min",
         "retiring",
         "row",
         "settled",
@@ -452,12 +453,18 @@ class Ownership:
         """No write to a store starts before this instant, because a handover is waiting."""
         self.quorum_of: int | None = len(row.replicas)
         """The number of replicas of which a quorum is enough; None if all serve reads, so none may lag."""
+        self.replica_count_min = len(row.replicas)
+        """The lowest `replica_count` of the members with data, whose settings differ during a deploy.
+
+        Any of them may be the next coordinator, and drop the replicas above its setting at once.
+        """
 
     @property
     def waits_for_all(self) -> bool:
         """Whether a write that has its quorum still waits for the other holders."""
-        count = self.quorum_of
-        return count is None or bool(self.joined or self.retiring) or len(self.row.replicas) > count
+        if self.quorum_of is None or self.joined or self.retiring:
+            return True
+        return len(self.row.replicas) > self.replica_count_min
 
     @property
     def can_spare_a_backup(self) -> bool:

@@ -7,7 +7,7 @@ and `upkeep.py` expires entries.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from typing import Final
 
 from xxhash import xxh3_64_intdigest
@@ -103,6 +103,7 @@ class ReplicationService:
         """Whether the quorum is missing because a cluster has not admitted this member."""
         self.has_lower_quorum = False
         """Whether a backup may lack an acknowledged write. It stays set when the last such owner is gone."""
+        self._replica_count_min = config.replica_count
         self.unconfirmed: dict[Unconfirmed, None] = {}
         """Writes that wait for other replicas. `Commits` maintains them."""
         self.unconfirmed_count = 0  # Counts every write of a batch.
@@ -175,6 +176,14 @@ class ReplicationService:
         if reached != self._has_quorum:
             self._has_quorum = reached
             self._refresh_all()
+
+    def set_replica_counts(self, counts: Iterable[int]) -> None:
+        """Update `Ownership.replica_count_min` from the `replica_count` of each member with data."""
+        lowest = min((self.config.replica_count, *counts))
+        if lowest != self._replica_count_min:
+            self._replica_count_min = lowest
+            for ownership in self.owned.values():
+                ownership.replica_count_min = lowest
 
     def set_awaiting_dumps(self, *, awaits: bool) -> None:
         """Reject all operations while entries are in dumps, because a missing counter would restart at 0.
@@ -410,6 +419,7 @@ class ReplicationService:
         ownership.replica.take_over(self.clock.monotonic())
         ownership.settled = not self.holders_ahead(partition, old, new)
         ownership.quorum_of = self.config.replica_count if self.has_lower_quorum else None
+        ownership.replica_count_min = self._replica_count_min
         self.owned[partition] = ownership
 
     def holders_ahead(self, partition: int, old: Table, new: Table) -> Sequence[MemberId]:

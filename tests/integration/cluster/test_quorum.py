@@ -383,6 +383,89 @@ async def test_a_migration_drops_no_replica_that_a_quorum_relies_on(cluster: Tes
     assert list(range(1, len(sums) + 1)) == sums
 
 
+@cluster_test("simulated", size=1, replica_count=3, write_quorum=2, partition_count=16)
+async def test_a_deploy_that_raises_replica_count_drops_no_replica_that_a_quorum_relies_on(
+    cluster: TestCluster,
+) -> None:
+    """The owner's setting allows four replicas, but the coordinator drops the only fast one of them."""
+    for _ in range(4):
+        await cluster.add_member(replica_count=4)
+    await cluster.wait_for_convergence()
+    key, (owner, slow, fast) = held_elsewhere(cluster)
+    (joining,) = {1, 2, 3, 4} - {owner, slow, fast}
+    node, users = node_of(cluster, 0), cluster.member(owner).map("users")
+    partition = node.map("users").partition_of(key)
+
+    async def leave(*indexes: int, until_replicas: int) -> None:
+        for index in indexes:
+            membership = node_of(cluster, index)._services.membership
+            await run_on(cluster, index, membership.announce_leaving)
+        while len(node.partition_table().rows[partition].replicas) != until_replicas:
+            await cluster.sleep(0.001)
+
+    await users.set(key, "old")
+    forbid_tunnels(cluster)
+    cluster.link(owner, joining, latency=0.4)
+    await leave(slow, fast, until_replicas=4)
+    await cluster.sleep(0.02)
+    cluster.link(owner, slow, latency=0.4)
+    cluster.link(owner, 0, latency=0.4)
+    await users.set(key, "new")
+
+    await leave(joining, until_replicas=3)
+    await cluster.kill(owner)
+
+    assert "new" == await cluster.member(0).map("users").get(key)
+
+
+@cluster_test("simulated", size=1, replica_count=4, write_quorum=2, partition_count=64)
+async def test_a_coordinator_with_a_lower_replica_count_drops_no_replica_that_a_quorum_relies_on(
+    cluster: TestCluster,
+) -> None:
+    """A deploy has lowered the setting on one member, which takes over, and was then rolled back."""
+    heir = await cluster.add_member(replica_count=3)
+    for _ in range(4):
+        await cluster.add_member()
+    await cluster.sleep(5)
+    node, index_of = node_of(cluster, 1), {one.id: one.index for one in cluster.members}
+
+    def replicas(key: int) -> list[int]:
+        row = node.partition_table().rows[node.map("users").partition_of(key)]
+        return [index_of[one] for one in row.replicas]
+
+    key = next(key for key in range(1000) if min(replicas(key)) > heir.index)
+    owner, slow, fast, other = replicas(key)
+    forbid_tunnels(cluster)
+    cluster.link(owner, slow, latency=0.4)
+    cluster.link(owner, other, latency=0.4)
+    await cluster.member(owner).map("users").set(key, 1)
+
+    await run_on(cluster, 0, node_of(cluster, 0)._services.membership.announce_leaving)
+    await cluster.sleep(0.1)
+    assert fast not in replicas(key)
+    await cluster.kill(owner)
+
+    assert 1 == await heir.map("users").get(key)
+
+
+@cluster_test("simulated", size=1, replica_count=2, write_quorum=1, partition_count=16)
+async def test_a_quorum_suffices_after_a_deploy_has_raised_replica_count(
+    cluster: TestCluster,
+) -> None:
+    """The owner has kept the partition since the time of the old setting."""
+    for _ in range(3):
+        await cluster.add_member(replica_count=3)
+    await cluster.wait_for_convergence()
+    key, (owner, backup) = held_elsewhere(cluster)
+    await cluster.remove_member(0)
+    await cluster.sleep(5)
+    cluster.link(owner, backup, latency=0.4)
+
+    await cluster.member(owner).map("users").set(key, 1)
+
+    assert not await cluster.member(backup).holds("users", key)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(("size", "leaver"), [(2, 1), (3, 1), (3, 2)])
 def test_a_backup_that_always_lags_prevents_no_leave(size: int, leaver: int) -> None:
