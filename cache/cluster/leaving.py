@@ -155,14 +155,14 @@ class Leaving:
         is_last = not self._has_successor()
         dumped = await self._dump()
         self._has_dumped = True
-        if dumped is None:  # No member or dump takes the queues.
+        # Stop serving: no dump would keep a later write, and successors write without notifying this member.
+        self._replication.retire()
+        if dumped is None:  # No member or dump takes the queues, which cannot grow any more.
             await self._behind.flush(deadline, is_last_chance=True)
         is_safe = is_last and (dumped is not None or not self._has_live_entries())
         remaining = 0 if is_safe else self._remaining_with_data()
         queued = 0 if is_safe else self._behind.waiting()
         voting = len(self._consensus.voting(with_state=True))
-        # Stop serving: no dump would keep a later write, and successors write without notifying this member.
-        self._replication.retire()
         await self._consensus.close_sessions(SESSIONS_TIMEOUT)
         remaining = max(remaining, relied_on, await self._until_replicated(deadline))
         if (remaining or queued) and not is_last:

@@ -149,8 +149,9 @@ class WriteBehind:
     async def flush(self, deadline: float, *, is_last_chance: bool) -> None:
         """Flush all queued writes to the stores, retrying until `deadline`.
 
-        Rows that a store rejects are awaited only with `is_last_chance`. Otherwise one bad row would delay
-        every shutdown, and the process might be killed before it has migrated or dumped anything.
+        Rows that a store rejects, and writes that arrive during the flush, are awaited only with
+        `is_last_chance`. Otherwise one bad row or steady writes would delay every shutdown, and the process
+        might be killed before it has migrated or dumped anything.
         """
         stores = self._stores.writing.values()
         await asyncio.gather(
@@ -158,17 +159,23 @@ class WriteBehind:
         )
 
     async def _empty(self, store: Store, deadline: float, *, is_last_chance: bool) -> None:
-        clock, retries = self._replication.clock, self._retries[store.map]
+        clock, timestamp = self._replication.clock, self._replication.hlc.last
         while any(self._queues(store.map)) and clock.monotonic() < deadline:
             try:
                 async with time_limit(deadline - clock.monotonic()):
                     is_idle = not await self._flush(store, math.inf)
             except (CacheError, TimeoutError):
                 is_idle = True
-            if not is_last_chance and all(map(retries.is_rejected, self._places(store.map))):
+            if not is_last_chance and not self._has_awaited_write(store, timestamp):
                 return
             if is_idle:
                 await asyncio.sleep(min(store.config.delay, CHECK_INTERVAL))
+
+    def _has_awaited_write(self, store: Store, timestamp: int) -> bool:
+        """Return whether a write up to `timestamp` is queued, other than rows that the store rejects."""
+        retries = self._retries[store.map]
+        places = [one for one in self._places(store.map) if not retries.is_rejected(one)]
+        return any(entry.hlc <= timestamp for _, _, entry in self._find(store.map, places))
 
     async def _flush(self, store: Store, due_at: float) -> bool:
         """Flush the writes that are due by `due_at`; return whether the store accepted any.

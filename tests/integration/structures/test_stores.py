@@ -1201,3 +1201,35 @@ def test_idle_write_behind_maps_share_one_task() -> None:
             assert 1 == await cluster.member(0).run(flushers)
 
     run_cluster(scenario, size=1, stores=stores, partition_count=8)
+
+
+@pytest.mark.sim
+@pytest.mark.parametrize("size", [1, 2])
+def test_steady_writes_neither_prolong_a_drain_nor_miss_the_store(size: int) -> None:
+    """The queue never empties while the member serves, and a lone member here has no dump."""
+    rows = RecordingStore()
+    rows.before = 0.3
+    acknowledged: dict[Key, int] = {}
+
+    async def scene(cluster: TestCluster) -> None:
+        users = (await cluster.client()).map("users")
+
+        async def write() -> None:
+            for number in range(10_000):
+                await users.set(number, number)
+                acknowledged[number] = number
+                await cluster.sleep(0.02)
+
+        writer = asyncio.create_task(write())
+        await cluster.sleep(0.2)
+        receipt = await cluster.remove_member(0)
+        writer.cancel()
+        await asyncio.wait([writer])
+        await cluster.sleep(2)
+
+        assert acknowledged.items() <= rows.rows.items()
+        assert 0 == receipt["queued"]
+        assert receipt["seconds"] < 3  # Virtual seconds; half of `leave_timeout` is 10.
+
+    config = StoreConfig(store=rows, write="behind")
+    run_cluster(scene, size=size, partition_count=8, stores={"users": config})
