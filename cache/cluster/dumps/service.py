@@ -64,6 +64,9 @@ STARTERS_TIMEOUT: Final = 1.0
 JOIN_GRACE: Final = 2 * JOIN_SECONDS
 """Maximum seconds by which joins extend a start. A host member joins first, and then its worker."""
 
+HOST_WARNING_DELAY: Final = 3.0
+"""Seconds of a start after which a wait for another host is logged. Hosts that start together need less."""
+
 LOADED_LIFETIME: Final = 60.0
 """Maximum seconds for which a loaded dump is kept. After that, its entries are too stale to load again."""
 
@@ -104,6 +107,7 @@ class Dumps:
         """The start in progress; None once this member serves. Leaving does not reset it."""
         self._opening: asyncio.Task[None] | None = None
         """Continues the start after `open` has returned."""
+        self._has_warned_of_host = False
         self._served_at = -math.inf
         self._starters: set[MemberId] = set()
         """Members that were still starting at `_served_at`. Siblings without other hosts need no wait."""
@@ -271,7 +275,24 @@ class Dumps:
                 last_loss=self._last_loss(),
             )
         if not start.is_over:
+            self._warn_of_absent_host(start)
             await asyncio.sleep(PROGRESS_INTERVAL)
+
+    def _warn_of_absent_host(self, start: Start) -> None:
+        """Log once if the start waits for another host, because the application does not serve meanwhile."""
+        # A host that did not stop last loads its dumps only after another one has said which are valid.
+        awaits_history = bool(self.folder.found) and not self._history.is_known
+        if self.folder.is_only_host or not (awaits_history or start.phase is Phase.AWAITING_HOST):
+            return
+        timeout = self._config.join_timeout
+        waited = self._clock.monotonic() - start.absent_deadline + timeout
+        if waited >= HOST_WARNING_DELAY and not self._has_warned_of_host:
+            self._has_warned_of_host = True
+            logger.warning(
+                "dumps.awaits_host join_timeout=%g s: another host of the last run may have newer entries."
+                " Start the other hosts now; after the timeout, this member serves without their entries",
+                timeout,
+            )
 
     async def _is_any_joining(self) -> bool:
         """Return whether a node has just requested to join any member, and is no data member here yet.

@@ -455,6 +455,29 @@ def test_a_host_still_waits_for_the_others_after_a_script_ran_alone(
     run_cluster(scenario, size=0, partition_count=8, replica_count=replica_count)
 
 
+@pytest.mark.parametrize(
+    ("early_count", "delay", "warning_count"), [(1, 0.5, 0), (1, 20.0, 1), (2, 20.0, 2)]
+)
+def test_a_long_wait_for_another_host_is_logged_once_by_each_member(
+    tmp_path: Path,
+    early_count: int,
+    delay: float,
+    warning_count: int,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    """The application does not serve meanwhile, and only the operator can start that host."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await count_and_stop(cluster, tmp_path, pause=1.0)
+        early = asyncio.gather(*map(cluster.restart, range(early_count)))
+        await cluster.sleep(delay)
+        await asyncio.gather(early, *map(cluster.restart, range(early_count, 3)))
+
+    run_cluster(scenario, size=0, partition_count=8, join_timeout=60.0)
+
+    assert warning_count == caplog.text.count("dumps.awaits_host")
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("others_return", [False, True])
 def test_missing_dumps_are_awaited_until_they_arrive_or_are_outlived(
