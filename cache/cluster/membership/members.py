@@ -225,6 +225,12 @@ class MemberList:
         same = (m for m in self._members.values() if m.live and m.name == member.name)
         return next((m for m in same if m.address != member.address), None)
 
+    def neighbours(self, member: Member) -> list[Member]:
+        """Return the other live members on the host of `member`; none if that is this member's host."""
+        if member.host in (None, self.local.host):
+            return []
+        return [m for m in self._live_others() if m.host == member.host and m.id != member.id]
+
     def at(self, address: Address) -> Member | None:
         """Return the live member that listens at `address`, if another one does."""
         found = (m for m in self._live_others() if m.address == address)

@@ -4,6 +4,9 @@ A member pings one other member per probe interval. If the ack is late, it also 
 a stream. Without a response by the end of the interval, it suspects the target. Timeouts grow with the local
 health score (failed probes, accusations, stalls) and with the lag that the target reports (`lag.py`).
 
+A late probe of a member on another host also probes that host's other members, its neighbours. If none
+responds, they become suspects together. One probe each would take many intervals for a host that lost power.
+
 Source: Das et al., SWIM, DSN 2002, §3-4; Dadgar et al., Lifeguard, DSN 2018, §3.
 """
 
@@ -69,6 +72,8 @@ class Probe:
     nacks_missing: int = 0
     relays: dict[MemberId, None] = field(default_factory=dict)
     """The relays of this probe. Only their acks and the target's count."""
+    silent_neighbours: list[MemberId] = field(default_factory=list)
+    """The other members of the target's host. The first response of one of them empties the list."""
 
 
 @dataclass(slots=True)
@@ -293,12 +298,11 @@ class Swim:
         target = self.view.members.get(MemberId(request.target))
         if target is None or target.id == self.view.local.id or len(self._relays) >= RELAYS_MAX:
             return
-        self._sequence = (self._sequence + 1) % 2**SEQUENCE_BITS
-        timeout = self._gossip.probe_timeout
-        self._relays[self._sequence] = Relay(
+        sequence, timeout = self._next_sequence(), self._gossip.probe_timeout
+        self._relays[sequence] = Relay(
             source, target.id, request.sequence, now + NACK_SHARE * timeout, now + 4 * timeout
         )
-        self.view.send(target, Ping(sequence=self._sequence, target=_instance_of(target.id)))
+        self.view.send(target, Ping(sequence=sequence, target=_instance_of(target.id)))
 
     def _on_ack(self, ack: Ack, sender: MemberId) -> None:
         relay = self._relays.get(ack.sequence)
@@ -354,12 +358,12 @@ class Swim:
         if target is None:
             self._probe = None
             return
-        self._sequence = (self._sequence + 1) % 2**SEQUENCE_BITS
+        sequence = self._next_sequence()
         # A timer that was `lag` late means a stall of up to `lag + interval`, the longest gap between timers.
         longer = extra_wait(target.lag, gossip.probe_interval)
         late_at = now + awareness.scale(gossip.probe_timeout) + longer
-        self._probe = Probe(self._sequence, target, late_at, now + interval + longer)
-        parts: list[Part] = [Ping(sequence=self._sequence, target=_instance_of(target.id))]
+        self._probe = Probe(sequence, target, late_at, now + interval + longer)
+        parts: list[Part] = [Ping(sequence=sequence, target=_instance_of(target.id))]
         if target.state is MemberState.SUSPECT:  # Let it refute at once (Lifeguard's buddy).
             parts.insert(0, MemberUpdate(record=target.to_record(), accuser=self.view.local.id))
         self.view.send(target, *parts)
@@ -372,7 +376,12 @@ class Swim:
         for relay in relays:
             request = PingRequest(probe.sequence, probe.target.id, probe.target.address)
             self.view.send(relay, request)
-        self._probe_by_stream(probe.target, probe.sequence, probe.ends_at - probe.late_at)
+        timeout = probe.ends_at - probe.late_at
+        self._probe_by_stream(probe.target, probe.sequence, timeout)
+        for neighbour in self.view.members.neighbours(probe.target):
+            # Streams also reach a host whose firewall drops packets.
+            self._probe_by_stream(neighbour, self._next_sequence(), timeout)
+            probe.silent_neighbours.append(neighbour.id)
 
     def _probe_by_stream(self, member: Member, token: int, timeout: float) -> None:
         self._streams[token] = _Verification(member.id, member.address)
@@ -382,10 +391,18 @@ class Swim:
 
     def _fail_probe(self, probe: Probe, now: float) -> None:
         self._probe = None
-        # Missing nacks suggest that the fault is local (Lifeguard).
+        # Missing nacks suggest that the fault is local (Lifeguard), unless the target's host is silent.
+        missing = probe.nacks_missing - sum(one in probe.relays for one in probe.silent_neighbours)
         relays = self.view.members.count_live() > 2
-        self.view.awareness.add(max(0, probe.nacks_missing) if relays else 1)
-        member = self.view.members.get(probe.target.id)
+        self.view.awareness.add(max(0, missing) if relays else 1)
+        self._accuse(probe.target.id, now)
+        if self.view.awareness.score == 0:
+            for neighbour in probe.silent_neighbours:
+                self._accuse(neighbour, now)
+
+    def _accuse(self, accused: MemberId, now: float) -> None:
+        """Suspect a member, or confirm its suspicion."""
+        member = self.view.members.get(accused)
         if member is not None and member.state is MemberState.ALIVE:
             self.view.suspect(member, self.view.local.id, now)
         elif member is not None and member.state is MemberState.SUSPECT:
@@ -402,6 +419,8 @@ class Swim:
             if probe is not None and probe.sequence == token and not probe.acked:
                 probe.acked = True
                 self.view.outputs.append(Noted("member.stream_only", verification.member))
+            elif probe is not None and verification.member in probe.silent_neighbours:
+                probe.silent_neighbours.clear()
             return
         member = self.view.members.get(verification.member)
         if gone and member is not None and member.live:
@@ -415,8 +434,11 @@ class Swim:
             return
         if any(v.member == member.id for v in self._streams.values()):
             return
+        self._probe_by_stream(member, self._next_sequence(), self._gossip.probe_timeout)
+
+    def _next_sequence(self) -> int:
         self._sequence = (self._sequence + 1) % 2**SEQUENCE_BITS
-        self._probe_by_stream(member, self._sequence, self._gossip.probe_timeout)
+        return self._sequence
 
     # -- full exchanges ----------------------------------------------------------------------
 

@@ -13,6 +13,7 @@ from typing import Any, Final
 import pytest
 
 from cache.cluster import DistributedMap, Node
+from cache.cluster.config import GossipConfig
 from cache.errors import CacheError, UnavailableError
 from cache.testing import TestCluster, run_cluster
 from tests.integration.counting import Counter, consensus_test
@@ -235,3 +236,25 @@ def test_a_read_that_times_out_is_rejected(name: str) -> None:
         await cluster.member(0).run(read)
 
     run_cluster(scenario, size=2, replica_count=1, partition_count=8, operation_timeout=0.5)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_the_workers_of_a_silent_host_are_declared_dead_together(seed: int) -> None:
+    """With one probe for each worker, writes failed for 14 to 24 seconds."""
+    gossip = GossipConfig()
+
+    async def scenario(cluster: TestCluster) -> None:
+        for host in "aaaaabbbbb":
+            await cluster.add_member(host=host)
+        await cluster.wait_for_convergence()
+        for index in range(5, 10):
+            await cluster.pause(index)
+
+        # A probe begins and fails within four intervals, and the shortest suspicion lasts three.
+        await cluster.sleep(7 * gossip.probe_interval)
+
+        assert 5 == len(node_of(cluster, 0).members())
+        for index in range(5, 10):
+            await cluster.kill(index)
+
+    run_cluster(scenario, size=0, seed=seed, partition_count=16, gossip=gossip)

@@ -259,6 +259,52 @@ def test_failed_probe_of_a_suspect_confirms_it() -> None:
     assert pytest.approx(0.1 + 10.5) == swim.view.next_suspicion()
 
 
+def probe_another_host(local_host: str = "here") -> tuple[Swim, Ping, list[StreamProbe]]:
+    """Let a probe of B be late. C and D share its host, and E is on another one."""
+    swim = a_swim(*(replace(one, host="there") for one in (B, C, D)), E)
+    swim.view.members.set_local(host=local_host)
+    swim.view.members.probe_next(B.id)
+    _, ping = begin_probe(swim)
+    return swim, ping, only(ask_relays(swim), StreamProbe)
+
+
+def suspects_at_the_end(swim: Swim) -> list[Member]:
+    """End the probe, and return the members that are suspect."""
+    swim.tick(2.0)
+    return [one for one in (B, C, D, E) if state_of(swim.view, one) is SUSPECT]
+
+
+def test_members_of_a_silent_host_become_suspects_together() -> None:
+    """The nacks that they owe do not count against the local health."""
+    swim, ping, _ = probe_another_host()
+    swim.handle(a_packet(E, Nack(sequence=ping.sequence)), 1.9)
+
+    assert [B, C, D] == suspects_at_the_end(swim)
+    assert 0 == swim.view.awareness.score
+
+
+def test_one_response_by_stream_saves_all_neighbours() -> None:
+    swim, ping, streams = probe_another_host()
+    (token,) = [one.token for one in streams if one.member == C.id]
+    swim.handle(StreamProbed(token, alive=True, gone=False), 1.6)
+    for relay in (C, D, E):
+        swim.handle(a_packet(relay, Nack(sequence=ping.sequence)), 1.9)
+
+    assert [B] == suspects_at_the_end(swim)
+
+
+def test_member_that_hears_nobody_suspects_no_whole_host() -> None:
+    swim, _, _ = probe_another_host()
+
+    assert [B] == suspects_at_the_end(swim)
+
+
+def test_members_of_the_own_host_are_probed_one_by_one() -> None:
+    _, _, streams = probe_another_host(local_host="there")
+
+    assert [B.id] == [one.member for one in streams]
+
+
 def test_member_that_left_during_its_probe_is_not_suspected() -> None:
     """A leave ends the probe's meaning (foca: membership changes mid-probe)."""
     swim = a_swim(B, C)
