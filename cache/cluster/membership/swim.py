@@ -75,6 +75,11 @@ class Probe:
     silent_neighbours: list[MemberId] = field(default_factory=list)
     """The other members of the target's host. The first response of one of them empties the list."""
 
+    def note_response(self, member: MemberId) -> None:
+        """Record a response of `member`. If it is a neighbour, the target's host is not silent."""
+        if member in self.silent_neighbours:
+            self.silent_neighbours.clear()
+
 
 @dataclass(slots=True)
 class Relay:
@@ -261,8 +266,7 @@ class Swim:
                 case Ack():
                     self._on_ack(part, sender)
                 case Nack():
-                    if self._probe is not None and self._probe.sequence == part.sequence:
-                        self._probe.nacks_missing -= 1
+                    self._on_nack(part, sender)
         self._correct_sender(sender, source, is_doubted=is_doubted)
 
     def _correct_sender(self, sender: MemberId, source: Address, *, is_doubted: bool) -> None:
@@ -314,6 +318,12 @@ class Swim:
             if sender == probe.target.id or sender in probe.relays:
                 probe.acked = True
                 self.view.awareness.add(-1)
+
+    def _on_nack(self, nack: Nack, sender: MemberId) -> None:
+        probe = self._probe
+        if probe is not None and probe.sequence == nack.sequence:
+            probe.nacks_missing -= 1
+            probe.note_response(sender)
 
     def _tick_relays(self, now: float) -> None:
         for sequence, relay in list(self._relays.items()):
@@ -393,10 +403,10 @@ class Swim:
         self._probe = None
         # Missing nacks suggest that the fault is local (Lifeguard), unless the target's host is silent.
         missing = probe.nacks_missing - sum(one in probe.relays for one in probe.silent_neighbours)
-        relays = self.view.members.count_live() > 2
-        self.view.awareness.add(max(0, missing) if relays else 1)
+        has_relays = self.view.members.count_live() > 2
+        self.view.awareness.add(max(0, missing) if has_relays else 1)
         self._accuse(probe.target.id, now)
-        if self.view.awareness.score == 0:
+        if self.view.awareness.score == 0:  # Otherwise the silence may be this member's fault.
             for neighbour in probe.silent_neighbours:
                 self._accuse(neighbour, now)
 
@@ -419,8 +429,8 @@ class Swim:
             if probe is not None and probe.sequence == token and not probe.acked:
                 probe.acked = True
                 self.view.outputs.append(Noted("member.stream_only", verification.member))
-            elif probe is not None and verification.member in probe.silent_neighbours:
-                probe.silent_neighbours.clear()
+            elif probe is not None:
+                probe.note_response(verification.member)
             return
         member = self.view.members.get(verification.member)
         if gone and member is not None and member.live:

@@ -293,6 +293,17 @@ def test_one_response_by_stream_saves_all_neighbours() -> None:
     assert [B] == suspects_at_the_end(swim)
 
 
+@pytest.mark.parametrize(("relays", "score"), [((C, D, E), 0), ((C, D), 1)])
+def test_a_nack_shows_that_a_host_is_not_silent(relays: tuple[Member, ...], score: int) -> None:
+    """A stream may respond later than a packet. The nack that E owes still counts against the health."""
+    swim, ping, _ = probe_another_host()
+    for relay in relays:
+        swim.handle(a_packet(relay, Nack(sequence=ping.sequence)), 1.9)
+
+    assert [B] == suspects_at_the_end(swim)
+    assert score == swim.view.awareness.score
+
+
 def test_member_that_hears_nobody_suspects_no_whole_host() -> None:
     swim, _, _ = probe_another_host()
 
