@@ -1,7 +1,8 @@
 """The main program of a member in the `processes` world.
 
-It reads one pickle from standard input: its `ClusterConfig`, and the settings of the proxy or None. It prints
-one JSON line once the node serves. It exits when standard input ends, so that it never outlives its test.
+It reads two pickles from standard input. The first is the test's `sys.path`, from which stores are imported.
+The second has the `ClusterConfig`, and the settings of the proxy or None. It prints one JSON line once the
+node serves. It exits when standard input ends, so that it never outlives its test.
 """
 
 from __future__ import annotations
@@ -42,7 +43,8 @@ async def serve(config: ClusterConfig, relays: dict[str, Any] | None) -> None:  
 def main() -> None:
     """Entry point of `python -m cache.testing.worlds.process_main`."""
     logging.basicConfig(level=logging.INFO, format="%(relativeCreated)d %(name)s %(message)s")
-    config, relays = pickle.load(sys.stdin.buffer)  # noqa: S301  (the parent wrote it)
+    sys.path += pickle.load(sys.stdin.buffer)  # noqa: S301  (the parent wrote it)
+    config, relays = pickle.load(sys.stdin.buffer)  # noqa: S301
     asyncio.run(serve(config, relays))
 
 

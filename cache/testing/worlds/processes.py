@@ -183,7 +183,7 @@ def _pickled(config: ClusterConfig, relays: object) -> bytes:
         ConfigError: a setting cannot be pickled.
     """
     try:
-        return pickle.dumps((config, relays))
+        return pickle.dumps(sys.path) + pickle.dumps((config, relays))
     except (pickle.PicklingError, AttributeError, TypeError) as error:
         raise ConfigError(
             f"a member in its own process needs settings that can be pickled: {error}. "
