@@ -591,7 +591,7 @@ class Stores:
             return LoadTurn(LOAD_PRESENT, waiting.value[1:])
         lease.renewed_at = self._replication.clock.monotonic()
         lease.check = lease.check or self._queries(name, {place: ownership})[place]
-        await asyncio.wait([lease.check.waiters.future], timeout=WAIT_SECONDS)
+        await lease.check.waiters.wait(WAIT_SECONDS)
         if place not in lease.check.rows:
             return busy
         if isinstance(row := lease.check.rows[place], StoreError):
