@@ -284,15 +284,17 @@ class Dumps:
         awaits_history = bool(self.folder.found) and not self._history.is_known
         if self.folder.is_only_host or not (awaits_history or start.phase is Phase.AWAITING_HOST):
             return
-        timeout = self._config.join_timeout
-        waited = self._clock.monotonic() - start.absent_deadline + timeout
-        if waited >= HOST_WARNING_DELAY and not self._has_warned_of_host:
+        if self._elapsed(start) >= HOST_WARNING_DELAY and not self._has_warned_of_host:
             self._has_warned_of_host = True
             logger.warning(
                 "dumps.awaits_host join_timeout=%g s: another host of the last run may have newer entries."
                 " Start the other hosts now; after the timeout, this member serves without their entries",
-                timeout,
+                self._config.join_timeout,
             )
+
+    def _elapsed(self, start: Start) -> float:
+        """Return the seconds since `_begin_start` created `start`."""
+        return self._clock.monotonic() - start.absent_deadline + self._config.join_timeout
 
     async def _is_any_joining(self) -> bool:
         """Return whether a node has just requested to join any member, and is no data member here yet.
@@ -320,7 +322,7 @@ class Dumps:
                 "dumps.incomplete: entries of the last run may be missing, and no other host brought them"
                 " within %.3g s; serving without them. Other hosts join at their first call, unless they"
                 " use SyncCache.start() or `async with`",
-                now - start.absent_deadline + self._config.join_timeout,
+                self._elapsed(start),
             )
         self._stage, self._start, self._served_at = Stage.SERVING, None, now
         self._starters = set() if self.folder.is_only_host else start.starters
