@@ -134,8 +134,9 @@ class Leaving:
         1. Flush the write-behind queues, and wait until the members that stay serve and have enough memory.
         2. Announce the leave, so that the coordinator moves the partitions. Serve until they have moved.
         3. Dump the entries that no member took.
-        4. Stop serving, and wait until the backups have all acknowledged writes.
-        5. Withdraw from discovery, and send the leave message.
+        4. Stop serving. Flush the write-behind queues again if no member or dump has taken them.
+        5. Wait until the backups have all acknowledged writes.
+        6. Withdraw from discovery, and send the leave message.
 
         A migration needs the member's tasks. If they were cancelled, the leave has no time and dumps at once.
         """

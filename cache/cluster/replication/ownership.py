@@ -8,7 +8,8 @@
   table can remove a backup, because the backup must not be promoted without the write.
 * A migration may drop the only backup that has a write. From the moment a new replica is complete until the
   old one is dropped, writes therefore wait for all holders, whatever the quorum. The same holds from the
-  moment a backup retires until it is gone, and while a member's `replica_count` is below the partition's.
+  moment a backup retires until it is gone, and while the partition has more replicas than the lowest
+  `replica_count` of the members allows.
 * Plain writes of one message with the same holders form one `PendingBatch`. Before anything but a
   confirmation happens to one of them, the batch is split, because each write has its own outcome.
 """
@@ -452,7 +453,7 @@ class Ownership:
         self.stores_resume_at = 0.0
         """No write to a store starts before this instant, because a handover is waiting."""
         self.quorum_of: int | None = len(row.replicas)
-        """The number of replicas of which a quorum is enough; None if all serve reads, so none may lag."""
+        """The owner's `replica_count` if a backup may lag; None if all replicas serve reads."""
         self.replica_count_min = len(row.replicas)
         """The lowest `replica_count` of the members with data, whose settings differ during a deploy.
 
