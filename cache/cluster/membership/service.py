@@ -391,7 +391,7 @@ class MembershipService:
                 raise rejections[0]
             if all(peer in self._refused for peer in peers):
                 logger.info(
-                    "member.alone peers=%s: none of them has started yet; this member serves alone, and "
+                    "member.alone peers=%s: none of them has started yet; this member starts alone, and "
                     "joins them when they do",
                     peers,
                 )
@@ -460,7 +460,7 @@ class MembershipService:
 
     def _warn_alone(self, peers: Sequence[Address]) -> None:
         logger.warning(
-            "member.alone peers=%s: none responded within join_timeout=%g s; this member serves alone, and "
+            "member.alone peers=%s: none responded within join_timeout=%g s; this member is alone, and "
             "joins them when they respond. Check that they run, and that both sides may connect",
             peers,
             self._config.join_timeout,

@@ -478,6 +478,25 @@ def test_a_long_wait_for_another_host_is_logged_once_by_each_member(
     assert warning_count == caplog.text.count("dumps.awaits_host")
 
 
+def test_a_member_that_waits_for_dumps_does_not_log_that_it_serves(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("INFO", "cache.cluster.membership")
+
+    async def scenario(cluster: TestCluster) -> None:
+        await count_and_stop(cluster, tmp_path, pause=1.0)
+        caplog.clear()
+        first = asyncio.gather(cluster.restart(0))
+        await cluster.sleep(20)
+        logged = [one.getMessage() for one in caplog.records if "member.alone" in one.msg]
+        await asyncio.gather(first, cluster.restart(1), cluster.restart(2))
+
+        assert logged
+        assert [] == [line for line in logged if "serves" in line]
+
+    run_cluster(scenario, size=0, partition_count=8, join_timeout=60.0)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("others_return", [False, True])
 def test_missing_dumps_are_awaited_until_they_arrive_or_are_outlived(
