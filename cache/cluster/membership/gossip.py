@@ -263,9 +263,7 @@ class MemberView:
             self.outputs.append(MembersChanged())
         self.members.put(suspected, now)
         count = self.members.count_live()
-        shortest = suspicion_timeout(
-            self.gossip.suspicion_multiplier, count, self.gossip.probe_interval
-        )
+        shortest = self.shortest_suspicion()
         # With too few members to confirm, waiting for confirmations would only delay.
         needed = CONFIRMATIONS if count - 2 >= CONFIRMATIONS else 0
         self.suspicions[member.id] = Suspicion(
@@ -282,6 +280,11 @@ class MemberView:
                 self.members.probe_next(member.id)
         self.outputs.append(Noted("member.suspect", member.id))
         self.broadcast(suspected, accuser, now)
+
+    def shortest_suspicion(self) -> float:
+        """Return the seconds that a suspect has to refute, however many members accuse it."""
+        gossip, count = self.gossip, self.members.count_live()
+        return suspicion_timeout(gossip.suspicion_multiplier, count, gossip.probe_interval)
 
     def confirm(self, suspicion: Suspicion, accuser: MemberId, now: float) -> bool:
         """Add an accuser to a suspicion. Return whether it counted.

@@ -408,7 +408,16 @@ class Swim:
         self._accuse(probe.target.id, now)
         if self.view.awareness.score == 0:  # Otherwise the silence may be this member's fault.
             for neighbour in probe.silent_neighbours:
-                self._accuse(neighbour, now)
+                if not self._may_stall_too_long(neighbour, probe):
+                    self._accuse(neighbour, now)
+
+    def _may_stall_too_long(self, neighbour: MemberId, probe: Probe) -> bool:
+        """Return whether a stall like the neighbour's recent ones could outlast `probe` and a suspicion.
+
+        Such a neighbour needs its own probe, which allows for its lag.
+        """
+        member = self.view.members.get(neighbour)
+        return member is not None and member.lag > probe.target.lag + self.view.shortest_suspicion()
 
     def _accuse(self, accused: MemberId, now: float) -> None:
         """Suspect a member, or confirm its suspicion."""

@@ -283,6 +283,16 @@ def test_members_of_a_silent_host_become_suspects_together() -> None:
     assert 0 == swim.view.awareness.score
 
 
+def test_neighbour_whose_stalls_outlast_a_suspicion_needs_its_own_probe() -> None:
+    """A probe of a member without lag would get it declared dead in its next stall."""
+    swim, ping, _ = probe_another_host()
+    swim.view.members.set_lag(C.id, 5.0)
+    swim.view.members.set_lag(D.id, 2.0)
+    swim.handle(a_packet(E, Nack(sequence=ping.sequence)), 1.9)
+
+    assert [B, D] == suspects_at_the_end(swim)
+
+
 def test_one_response_by_stream_saves_all_neighbours() -> None:
     swim, ping, streams = probe_another_host()
     (token,) = [one.token for one in streams if one.member == C.id]
