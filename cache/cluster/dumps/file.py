@@ -94,10 +94,13 @@ class Header(_Record, frozen=True, tag=1):
         """Return the seconds since the dump was written.
 
         Within the same boot this uses the monotonic clock, so changes of the wall clock have no effect.
+        A wall clock that was ahead counts as corrected if it is now nearer to `agreed` than to `wall`.
         """
         if self.is_of_boot(boot):
             return max(clock.monotonic() - self.monotonic, 0.0)
-        return max(clock.wall() - self.wall, 0.0)
+        now = clock.wall()
+        is_corrected = now < self.wall and now - self.agreed < self.wall - now
+        return max(now - (self.agreed if is_corrected else self.wall), 0.0)
 
 
 class Block(_Record, frozen=True, tag=2):

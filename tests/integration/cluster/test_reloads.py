@@ -1209,3 +1209,26 @@ def test_a_host_that_leaves_as_soon_as_it_serves_delays_no_start(
     run_cluster(scenario, world="simulated", size=0, partition_count=16)
 
     assert "dumps.incomplete" not in caplog.text
+
+
+def test_entries_expire_during_a_reboot_that_corrects_a_fast_clock(tmp_path: Path) -> None:
+    """By the clock that wrote it, the dump lies in the future. A simulated restart is such a reboot."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await add_hosts(cluster, tmp_path, 3)
+        cluster.clock(0, jump=864_000.0)
+        await cluster.sleep(4.0)
+        shop = cluster.member(0).map("shop")
+        short = [f"short-{number}" for number in range(30)]
+        await shop.set_many(dict.fromkeys(short, 1), ttl=200.0)
+        await shop.set_many(COUNTERS, ttl=400.0)
+        peers = tuple(member.address for member in cluster.members)
+        await asyncio.gather(*map(cluster.remove_member, range(3)))
+        await cluster.sleep(300.0)
+
+        shop = (await cluster.restart(0, peers=peers)).map("shop")
+
+        assert {} == await shop.get_many(short)
+        assert await shop.get_many(list(COUNTERS))
+
+    run_cluster(scenario, size=0, partition_count=16)
