@@ -15,7 +15,13 @@ from cache.cluster.replication.messages import Entries, FetchEntries
 from cache.cluster.replication.repair import Repair
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.wire.registry import Reply
-from cache.errors import CacheError, ConnectionLostError, NoQuorumError, OverloadedError
+from cache.errors import (
+    CacheError,
+    ConnectionLostError,
+    NoQuorumError,
+    OverloadedError,
+    UnavailableError,
+)
 
 READ_TIMEOUT: Final = 2.0
 """Timeout of the first request to each backup, in seconds. `Repair.fetch` has its own timeout."""
@@ -28,16 +34,21 @@ async def read_quorum(replication: ReplicationService, repair: Repair, message: 
         NoQuorumError: too few replicas responded.
         OverloadedError, ConnectionLostError: the link to a backup is full, or ended during the read. That is
             no evidence against the backup, so the router retries.
+        UnavailableError: a replica that the quorum needs is still being filled, so the router retries.
         NotOwnerError: this member does not serve the partition, or stopped during the read.
     """
-    ownership = replication.serve(message.partition)
+    row = replication.serve(message.partition).row
     needed = replication.config.read_quorum - 1
-    replies = await _read_backups(replication, ownership.row, message)
+    replies = await _read_backups(replication, row, message)
     responses = {address: one for address, one in replies.items() if isinstance(one, Entries)}
     if len(responses) < needed:
         for reply in replies.values():
             if isinstance(reply, (OverloadedError, ConnectionLostError)):
                 raise reply
+        if len(row.replicas) <= needed < len(row.holders):
+            raise UnavailableError(
+                f"partition {message.partition} is still being copied to reach read_quorum={needed + 1}"
+            )
         raise NoQuorumError(
             f"{len(responses) + 1} of read_quorum={needed + 1} replicas responded for partition "
             f"{message.partition}"

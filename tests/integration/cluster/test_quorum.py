@@ -145,6 +145,21 @@ async def test_a_read_quorum_that_cannot_be_met_is_refused(cluster: TestCluster)
     assert {"ada": 1} == await users.get_many(["ada", "absent"])
 
 
+@cluster_test("simulated", size=3, replica_count=2, read_quorum=2, partition_count=1)
+async def test_a_quorum_read_waits_for_a_replica_that_is_being_filled(cluster: TestCluster) -> None:
+    """Writes wait in the same case."""
+    owner, backup = replicas_of_first(cluster)
+    (spare,) = {0, 1, 2} - {owner, backup}
+    users = cluster.member(owner).map("users")
+    await users.set("ada", 1)
+    cluster.link(owner, spare, latency=0.1)
+    await cluster.kill(backup)
+    while not node_of(cluster, owner).partition_table().rows[0].joining:
+        await cluster.sleep(0.001)
+
+    assert 1 == await users.get("ada")
+
+
 @cluster_test("simulated", size=2, read_quorum=2, limits=LimitsConfig(in_flight_max=4))
 async def test_more_quorum_reads_than_a_link_takes_are_retried(cluster: TestCluster) -> None:
     """A full link to a backup says nothing about the quorum."""
