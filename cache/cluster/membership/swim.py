@@ -5,7 +5,7 @@ a stream. Without a response by the end of the interval, it suspects the target.
 health score (failed probes, accusations, stalls) and with the lag that the target reports (`lag.py`).
 
 A late probe of a member on another host also probes that host's other members, its neighbours. If none
-responds, they become suspects together. One probe each would take many intervals for a host that lost power.
+responds, they become suspects together. Separate probes would need many intervals to detect a dead host.
 
 Source: Das et al., SWIM, DSN 2002, §3-4; Dadgar et al., Lifeguard, DSN 2018, §3.
 """

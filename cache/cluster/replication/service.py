@@ -328,7 +328,7 @@ class ReplicationService:
         return self.has_lower_quorum and (is_settling or partition in self.needs_repair)
 
     def has_write_below_quorum(self, partition: int, live: Container[MemberId]) -> bool:
-        """Return whether fewer than `write_quorum` of the `live` replicas have an acknowledged write."""
+        """Return whether some acknowledged write is on fewer than `write_quorum` of the `live` replicas."""
         quorum, ownership = self.config.write_quorum, self.owned.get(partition)
         if quorum is None or ownership is None:
             return False
