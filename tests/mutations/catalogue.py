@@ -242,7 +242,7 @@ MUTATIONS: Final = (
     ),
     Mutation(
         "serve below the write quorum",
-        "ReplicationService.check_write_quorum",
+        "Ownership.check_quorum",
         never("replicas"),
         "tests/integration/cluster/test_quorum.py::test_a_write_quorum_that_cannot_be_met_is_refused[simulated]",
     ),

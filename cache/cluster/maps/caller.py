@@ -131,9 +131,6 @@ class DistributedMap(KeyOperations[V], AllKeysOperations[V], Cache[V]):
         """
         router = self._access.router
         deadline, now = router.deadline(), router.clock.monotonic
-        if router.config.read_quorum > 1:  # A batch reads only the owner.
-            found = await self._access.read_each(columns.keys, deadline)
-            return list(found), list(found.values())
         read = self._batches.get if self._access.near is None else self._access.near.get_many
         keys, values = await read(columns, BATCH_SHARE)
         if len(keys) == len(columns.keys):

@@ -40,7 +40,7 @@ from cache.cluster.owner.changes import ChangeFeed
 from cache.cluster.owner.committed import once_committed, read_committed
 from cache.cluster.owner.operations import Outcome, modify, pack_reply, unpack_reply
 from cache.cluster.owner.processors import ExecutionError, MutableEntry, Processors
-from cache.cluster.owner.quorum import read_quorum
+from cache.cluster.owner.quorum import QuorumReads
 from cache.cluster.owner.replies import (
     Handler,
     ReplyOrAwaitable,
@@ -110,7 +110,6 @@ class MapOwner:
     ) -> None:
         self._replication = replication
         self._commits = commits
-        self._repair = repair
         self._processors = processors
         self._leases = leases
         self.stores = stores
@@ -135,6 +134,7 @@ class MapOwner:
             **handlers,
         }
         loading.wrap(self._handlers)
+        QuorumReads(replication, repair).wrap(self._handlers)
         self._uncommitted = self._handlers
         self._in_pipelines: dict[type, Handler] = {
             kind: _without_peer(self._uncommitted[kind]) for kind in PIPELINED
@@ -178,7 +178,7 @@ class MapOwner:
     def _on_get(self, message: Get, peer: Peer | None) -> ReplyOrAwaitable:
         """Respond at once to a read that needs no quorum, load or confirmation.
 
-        Any other read passes the wrappers for read committed and read-through, and then `_read_one`.
+        Any other read passes the wrappers for read committed, the quorum and read-through.
         """
         partition, now = message.partition, self._now()
         if (
@@ -194,8 +194,6 @@ class MapOwner:
         return self._wrapped_get(message, peer)
 
     def _read_one(self, message: Get, peer: Peer | None) -> ReplyOrAwaitable:
-        if self._config.read_quorum > 1 and not message.backup:
-            return read_quorum(self._replication, self._repair, message)
         return Value(self._read(message.map, message.partition, message.key, message.backup))
 
     def _read(self, map_name: str, partition: int, key: bytes, backup: bool) -> bytes | None:

@@ -67,15 +67,18 @@ def check_committed(replication: ReplicationService, request: Reading) -> None:
         raise UnavailableError("the last write of the key is not confirmed yet")
 
 
-def _unconfirmed(replication: ReplicationService, request: Reading) -> list[Unconfirmed]:
+def places_of(request: Reading) -> list[tuple[int, bytes]]:
+    """Return the partition and the encoded key of each entry that `request` reads."""
     if isinstance(request, GetMany):
-        places = list(zip(request.partitions, request.keys, strict=True))
-    elif isinstance(request, Execute):
-        places = [(request.partition, key) for key in (request.key, *request.others)]
-    else:
-        places = [(request.partition, request.key)]
+        return list(zip(request.partitions, request.keys, strict=True))
+    if isinstance(request, Execute):
+        return [(request.partition, key) for key in (request.key, *request.others)]
+    return [(request.partition, request.key)]
+
+
+def _unconfirmed(replication: ReplicationService, request: Reading) -> list[Unconfirmed]:
     writes: list[Unconfirmed] = []
-    for partition, key in places:
+    for partition, key in places_of(request):
         ownership = replication.owned.get(partition)
         if not (ownership and ownership.pending):
             continue

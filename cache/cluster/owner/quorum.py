@@ -1,84 +1,125 @@
-"""Quorum reads: the owner reads several replicas, and the latest version wins."""
+"""Quorum reads: the owner fetches any later version from its backups, and then reads its own replica.
+
+The owner does this for single keys and batches alike, so the way in which a caller sends a read has no
+effect on the quorum. Each backup gets one request per read, and responds with versions instead of values.
+"""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections import Counter
+from collections.abc import Awaitable, Mapping, Sequence
+from functools import partial
 from typing import Final
 
 from cache.cluster.ids import Address
-from cache.cluster.maps.messages import Get, Value
-from cache.cluster.owner.committed import once_committed
-from cache.cluster.owner.replies import confirmed
-from cache.cluster.partitions.table import Row
-from cache.cluster.replication.messages import Entries, FetchEntries
+from cache.cluster.maps.messages import Get, GetMany
+from cache.cluster.owner.committed import once_committed, places_of
+from cache.cluster.owner.replies import Handler, ReplyOrAwaitable, confirmed
+from cache.cluster.replication.differences import Key
+from cache.cluster.replication.messages import FetchKeyVersions, KeyVersions
 from cache.cluster.replication.repair import Repair
 from cache.cluster.replication.service import ReplicationService
+from cache.cluster.transport.rpc import Peer
 from cache.cluster.wire.registry import Reply
-from cache.errors import (
-    CacheError,
-    ConnectionLostError,
-    NoQuorumError,
-    OverloadedError,
-    UnavailableError,
-)
+from cache.errors import CacheError, RemoteProtocolError, UnavailableError
 
-READ_TIMEOUT: Final = 2.0
-"""Timeout of the first request to each backup, in seconds. `Repair.fetch` has its own timeout."""
+BACKUP_TIMEOUT: Final = 2.0
+"""Seconds that a backup has to report its versions. `Repair.fetch` has its own timeout."""
 
+Place = tuple[int, bytes]
+"""A partition and an encoded key."""
 
-async def read_quorum(replication: ReplicationService, repair: Repair, message: Get) -> Reply:
-    """Read `read_quorum` replicas of a key that this member owns.
-
-    Raises:
-        NoQuorumError: too few replicas responded.
-        OverloadedError, ConnectionLostError: the link to a backup is full, or ended during the read. That is
-            no evidence against the backup, so the router retries.
-        UnavailableError: a replica that the quorum needs is still being filled, so the router retries.
-        NotOwnerError: this member does not serve the partition, or stopped during the read.
-    """
-    row = replication.serve(message.partition).row
-    needed = replication.config.read_quorum - 1
-    replies = await _read_backups(replication, row, message)
-    responses = {address: one for address, one in replies.items() if isinstance(one, Entries)}
-    if len(responses) < needed:
-        for reply in replies.values():
-            if isinstance(reply, (OverloadedError, ConnectionLostError)):
-                raise reply
-        if len(row.replicas) <= needed < len(row.holders):
-            raise UnavailableError(
-                f"partition {message.partition} is still being copied to reach read_quorum={needed + 1}"
-            )
-        raise NoQuorumError(
-            f"{len(responses) + 1} of read_quorum={needed + 1} replicas responded for partition "
-            f"{message.partition}"
-        )
-    for address, response in responses.items():
-        ownership = replication.serve(message.partition)
-        held = ownership.replica.entry(message.map, message.key)
-        if any(held is None or (one.hlc, one.origin) > held.version for one in response.entries):
-            # The entry must come with all its operation records. A retry would otherwise run again.
-            await repair.fetch(ownership, [(message.map, message.key)], address)
-    replica, now = replication.serve(message.partition).replica, replication.clock.monotonic()
-    reply = Value(value=replica.get(message.map, message.key, now))
-    return await confirmed(once_committed(replication, message, reply), None)
+Held = Mapping[Place, tuple[int, int] | None]
+"""The version of each key on one backup, or None if it has no entry."""
 
 
-async def _read_backups(
-    replication: ReplicationService, row: Row, message: Get
-) -> Mapping[Address, object]:
-    """Return the reply or the error of each backup.
+class QuorumReads:
+    """Wraps the handlers of `Get` and `GetMany` so that they meet `read_quorum` first."""
 
-    The read waits for every backup, because unawaited queries would fill the link of a slow one.
-    """
-    request = FetchEntries(partition=message.partition, keys=[(message.map, message.key)])
-    calls = {
-        address: replication.rpc.call(address, request, timeout=READ_TIMEOUT)
-        for holder in row.replicas[1:]
-        if (address := replication.address_of(holder)) is not None
-    }
-    replies = await asyncio.gather(*calls.values(), return_exceptions=True)
-    for reply in replies:
-        if isinstance(reply, BaseException) and not isinstance(reply, CacheError):
-            raise reply
-    return dict(zip(calls, replies, strict=True))
+    def __init__(self, replication: ReplicationService, repair: Repair) -> None:
+        self._replication = replication
+        self._repair = repair
+        self._quorum = replication.config.read_quorum
+
+    def wrap(self, handlers: dict[type, Handler]) -> None:
+        """Wrap the handlers in place, if `read_quorum` is above 1."""
+        if self._quorum > 1:
+            for kind in (Get, GetMany):
+                handlers[kind] = partial(self._handle, handlers[kind])
+
+    def _handle(
+        self, handler: Handler, message: Get | GetMany, peer: Peer | None
+    ) -> ReplyOrAwaitable:
+        return handler(message, peer) if message.backup else self._read(handler, message, peer)
+
+    async def _read(self, handler: Handler, message: Get | GetMany, peer: Peer | None) -> Reply:
+        for address, held in (await self._query_backups(message.map, places_of(message))).items():
+            await self._fetch_later(message.map, address, held)
+        response = handler(message, peer)
+        if not isinstance(response, Awaitable):
+            response = once_committed(self._replication, message, response)
+        return await confirmed(response, None)
+
+    async def _query_backups(self, map_name: str, places: Sequence[Place]) -> dict[Address, Held]:
+        """Return the versions of each backup that has responded.
+
+        The read waits for every backup, because unawaited queries would fill the link of a slow one.
+
+        Raises:
+            NoQuorumError: the table lists too few replicas.
+            UnavailableError: too few replicas responded, or one is still being filled. The router retries.
+            NotOwnerError: this member does not serve one of the partitions.
+        """
+        wanted = self._by_backup(places)
+        replies = await asyncio.gather(*(self._query(map_name, *one) for one in wanted.items()))
+        responded = {
+            address: reply
+            for address, reply in zip(wanted, replies, strict=True)
+            if not isinstance(reply, CacheError)
+        }
+        backups = Counter(place for held in responded.values() for place in held)
+        for place in places:
+            if (count := backups[place] + 1) < self._quorum:
+                cause = next((one for one in replies if isinstance(one, CacheError)), None)
+                raise UnavailableError(
+                    f"{count} of read_quorum={self._quorum} replicas responded for partition"
+                    f" {place[0]}: {cause or 'a backup has no address'}"
+                )
+        return responded
+
+    def _by_backup(self, places: Sequence[Place]) -> dict[Address, list[Place]]:
+        replication = self._replication
+        wanted: dict[Address, list[Place]] = {}
+        for place in places:
+            ownership = replication.serve(place[0])
+            ownership.check_quorum("read_quorum", self._quorum)
+            for holder in ownership.row.replicas[1:]:
+                if (address := replication.address_of(holder)) is not None:
+                    wanted.setdefault(address, []).append(place)
+        return wanted
+
+    async def _query(
+        self, map_name: str, address: Address, places: Sequence[Place]
+    ) -> Held | CacheError:
+        request = FetchKeyVersions(map_name, [one[0] for one in places], [one[1] for one in places])
+        try:
+            reply = await self._replication.rpc.call(address, request, timeout=BACKUP_TIMEOUT)
+        except CacheError as error:
+            return error
+        if not isinstance(reply, KeyVersions) or len(reply.versions) != len(places):
+            return RemoteProtocolError(f"{address} sent an unexpected response to a quorum read")
+        return dict(zip(places, reply.versions, strict=True))
+
+    async def _fetch_later(self, map_name: str, address: Address, held: Held) -> None:
+        """Fetch the entries that are later on a backup.
+
+        Each entry must come with all its operation records, because a retry would otherwise run again.
+        """
+        later: dict[int, list[Key]] = {}
+        for (partition, key), version in held.items():
+            entry = self._replication.serve(partition).replica.entry(map_name, key)
+            if version is not None and (entry is None or version > entry.version):
+                later.setdefault(partition, []).append((map_name, key))
+        for partition, keys in later.items():
+            await self._repair.fetch(self._replication.serve(partition), keys, address)

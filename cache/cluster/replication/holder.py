@@ -31,7 +31,9 @@ from cache.cluster.replication.messages import (
     FetchBuckets,
     FetchDigests,
     FetchEntries,
+    FetchKeyVersions,
     FetchVersions,
+    KeyVersions,
     OperationRecord,
     Replicate,
     Replicated,
@@ -85,6 +87,7 @@ class Holder:
         rpc.register(FetchDigests, self._on_fetch_digests)
         rpc.register(FetchBuckets, self._on_fetch_buckets)
         rpc.register(FetchVersions, self._on_fetch_versions)
+        rpc.register(FetchKeyVersions, self._on_fetch_key_versions)
         rpc.register(FetchEntries, self._on_fetch_entries)
 
     def _on_replicate(self, message: Replicate, peer: Peer) -> Reply:
@@ -294,6 +297,14 @@ class Holder:
         if len(message.buckets) > 1 and len(encode_message(reply)) > self._bytes_max:
             raise RemoteProtocolError("the versions exceed a frame; request fewer buckets")
         return reply
+
+    def _on_fetch_key_versions(self, message: FetchKeyVersions, peer: Peer) -> Reply:
+        versions = []
+        for partition, key in zip(message.partitions, message.keys, strict=True):
+            self._check_partition(partition)
+            entry = self._replication.replica_of(partition).entry(message.map, key)
+            versions.append(None if entry is None else entry.version)
+        return KeyVersions(versions)
 
     def _on_fetch_entries(self, message: FetchEntries, peer: Peer) -> Reply:
         self._check_partition(message.partition)

@@ -198,6 +198,23 @@ class Versions(WireMessage, frozen=True, tag=47):
     versions: list[KeyVersion]
 
 
+class FetchKeyVersions(WireMessage, frozen=True, tag=53):
+    """Requests the versions of one map's keys, given as parallel columns. The response is `KeyVersions`."""
+
+    map: str
+    partitions: list[int]
+    keys: list[bytes]
+
+    def __post_init__(self) -> None:
+        require_equal_lengths(self.partitions, self.keys)
+
+
+class KeyVersions(WireMessage, frozen=True, tag=54):
+    """The (hlc, origin) of each requested key, including tombstones. None means that there is no entry."""
+
+    versions: list[tuple[VersionPart, VersionPart] | None]
+
+
 class FetchEntries(WireMessage, frozen=True, tag=48):
     """Requests the entries of these (map, key) pairs. The response is `Entries`."""
 

@@ -27,7 +27,7 @@ from cache.cluster.replication.differences import Key
 from cache.cluster.replication.entries import Entry
 from cache.cluster.replication.messages import KeyVersion, OperationRecord
 from cache.cluster.replication.replica import PartitionReplica
-from cache.errors import CacheError, IndeterminateError
+from cache.errors import CacheError, IndeterminateError, NoQuorumError, UnavailableError
 
 T = TypeVar("T")
 
@@ -494,6 +494,23 @@ class Ownership:
     def settling(self) -> bool:
         """Whether this owner only waits for the comparison with the other replicas."""
         return not self.settled and self.fence <= self.epoch
+
+    def check_quorum(self, setting: str, quorum: int) -> None:
+        """Raise if the table lists fewer than `quorum` complete replicas. The error names `setting`.
+
+        Raises:
+            UnavailableError: the replicas that are being filled will reach the quorum, so callers retry.
+            NoQuorumError: they will not reach it.
+        """
+        if len(self.row.replicas) < quorum:
+            if len(self.row.holders) >= quorum:
+                raise UnavailableError(
+                    f"partition {self.partition} is still being copied to reach {setting}={quorum}"
+                )
+            raise NoQuorumError(
+                f"partition {self.partition} has {len(self.row.replicas)} of {setting}={quorum}"
+                f" replicas; add members or lower {setting}"
+            )
 
     def has_write_below(self, quorum: int, live: Container[MemberId]) -> bool:
         """Return whether an acknowledged write that is still pending has fewer than `quorum` live replicas.

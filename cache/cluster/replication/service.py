@@ -43,7 +43,6 @@ from cache.errors import (
     NotOwnerError,
     OverloadedError,
     RemoteProtocolError,
-    UnavailableError,
 )
 from cache.metrics import Metrics
 
@@ -336,16 +335,8 @@ class ReplicationService:
 
     def check_write_quorum(self, ownership: Ownership) -> None:
         """Raise `NoQuorumError` if the table lists fewer replicas than the write quorum."""
-        quorum = self.config.write_quorum
-        if quorum is not None and len(ownership.row.replicas) < quorum:
-            if len(ownership.row.holders) >= quorum:  # The caller retries.
-                raise UnavailableError(
-                    f"partition {ownership.partition} is still being copied to reach write_quorum={quorum}"
-                )
-            raise NoQuorumError(
-                f"partition {ownership.partition} has {len(ownership.row.replicas)} of "
-                f"write_quorum={quorum} replicas; add members or lower write_quorum"
-            )
+        if self.config.write_quorum is not None:
+            ownership.check_quorum("write_quorum", self.config.write_quorum)
 
     def find(
         self, ownership: Ownership, operation: int, finished_below: int = 0

@@ -74,22 +74,10 @@ class Loading:
             return handler(message, peer)  # `WriteThrough` loads the key once it has locked it.
         if not self._stores.needs_load(message):
             response = handler(message, peer)
-            if isinstance(message, Get) and isinstance(response, Awaitable):
-                return self._loaded_if_gone(handler, message, peer, response)
             # A read checks again, because the entry may have expired since the first check.
             if is_write or isinstance(response, Awaitable) or not self._stores.needs_load(message):
                 return response
         return self._loaded(handler, message, peer, self._stores.deadline())
-
-    async def _loaded_if_gone(
-        self, handler: Handler, message: Get, peer: Peer | None, reading: Awaitable[Reply]
-    ) -> Reply:
-        """Await a quorum read. Load the key if it has expired or was evicted in the meantime."""
-        deadline = self._stores.deadline()
-        reply = await reading
-        if reply != Value(value=None):
-            return reply
-        return await self._loaded(handler, message, peer, deadline)
 
     async def _loaded(
         self, handler: Handler, message: Any, peer: Peer | None, deadline: float

@@ -92,7 +92,9 @@ from cache.cluster.replication.messages import (
     FetchBuckets,
     FetchDigests,
     FetchEntries,
+    FetchKeyVersions,
     FetchVersions,
+    KeyVersions,
     Offer,
     Offered,
     Replicate,
@@ -150,6 +152,7 @@ Internal = (
     | FetchDigests
     | FetchBuckets
     | FetchVersions
+    | FetchKeyVersions
     | FetchEntries
     | Offer
     | RetireBackup
@@ -222,6 +225,7 @@ Reply = (
     | Digests
     | Buckets
     | Versions
+    | KeyVersions
     | Entries
     | Offered
     | StartProgress

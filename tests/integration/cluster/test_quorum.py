@@ -2,13 +2,15 @@
 
 import asyncio
 import itertools
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
+from functools import partial
 from unittest.mock import patch
 
 import pytest
 from msgspec.structs import replace
 
-from cache.cluster import LimitsConfig, MapPolicy, StoreConfig
+from cache.cluster import DistributedMap, LimitsConfig, MapPolicy, Node, StoreConfig
 from cache.cluster.maps.messages import Modification, Modify, Value
 from cache.cluster.owner.operations import pack_reply
 from cache.cluster.replication.messages import OperationRecord
@@ -146,6 +148,34 @@ async def test_a_read_quorum_that_cannot_be_met_is_refused(cluster: TestCluster)
 
 
 @cluster_test("simulated", size=3, replica_count=2, read_quorum=2, partition_count=1)
+async def test_a_quorum_read_outlasts_the_death_of_its_only_backup(cluster: TestCluster) -> None:
+    """The read fails to query the backup before any table reports the death."""
+    owner, backup = replicas_of_first(cluster)
+    users = cluster.member(owner).map("users")
+    await users.set("ada", 1)
+    await cluster.kill(backup)
+
+    assert 1 == await users.get("ada")
+
+
+@cluster_test("simulated", size=3, replica_count=3, read_quorum=2, partition_count=1)
+async def test_a_quorum_read_outlasts_the_wait_for_a_slow_backup(cluster: TestCluster) -> None:
+    """The caller must give the owner more time than the owner gives its backups."""
+    owner, _, slow = replicas_of_first(cluster)
+    client = await cluster.client()
+    await client.map("users").set("ada", 1)
+    forbid_tunnels(cluster)
+    cluster.link(owner, client.index, latency=0.01)
+    cluster.link(slow, owner, latency=2.5)
+    started_at = cluster.now()
+
+    assert 1 == await client.map("users").get("ada")
+    assert 1 == await client.run(lambda one: one.map("users").get("ada", max_staleness=0))
+
+    assert cluster.now() - started_at < 2 * 2.1
+
+
+@cluster_test("simulated", size=3, replica_count=2, read_quorum=2, partition_count=1)
 async def test_a_quorum_read_waits_for_a_replica_that_is_being_filled(cluster: TestCluster) -> None:
     """Writes wait in the same case."""
     owner, backup = replicas_of_first(cluster)
@@ -213,22 +243,88 @@ async def test_a_quorum_read_restores_nothing_whose_replacement_was_evicted(
     assert await users.get("ada") is None
 
 
-@cluster_test("simulated", size=2, read_quorum=2, partition_count=1)
-async def test_a_quorum_read_returns_the_later_version_of_a_backup(cluster: TestCluster) -> None:
-    owner = await cluster.owner_of(0)
-    users = cluster.member(owner).map("users")
-    await users.set("ada", "old")
-    replication = node_of(cluster, 1 - owner)._services.replication
+NAMES = [f"k{number}" for number in range(12)]
 
-    def overwrite_on_the_backup() -> None:
-        replica, now = replication.replica_of(0), replication.clock.monotonic()
-        [record] = replica.records_for([("users", encode_key("ada"))], now)
-        later = replace(record, value=encode_value("new"), hlc=record.hlc + 1)
-        replication.apply_records(replica, [later])
 
-    await run_on(cluster, 1 - owner, overwrite_on_the_backup)
+async def _in_turn(users: DistributedMap[str]) -> list[str | None]:
+    return [await users.get(name) for name in NAMES]
 
-    assert "new" == await users.get("ada")
+
+async def _at_once(users: DistributedMap[str]) -> list[str | None]:
+    outcomes = await asyncio.gather(*map(users.get, NAMES), return_exceptions=True)
+    values = [one for one in outcomes if not isinstance(one, BaseException)]
+    return values or await _in_turn(users)  # Raises the error that all of them have had.
+
+
+async def _with_get_many(users: DistributedMap[str]) -> list[str | None]:
+    return list((await users.get_many(NAMES)).values())
+
+
+async def _without_staleness(users: DistributedMap[str]) -> list[str | None]:
+    return [await users.get(name, max_staleness=0) for name in NAMES]
+
+
+async def _in_a_pipeline(users: DistributedMap[str]) -> list[str | None]:
+    async with users.pipeline() as batch:
+        results = [batch.get(name) for name in NAMES]
+    return [one.result() for one in results]
+
+
+Read = Callable[[DistributedMap[str]], Coroutine[object, object, list[str | None]]]
+
+every_read = pytest.mark.parametrize(
+    "read", [_in_turn, _at_once, _with_get_many, _without_staleness, _in_a_pipeline]
+)
+every_caller = pytest.mark.parametrize("is_client", [False, True], ids=["member", "client"])
+
+
+@every_read
+@every_caller
+def test_every_kind_of_read_needs_the_read_quorum(read: Read, is_client: bool) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        caller = await cluster.client() if is_client else cluster.member(0)
+        await caller.map("users").set_many(dict.fromkeys(NAMES, "old"))
+
+        with pytest.raises(NoQuorumError, match="1 of read_quorum=2"):
+            await caller.run(lambda node: read(node.map("users")))
+
+    run_cluster(scenario, size=1, read_quorum=2)
+
+
+@every_read
+@every_caller
+def test_a_quorum_read_returns_the_later_version_of_a_backup(read: Read, is_client: bool) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        caller = await cluster.client() if is_client else cluster.member(0)
+        await caller.map("users").set_many(dict.fromkeys(NAMES, "old"))
+        for index in range(3):
+            await run_on(cluster, index, partial(overwrite_backups, node_of(cluster, index)))
+
+        assert ["new"] * len(NAMES) == await caller.run(lambda node: read(node.map("users")))
+
+    def overwrite_backups(node: Node) -> None:
+        replication = node._services.replication
+        keys, now = [("users", encode_key(name)) for name in NAMES], replication.clock.monotonic()
+        for partition, replica in replication.replicas.items():
+            for record in () if partition in replication.owned else replica.records_for(keys, now):
+                later = replace(record, value=encode_value("new"), hlc=record.hlc + 1)
+                replication.apply_records(replica, [later])
+
+    run_cluster(scenario, size=3, read_quorum=2, partition_count=7)
+
+
+@cluster_test("simulated", size=2, read_quorum=2)
+async def test_a_quorum_read_of_many_keys_takes_one_round_trip_to_each_backup(
+    cluster: TestCluster,
+) -> None:
+    users, entries = (await cluster.client()).map("users"), {key: key for key in range(2000)}
+    await users.set_many(entries)
+    cluster.link(0, 1, latency=0.1)
+    started_at = cluster.now()
+
+    assert entries == await users.get_many(list(entries))
+
+    assert 0.1 <= cluster.now() - started_at < 0.2
 
 
 @cluster_test("simulated", size=2, read_quorum=2, partition_count=1)

@@ -49,7 +49,7 @@ TRAITS: Final = {
     "AnnounceInterest Deliver AppendMessage ReadTopic": Trait.NONE,
     # Replication works below the maps.
     "Replicate ReplicateEach CopyEntries Offer RetireBackup": Trait.NONE,
-    "FetchDigests FetchBuckets FetchVersions FetchEntries": Trait.NONE,
+    "FetchDigests FetchBuckets FetchVersions FetchKeyVersions FetchEntries": Trait.NONE,
     # Membership, placement, administration and Raft do not operate on keys.
     "StreamPing PushPull CompareMembers CompareClocks": Trait.NONE,
     "PushTable TableChanges FetchTable CheckTable": Trait.NONE,
