@@ -403,8 +403,9 @@ class MapOwner:
         outdates: bool = False,
     ) -> Decision:
         stamper = self.stores.stamper(message.map)
-        # This may be a retry whose first attempt still waits in a pipeline, behind calls of the store.
-        may_run_again = message.map in self._config.stores
+        # This may be a retry whose first attempt still waits in a pipeline, behind calls of the store or
+        # quorum reads.
+        may_run_again = message.map in self._config.stores or self._config.read_quorum > 1
         try:
             entry, result = decide(message, ownership.replica, stamper)
             reply: Reply = Value(result)

@@ -12,13 +12,14 @@ from msgspec.structs import replace
 
 from cache.cluster import DistributedMap, LimitsConfig, MapPolicy, Node, StoreConfig
 from cache.cluster.maps.messages import Modification, Modify, Value
+from cache.cluster.maps.pipeline import Pipeline
 from cache.cluster.owner.operations import pack_reply
 from cache.cluster.replication.messages import OperationRecord
 from cache.cluster.replication.repair import SETTLE_TIMEOUT, Repair
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.wire.messages import NEVER
 from cache.codec import encode_key, encode_value
-from cache.errors import CacheError, NoQuorumError
+from cache.errors import BatchError, CacheError, NoQuorumError
 from cache.testing import RecordingStore, TestCluster, cluster_test, run_cluster
 from tests.integration.inside import forbid_tunnels, node_of, run_on
 
@@ -325,6 +326,41 @@ async def test_a_quorum_read_of_many_keys_takes_one_round_trip_to_each_backup(
     assert entries == await users.get_many(list(entries))
 
     assert 0.1 <= cluster.now() - started_at < 0.2
+
+
+@pytest.mark.parametrize(
+    "write",
+    [
+        pytest.param(lambda batch: batch.delete("absent"), id="delete"),
+        pytest.param(lambda batch: batch.compare_and_set("absent", 7, 8), id="compare_and_set"),
+        pytest.param(lambda batch: batch.incr("text"), id="incr"),
+    ],
+)
+def test_a_pipeline_behind_quorum_reads_spares_later_writes(
+    write: Callable[[Pipeline[object]], object],
+) -> None:
+    """The retry changes nothing and returns, while the owner still runs the reads of the first attempt."""
+
+    async def send(users: DistributedMap[object]) -> None:
+        with suppress(BatchError):
+            async with users.pipeline() as batch:
+                for key in range(40):
+                    batch.get(key)
+                write(batch)
+
+    async def scenario(cluster: TestCluster) -> None:
+        owner, backup = replicas_of_first(cluster)
+        users, client = cluster.member(owner).map("users"), await cluster.client()
+        await users.set("text", "ada")
+        cluster.link(owner, backup, latency=0.08)
+        await client.run(lambda one: send(one.map("users")))
+
+        await users.set_many({"absent": 7, "text": 7})
+        await cluster.sleep(3)
+
+        assert {"absent": 7, "text": 7} == await users.get_many(["absent", "text"])
+
+    run_cluster(scenario, size=2, read_quorum=2, partition_count=1)
 
 
 @cluster_test("simulated", size=2, read_quorum=2, partition_count=1)
