@@ -69,13 +69,18 @@ def _codes(written: Written) -> list[int]:
 async def outcomes(responses: Sequence[ReplyOrAwaitable | CacheError]) -> list[Reply]:
     """Wait for each response; return the replies, with a `Failure` in place of each error."""
     replies: list[Reply] = []
-    for response in responses:
-        try:
-            if isinstance(response, CacheError):
-                raise response
-            replies.append(await response if isinstance(response, Awaitable) else response)
-        except CacheError as error:
-            replies.append(exception_to_failure(error))
+    try:
+        for response in responses:
+            try:
+                if isinstance(response, CacheError):
+                    raise response
+                replies.append(await response if isinstance(response, Awaitable) else response)
+            except CacheError as error:
+                replies.append(exception_to_failure(error))
+    finally:
+        for response in responses[len(replies) + 1 :]:
+            if isinstance(response, Coroutine):
+                response.close()  # It never started, and Python would warn about that.
     return replies
 
 
