@@ -16,6 +16,7 @@ from cache.cluster.wire.registry import Reply
 from cache.errors import (
     CacheError,
     IndeterminateError,
+    NoQuorumError,
     RemoteProtocolError,
     StoreError,
     UnavailableError,
@@ -111,7 +112,8 @@ class FanOut:
         try:
             return await self._router.until_done(advance, what)
         except UnavailableError as error:
-            raise next((one for one in replies if isinstance(one, StoreError)), error) from None
+            causes = (one for one in replies if isinstance(one, StoreError | NoQuorumError))
+            raise next(causes, error) from None
 
     async def pages(
         self,

@@ -131,6 +131,12 @@ async def test_a_write_quorum_that_cannot_be_met_is_refused(cluster: TestCluster
     assert await cluster.copies("users", "ada") == [0, 1]
 
 
+@cluster_test("simulated", size=1, replica_count=2, write_quorum=2)
+async def test_a_clear_below_the_write_quorum_names_the_quorum(cluster: TestCluster) -> None:
+    with pytest.raises(NoQuorumError, match="write_quorum=2"):
+        await cluster.member(0).run(lambda node: node.map("users").clear())
+
+
 @cluster_test("simulated", "sockets", size=1, replica_count=2, read_quorum=2)
 async def test_a_read_quorum_that_cannot_be_met_is_refused(cluster: TestCluster) -> None:
     """With one copy a quorum read of two raises, and works with two."""
