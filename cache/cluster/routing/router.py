@@ -20,14 +20,14 @@ from cache.cluster.config import ClusterConfig
 from cache.cluster.config.maps import Policies
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.locks.messages import CheckLock
-from cache.cluster.maps.messages import Get, GetEntry, Set, TimeToLive, Value
+from cache.cluster.maps.messages import Get, GetEntry, GetMany, Set, TimeToLive, Value
 from cache.cluster.near.messages import GetNear
 from cache.cluster.owner.quorum import BACKUP_TIMEOUT
-from cache.cluster.owner.replies import ReplyOrAwaitable, confirmed
+from cache.cluster.owner.replies import ReplyOrAwaitable, confirmed, outcome
 from cache.cluster.partitions.table import Table
 from cache.cluster.replication.operations import LOWEST_INTERVAL, OperationIds
 from cache.cluster.routing.gather import Reads, Sets
-from cache.cluster.routing.outcomes import NOT_APPLIED, gave_up
+from cache.cluster.routing.outcomes import NOT_APPLIED, each, gave_up
 from cache.cluster.routing.routes import Route, routes_of
 from cache.cluster.routing.site import Site, TableSource
 from cache.cluster.shared_reads.caller import SharedReader
@@ -407,7 +407,8 @@ class Router:
         """Send each request to its member, once and concurrently; return the replies and errors.
 
         The requests get `share` of the operation timeout, which leaves the rest for the caller's retries.
-        A local handler that returns a coroutine starts only after the requests before it have ended.
+        Except for `GetMany`, a local handler that returns a coroutine starts only after the requests before
+        it have ended, and gets the whole share again.
         """
         # Any: a map request.
         timeout = share * self.config.operation_timeout
@@ -416,8 +417,17 @@ class Router:
                 self.on_write(request)
         responses = [self._start(member, request, timeout) for member, request in requests]
         own = self.site.member
+        own_reads = [
+            place
+            for place, (member, request) in enumerate(requests)
+            if member == own
+            and type(request) is GetMany
+            and isinstance(responses[place], Awaitable)
+        ]
         replies: list[Reply | CacheError] = []
         try:
+            if own_reads and len(requests) > 1:
+                await self._finish_together(responses, own_reads, self._now() + timeout)
             for response, (member, _) in zip(responses, requests, strict=True):
                 if isinstance(response, (msgspec.Struct, CacheError)):
                     replies.append(response)
@@ -440,6 +450,16 @@ class Router:
                     mark_retrieved(response)
                 elif asyncio.iscoroutine(response):
                     response.close()  # Finished, or never started because the caller was cancelled.
+
+    async def _finish_together(
+        self, responses: list[ReplyOrAwaitable | CacheError], places: Sequence[int], deadline: float
+    ) -> None:
+        """Await the responses at `places` concurrently, and replace each with its reply or error."""
+
+        async def finish(place: int) -> None:
+            responses[place] = await outcome(responses[place], self._remaining(deadline))
+
+        await each(places, finish)
 
     def notify_owner(self, partition: int, request: Any, *, retries: bool = False) -> None:
         """Send a request to a partition's owner at once, and ignore the response.

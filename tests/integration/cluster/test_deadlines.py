@@ -11,7 +11,7 @@ from unittest.mock import patch
 import pytest
 
 from cache import LocalCache, cached
-from cache.cluster import ClusterConfig, StoreConfig
+from cache.cluster import ClusterConfig, LimitsConfig, StoreConfig
 from cache.cluster.opened import ClusterCache
 from cache.errors import CacheError, RejectedError
 from cache.flights import SingleFlight
@@ -141,6 +141,34 @@ def test_a_read_of_many_keys_from_slow_members_ends_in_time(
         assert cluster.now() - started_at <= TIMEOUT + 0.01
 
     run_cluster(scenario, size=2, read_quorum=read_quorum)
+
+
+@pytest.mark.parametrize("waits_for", ["backup", "store"])
+def test_the_batches_of_a_read_on_their_owner_wait_together(waits_for: str) -> None:
+    """One after the other, the ten batches would take longer than the operation timeout."""
+    store, entries = RecordingStore(), {key: key for key in range(100)}
+    store.rows, store.before = dict(entries.items()), 0.5
+
+    async def scenario(cluster: TestCluster) -> None:
+        owner = await cluster.owner_of(0)
+        users = cluster.member(owner).map("users")
+        if waits_for == "backup":
+            await users.set_many(entries)
+            cluster.link(1 - owner, owner, latency=0.5)
+        started_at = cluster.now()
+
+        assert entries == await users.get_many(list(entries))
+
+        assert cluster.now() - started_at < 0.6
+
+    run_cluster(
+        scenario,
+        size=2,
+        partition_count=1,
+        limits=LimitsConfig(batch_keys_max=10),
+        read_quorum=2 if waits_for == "backup" else 1,
+        stores={"users": StoreConfig(store=store)} if waits_for == "store" else {},
+    )
 
 
 async def count_scanned(call: Callable[[], Awaitable[object]]) -> int:
