@@ -1,4 +1,4 @@
-"""Quorum reads: the owner fetches any later version from its backups, and then reads its own replica.
+"""Quorum reads: the owner fetches newer versions from its backups, and then reads its own replica.
 
 The owner does this for single keys and batches alike, so the way in which a caller sends a read has no
 effect on the quorum. Each backup gets one request per read, and responds with versions instead of values.
@@ -30,7 +30,7 @@ BACKUP_TIMEOUT: Final = 2.0
 Place = tuple[int, bytes]
 """A partition and an encoded key."""
 
-Held = Mapping[Place, tuple[int, int] | None]
+BackupVersions = Mapping[Place, tuple[int, int] | None]
 """The version of each key on one backup, or None if it has no entry."""
 
 
@@ -54,14 +54,17 @@ class QuorumReads:
         return handler(message, peer) if message.backup else self._read(handler, message, peer)
 
     async def _read(self, handler: Handler, message: Get | GetMany, peer: Peer | None) -> Reply:
-        for address, held in (await self._query_backups(message.map, places_of(message))).items():
-            await self._fetch_later(message.map, address, held)
+        responded = await self._query_backups(message.map, places_of(message))
+        for address, versions in responded.items():
+            await self._fetch_newer(message.map, address, versions)
         response = handler(message, peer)
         if not isinstance(response, Awaitable):
             response = once_committed(self._replication, message, response)
         return await confirmed(response, None)
 
-    async def _query_backups(self, map_name: str, places: Sequence[Place]) -> dict[Address, Held]:
+    async def _query_backups(
+        self, map_name: str, places: Sequence[Place]
+    ) -> dict[Address, BackupVersions]:
         """Return the versions of each backup that has responded.
 
         The read waits for every backup, because unawaited queries would fill the link of a slow one.
@@ -71,14 +74,14 @@ class QuorumReads:
             UnavailableError: too few replicas responded, or one is still being filled. The router retries.
             NotOwnerError: this member does not serve one of the partitions.
         """
-        wanted = self._by_backup(places)
-        replies = await asyncio.gather(*(self._query(map_name, *one) for one in wanted.items()))
+        by_backup = self._group_by_backup(places)
+        replies = await asyncio.gather(*(self._query(map_name, *one) for one in by_backup.items()))
         responded = {
             address: reply
-            for address, reply in zip(wanted, replies, strict=True)
+            for address, reply in zip(by_backup, replies, strict=True)
             if not isinstance(reply, CacheError)
         }
-        backups = Counter(place for held in responded.values() for place in held)
+        backups = Counter(place for versions in responded.values() for place in versions)
         for place in places:
             if (count := backups[place] + 1) < self._quorum:
                 cause = next((one for one in replies if isinstance(one, CacheError)), None)
@@ -88,20 +91,20 @@ class QuorumReads:
                 )
         return responded
 
-    def _by_backup(self, places: Sequence[Place]) -> dict[Address, list[Place]]:
+    def _group_by_backup(self, places: Sequence[Place]) -> dict[Address, list[Place]]:
         replication = self._replication
-        wanted: dict[Address, list[Place]] = {}
+        by_backup: dict[Address, list[Place]] = {}
         for place in places:
             ownership = replication.serve(place[0])
             ownership.check_quorum("read_quorum", self._quorum)
             for holder in ownership.row.replicas[1:]:
                 if (address := replication.address_of(holder)) is not None:
-                    wanted.setdefault(address, []).append(place)
-        return wanted
+                    by_backup.setdefault(address, []).append(place)
+        return by_backup
 
     async def _query(
         self, map_name: str, address: Address, places: Sequence[Place]
-    ) -> Held | CacheError:
+    ) -> BackupVersions | CacheError:
         request = FetchKeyVersions(map_name, [one[0] for one in places], [one[1] for one in places])
         try:
             reply = await self._replication.rpc.call(address, request, timeout=BACKUP_TIMEOUT)
@@ -111,15 +114,15 @@ class QuorumReads:
             return RemoteProtocolError(f"{address} sent an unexpected response to a quorum read")
         return dict(zip(places, reply.versions, strict=True))
 
-    async def _fetch_later(self, map_name: str, address: Address, held: Held) -> None:
-        """Fetch the entries that are later on a backup.
+    async def _fetch_newer(self, map_name: str, address: Address, versions: BackupVersions) -> None:
+        """Fetch the entries that are newer on a backup.
 
         Each entry must come with all its operation records, because a retry would otherwise run again.
         """
-        later: dict[int, list[Key]] = {}
-        for (partition, key), version in held.items():
+        newer: dict[int, list[Key]] = {}
+        for (partition, key), version in versions.items():
             entry = self._replication.serve(partition).replica.entry(map_name, key)
             if version is not None and (entry is None or version > entry.version):
-                later.setdefault(partition, []).append((map_name, key))
-        for partition, keys in later.items():
+                newer.setdefault(partition, []).append((map_name, key))
+        for partition, keys in newer.items():
             await self._repair.fetch(self._replication.serve(partition), keys, address)

@@ -255,7 +255,10 @@ class Router:
     async def read(
         self, map_name: str, partition: int, key: bytes, deadline: float | None = None
     ) -> bytes | None:
-        """Return a key's encoded value from its owner, or from a backup if the owner does not respond."""
+        """Return a key's encoded value from its owner.
+
+        With `read_quorum=1`, a backup serves the read if the owner does not respond.
+        """
         began_at, attempt = self._now(), 0
         route = (self._routes or self._find_routes())[partition]
         if route is not None and not self._closed:

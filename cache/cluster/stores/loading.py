@@ -19,7 +19,7 @@ from cache.cluster.maps.messages import (
     Value,
 )
 from cache.cluster.near.messages import GetNear
-from cache.cluster.owner.committed import once_committed
+from cache.cluster.owner.committed import once_committed, places_of
 from cache.cluster.owner.replies import Handler, ReplyOrAwaitable, confirmed
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.stores.stores import Stores
@@ -111,7 +111,7 @@ class Loading:
     ) -> Reply:
         response = await confirmed(in_memory, None)
         assert isinstance(response, Many)
-        places = list(zip(message.partitions, message.keys, strict=True))
+        places = places_of(message)
         pairs = list(zip(places, response.values, strict=False))  # A large reply ends early.
         absent = [place for place, value in pairs if value is None]
         # A retry would query the missing rows again, so a batch gets as long as any caller may wait.
