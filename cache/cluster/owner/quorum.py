@@ -1,7 +1,8 @@
 """Quorum reads: the owner fetches newer versions from its backups, and then reads its own replica.
 
 The owner does this for single keys and batches alike, so the way in which a caller sends a read has no
-effect on the quorum. Each backup gets one request per read, and responds with versions instead of values.
+effect on the quorum. A backup gets one request per read, and responds with versions instead of values.
+The read continues as soon as enough backups have responded.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from collections.abc import Awaitable, Mapping, Sequence
 from functools import partial
 from typing import Final
 
+from cache.asyncio_cleanup import mark_retrieved
 from cache.cluster.ids import Address
 from cache.cluster.maps.messages import Get, GetMany
 from cache.cluster.owner.committed import once_committed, places_of
@@ -27,6 +29,9 @@ from cache.errors import CacheError, RemoteProtocolError, UnavailableError
 BACKUP_TIMEOUT: Final = 2.0
 """Seconds that a backup has to report its versions. `Repair.fetch` has its own timeout."""
 
+SPARE_QUERIES_SHARE: Final = 1 / 16
+"""Share of `in_flight_max` that queries may take on the link to a backup that the quorum does not need."""
+
 Place = tuple[int, bytes]
 """A partition and an encoded key."""
 
@@ -41,6 +46,9 @@ class QuorumReads:
         self._replication = replication
         self._repair = repair
         self._quorum = replication.config.read_quorum
+        self._spare_queries_max = SPARE_QUERIES_SHARE * replication.config.limits.in_flight_max
+        self._pending: Counter[Address] = Counter()
+        """The number of queries that each backup has yet to answer."""
 
     def wrap(self, handlers: dict[type, Handler]) -> None:
         """Wrap the handlers in place, if `read_quorum` is above 1."""
@@ -65,9 +73,7 @@ class QuorumReads:
     async def _query_backups(
         self, map_name: str, places: Sequence[Place]
     ) -> dict[Address, BackupVersions]:
-        """Return the versions of each backup that has responded.
-
-        The read waits for every backup, because unawaited queries would fill the link of a slow one.
+        """Wait until enough backups have responded for each key; return their versions.
 
         Raises:
             NoQuorumError: the table lists too few replicas.
@@ -75,44 +81,60 @@ class QuorumReads:
             NotOwnerError: this member does not serve one of the partitions.
         """
         by_backup = self._group_by_backup(places)
-        replies = await asyncio.gather(*(self._query(map_name, *one) for one in by_backup.items()))
-        responded = {
-            address: reply
-            for address, reply in zip(by_backup, replies, strict=True)
-            if not isinstance(reply, CacheError)
+        queries = {
+            address: self._query(map_name, address, its) for address, its in by_backup.items()
         }
-        backups = Counter(place for versions in responded.values() for place in versions)
-        for place in places:
-            if (count := backups[place] + 1) < self._quorum:
-                cause = next((one for one in replies if isinstance(one, CacheError)), None)
-                raise UnavailableError(
-                    f"{count} of read_quorum={self._quorum} replicas responded for partition"
-                    f" {place[0]}: {cause or 'a backup has no address'}"
-                )
+        missing = Counter(dict.fromkeys(places, self._quorum - 1))
+        responded: dict[Address, BackupVersions] = {}
+        cause = "a backup has no address"
+        while missing and queries:
+            await asyncio.wait(queries.values(), return_when=asyncio.FIRST_COMPLETED)
+            for address in [address for address, query in queries.items() if query.done()]:
+                try:
+                    responded[address] = _versions_in(
+                        queries.pop(address).result(), by_backup[address]
+                    )
+                except CacheError as error:
+                    cause = str(error)
+                else:
+                    missing -= Counter(responded[address].keys())
+        if missing:
+            [((partition, _), count)] = missing.most_common(1)
+            raise UnavailableError(
+                f"{self._quorum - count} of read_quorum={self._quorum} replicas responded for"
+                f" partition {partition}: {cause}"
+            )
         return responded
 
     def _group_by_backup(self, places: Sequence[Place]) -> dict[Address, list[Place]]:
-        replication = self._replication
+        """Return the keys to query on each backup.
+
+        A backup with many pending queries gets another one only if the quorum needs it. Queries that no
+        read awaits would otherwise fill the link to a slow backup, and keep writes out.
+        """
+        replication, pending = self._replication, self._pending
         by_backup: dict[Address, list[Place]] = {}
         for place in places:
             ownership = replication.serve(place[0])
             ownership.check_quorum("read_quorum", self._quorum)
-            for holder in ownership.row.replicas[1:]:
-                if (address := replication.address_of(holder)) is not None:
+            backups = filter(None, map(replication.address_of, ownership.row.replicas[1:]))
+            for rank, address in enumerate(sorted(backups, key=pending.__getitem__), 1):
+                if rank < self._quorum or pending[address] < self._spare_queries_max:
                     by_backup.setdefault(address, []).append(place)
         return by_backup
 
-    async def _query(
+    def _query(
         self, map_name: str, address: Address, places: Sequence[Place]
-    ) -> BackupVersions | CacheError:
+    ) -> asyncio.Future[Reply]:
+        def end(query: asyncio.Future[Reply]) -> None:
+            mark_retrieved(query)
+            self._pending -= Counter([address])
+
         request = FetchKeyVersions(map_name, [one[0] for one in places], [one[1] for one in places])
-        try:
-            reply = await self._replication.rpc.call(address, request, timeout=BACKUP_TIMEOUT)
-        except CacheError as error:
-            return error
-        if not isinstance(reply, KeyVersions) or len(reply.versions) != len(places):
-            return RemoteProtocolError(f"{address} sent an unexpected response to a quorum read")
-        return dict(zip(places, reply.versions, strict=True))
+        query = self._replication.rpc.call(address, request, timeout=BACKUP_TIMEOUT)
+        self._pending[address] += 1
+        query.add_done_callback(end)
+        return query
 
     async def _fetch_newer(self, map_name: str, address: Address, versions: BackupVersions) -> None:
         """Fetch the entries that are newer on a backup.
@@ -126,3 +148,9 @@ class QuorumReads:
                 newer.setdefault(partition, []).append((map_name, key))
         for partition, keys in newer.items():
             await self._repair.fetch(self._replication.serve(partition), keys, address)
+
+
+def _versions_in(reply: Reply, places: Sequence[Place]) -> BackupVersions:
+    if not isinstance(reply, KeyVersions) or len(reply.versions) != len(places):
+        raise RemoteProtocolError("a quorum read got an unexpected response")
+    return dict(zip(places, reply.versions, strict=True))

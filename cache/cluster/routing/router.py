@@ -22,7 +22,6 @@ from cache.cluster.ids import Address, MemberId
 from cache.cluster.locks.messages import CheckLock
 from cache.cluster.maps.messages import Get, GetEntry, GetMany, Set, TimeToLive, Value
 from cache.cluster.near.messages import GetNear
-from cache.cluster.owner.quorum import BACKUP_TIMEOUT
 from cache.cluster.owner.replies import ReplyOrAwaitable, confirmed, outcome
 from cache.cluster.partitions.table import Table
 from cache.cluster.replication.operations import LOWEST_INTERVAL, OperationIds
@@ -97,7 +96,7 @@ class Router:
         self._backup_reads = metrics.counter("router.backup_reads")
         self._reads = Reads(
             site.rpc,
-            timeout=min(self._read_timeout(), config.operation_timeout),
+            timeout=min(READ_TIMEOUT, config.operation_timeout),
             operation_timeout=config.operation_timeout,
         )
         self._sets = Sets(site.rpc, operations, timeout=config.operation_timeout)
@@ -308,7 +307,7 @@ class Router:
                 member = self.owner(partition)
                 if replicas := self._tables.table.rows[partition].replicas[1:]:
                     member, message = replicas[(attempt // 2 - 1) % len(replicas)], backup
-            attempt_timeout = self._read_timeout() * 2 ** (attempt - 1)
+            attempt_timeout = READ_TIMEOUT * 2 ** (attempt - 1)
             return await self._request(
                 member, message, min(self._remaining(deadline), attempt_timeout)
             )
@@ -316,10 +315,6 @@ class Router:
         reply = await self._retry_until(send, deadline, is_read=True)
         assert isinstance(reply, Value)
         return reply.value
-
-    def _read_timeout(self) -> float:
-        """Return the timeout of a read's first attempt. It includes the owner's wait for a quorum."""
-        return READ_TIMEOUT + (BACKUP_TIMEOUT if self.config.read_quorum > 1 else 0.0)
 
     async def read_on_owner(
         self, partition: int, request: Get | GetNear, deadline: float | None = None
@@ -331,7 +326,7 @@ class Router:
         """
         deadline = self.deadline() if deadline is None else deadline
         return await self._retry_idempotent(
-            partition, lambda: request, self._read_timeout(), deadline, growth=2
+            partition, lambda: request, READ_TIMEOUT, deadline, growth=2
         )
 
     async def call_idempotent(

@@ -91,7 +91,7 @@ async def test_a_read_over_a_link_slower_than_its_first_attempt_is_answered(
 
 @cluster_test("simulated", size=2, read_quorum=2, operation_timeout=TIMEOUT)
 async def test_a_read_of_many_keys_from_silent_members_ends_in_time(cluster: TestCluster) -> None:
-    """With a read quorum, each first attempt may take longer than the whole call."""
+    """The single reads that follow the batch may each take a second for their first attempt."""
     users = (await cluster.client(operation_timeout=TIMEOUT)).map("users")
     await users.get(0)
     for index in (0, 1):

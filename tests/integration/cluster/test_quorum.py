@@ -166,20 +166,40 @@ async def test_a_quorum_read_outlasts_the_death_of_its_only_backup(cluster: Test
 
 
 @cluster_test("simulated", size=3, replica_count=3, read_quorum=2, partition_count=1)
-async def test_a_quorum_read_outlasts_the_wait_for_a_slow_backup(cluster: TestCluster) -> None:
-    """The caller must give the owner more time than the owner gives its backups."""
+async def test_a_backup_that_the_quorum_does_not_need_delays_no_read(cluster: TestCluster) -> None:
     owner, _, slow = replicas_of_first(cluster)
-    client = await cluster.client()
-    await client.map("users").set("ada", 1)
+    client, entries = await cluster.client(), dict.fromkeys(NAMES, "old")
+    await client.map("users").set_many(entries)
     forbid_tunnels(cluster)
-    cluster.link(owner, client.index, latency=0.01)
-    cluster.link(slow, owner, latency=2.5)
+    cluster.link(slow, owner, latency=1.5)
     started_at = cluster.now()
 
-    assert 1 == await client.map("users").get("ada")
-    assert 1 == await client.run(lambda one: one.map("users").get("ada", max_staleness=0))
+    await client.run(lambda one: _in_every_way(one.map("users")))
 
-    assert cluster.now() - started_at < 2 * 2.1
+    assert cluster.now() - started_at < 0.5
+
+
+@cluster_test(
+    "simulated",
+    size=3,
+    replica_count=3,
+    read_quorum=2,
+    partition_count=1,
+    limits=LimitsConfig(in_flight_max=32),
+)
+async def test_quorum_reads_do_not_fill_the_link_to_a_slow_backup(cluster: TestCluster) -> None:
+    """No read waits for that backup, but the next write does."""
+    owner, _, slow = replicas_of_first(cluster)
+    users = cluster.member(owner).map("users")
+    forbid_tunnels(cluster)
+    cluster.link(slow, owner, latency=0.5)
+    for _ in range(100):
+        await users.get("ada")
+    started_at = cluster.now()
+
+    await users.set("ada", 1)
+
+    assert cluster.now() - started_at < 0.51
 
 
 @cluster_test("simulated", size=3, replica_count=2, read_quorum=2, partition_count=1)
@@ -226,7 +246,7 @@ async def test_a_quorum_read_reveals_no_write_that_a_backup_lacks(cluster: TestC
     size=3,
     replica_count=3,
     write_quorum=2,
-    read_quorum=2,
+    read_quorum=3,
     partition_count=1,
     maps={"users": MapPolicy(max_entries=4)},
 )
@@ -279,9 +299,15 @@ async def _in_a_pipeline(users: DistributedMap[str]) -> list[str | None]:
 
 Read = Callable[[DistributedMap[str]], Coroutine[object, object, list[str | None]]]
 
-every_read = pytest.mark.parametrize(
-    "read", [_in_turn, _at_once, _with_get_many, _without_staleness, _in_a_pipeline]
-)
+READS: list[Read] = [_in_turn, _at_once, _with_get_many, _without_staleness, _in_a_pipeline]
+
+
+async def _in_every_way(users: DistributedMap[str]) -> None:
+    for read in READS:
+        await read(users)
+
+
+every_read = pytest.mark.parametrize("read", READS)
 every_caller = pytest.mark.parametrize("is_client", [False, True], ids=["member", "client"])
 
 
