@@ -62,7 +62,7 @@ QUORUM_WARNING_INTERVAL: Final = 10.0
 """Seconds between two warnings of a start that waits for the member quorum."""
 
 COORDINATOR_WARNING_INTERVAL: Final = 10.0
-"""Seconds before each warning of a start that cannot reach the coordinator."""
+"""Seconds before each warning of a start that the coordinator delays."""
 
 BATCH_INTERVAL: Final = 0.005
 """Seconds in which reports are gathered before the next table is computed."""
@@ -189,18 +189,18 @@ class PartitionService:
                     warn_at = now() + QUORUM_WARNING_INTERVAL
                     logger.warning(
                         "node.awaits_quorum members=%d member_quorum=%d: a cluster that has lost members"
-                        " adds none until it has its quorum again; start the others now, or lower"
-                        " member_quorum on all members",
+                        " adds none until it has its quorum again; start the others now, or stop"
+                        " all members and start them with a lower member_quorum",
                         count,
                         quorum,
                     )
                 await self.refresh()
                 if now() >= check_at and self._me not in self.table.addresses:
                     check_at = now() + COORDINATOR_WARNING_INTERVAL
-                    await self._warn_if_coordinator_is_unreachable()
+                    await self._warn_about_coordinator()
 
-    async def _warn_if_coordinator_is_unreachable(self) -> None:
-        """Log a warning if the coordinator does not respond to a request.
+    async def _warn_about_coordinator(self) -> None:
+        """Log a warning if the coordinator does not respond to a request, or seems to lack its quorum.
 
         A member without free file descriptors accepts no connection. It still gossips, so it stays the
         coordinator.
@@ -216,6 +216,16 @@ class PartitionService:
                 " check that it has free file descriptors and can be reached, or restart it",
                 member.id,
                 error,
+            )
+            return
+        members = self._membership.members()
+        count, quorum = quorum_count(members), self._config.member_quorum
+        if count >= quorum and self._has_lost_members(members):
+            logger.warning(
+                "node.awaits_quorum members=%d member_quorum=%d: the cluster has lost members, and its"
+                " coordinator %s may have a higher member_quorum; start the others now, or stop all"
+                " members and start them with the lower setting",
+                *(count, quorum, member.id),
             )
 
     def coordinator_id(self) -> MemberId:
@@ -588,9 +598,13 @@ class PartitionService:
 
     def _is_minority(self, members: list[Member]) -> bool:
         """Return whether the cluster has lost members and is below its quorum. Nothing may move then."""
+        is_below = quorum_count(members) < self._config.member_quorum
+        return is_below and self._has_lost_members(members)
+
+    def _has_lost_members(self, members: list[Member]) -> bool:
+        """Return whether the table lists a member that is not among `members`."""
         live = {member.id: None for member in members}
-        complete = all(member in live for member in self.table.addresses)
-        return quorum_count(members) < self._config.member_quorum and not complete
+        return any(member not in live for member in self.table.addresses)
 
     async def _collect(self, members: list[Member]) -> None:
         """Fetch the tables of the members that this one has not queried since it became coordinator."""

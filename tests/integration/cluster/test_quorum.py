@@ -100,6 +100,27 @@ def test_a_start_that_waits_for_the_member_quorum_says_so(caplog: pytest.LogCapt
     run_cluster(scenario, size=3, member_quorum=3, partition_count=2, join_timeout=1.0)
 
 
+def test_a_start_that_waits_for_the_higher_quorum_of_others_says_so(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    """The coordinator's `member_quorum` applies, so a rolling deploy cannot lower it during an outage."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await cluster.kill(1)
+        await cluster.kill(2)
+        await cluster.sleep(5.0)
+        starting = asyncio.ensure_future(cluster.restart(1, member_quorum=1))
+        await cluster.sleep(15.0)
+
+        assert not starting.done()
+        assert 1 == caplog.text.count("node.awaits_quorum members=2 member_quorum=1")
+        assert "may have a higher member_quorum" in caplog.text
+        await cluster.restart(2)
+        await starting
+
+    run_cluster(scenario, size=3, member_quorum=3, partition_count=2, join_timeout=1.0)
+
+
 @cluster_test("simulated", size=3, member_quorum=3, partition_count=8)
 async def test_a_backup_below_the_member_quorum_serves_no_client(cluster: TestCluster) -> None:
     """A client does not count members. In a split, it would read what the other side has overwritten."""
