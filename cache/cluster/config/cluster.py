@@ -128,8 +128,9 @@ class ClusterConfig:
 
     read_quorum: int = 1
     """Replicas that must respond to `get` and `get_many` for each key; the newest version wins. With 1, a
-    read uses only the owner, which has every acknowledged write. Above 1, a read also waits for the fastest
-    backups. Other reads, such as `ttl` and `scan`, always use the owner.
+    read uses only the owner, which has every acknowledged write. Above 1, a read also waits until enough
+    backups have responded. `exists` and `get_or_set` read like `get`. Other reads, such as `ttl` and `scan`,
+    always use the owner.
     """
 
     member_quorum: int = 1
