@@ -178,7 +178,8 @@ class MapOwner:
     def _on_get(self, message: Get, peer: Peer | None) -> ReplyOrAwaitable:
         """Respond at once to a read that needs no quorum, load or confirmation.
 
-        Any other read passes the wrappers for read committed, the quorum and read-through.
+        Any other read passes the wrappers for read committed, the quorum and read-through, in that order.
+        It ends in `_read_one`, unless the store provides the value.
         """
         partition, now = message.partition, self._now()
         if (

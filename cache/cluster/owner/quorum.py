@@ -18,8 +18,9 @@ from cache.cluster.ids import Address
 from cache.cluster.maps.messages import Get, GetMany
 from cache.cluster.owner.committed import once_committed, places_of
 from cache.cluster.owner.replies import Handler, ReplyOrAwaitable, confirmed
-from cache.cluster.replication.differences import Key
+from cache.cluster.replication.differences import Key, Version
 from cache.cluster.replication.messages import FetchKeyVersions, KeyVersions
+from cache.cluster.replication.owned_reads import KeyPlace
 from cache.cluster.replication.repair import Repair
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.transport.rpc import Peer
@@ -32,10 +33,7 @@ BACKUP_TIMEOUT: Final = 2.0
 SPARE_QUERIES_SHARE: Final = 1 / 16
 """Share of `in_flight_max` that queries may take on the link to a backup that the quorum does not need."""
 
-Place = tuple[int, bytes]
-"""A partition and an encoded key."""
-
-BackupVersions = Mapping[Place, tuple[int, int] | None]
+BackupVersions = Mapping[KeyPlace, Version | None]
 """The version of each key on one backup, or None if it has no entry."""
 
 
@@ -71,9 +69,11 @@ class QuorumReads:
         return await confirmed(response, None)
 
     async def _query_backups(
-        self, map_name: str, places: Sequence[Place]
+        self, map_name: str, places: Sequence[KeyPlace]
     ) -> dict[Address, BackupVersions]:
         """Wait until enough backups have responded for each key; return their versions.
+
+        The remaining queries keep running, so that `_pending` shows how slow their backups are.
 
         Raises:
             NoQuorumError: the table lists too few replicas.
@@ -82,8 +82,10 @@ class QuorumReads:
         """
         by_backup = self._group_by_backup(places)
         queries = {
-            address: self._query(map_name, address, its) for address, its in by_backup.items()
+            address: self._query(map_name, address, queried)
+            for address, queried in by_backup.items()
         }
+        # Counts the responses that each key still needs. Subtraction removes the keys that reach 0.
         missing = Counter(dict.fromkeys(places, self._quorum - 1))
         responded: dict[Address, BackupVersions] = {}
         cause = "a backup has no address"
@@ -106,14 +108,14 @@ class QuorumReads:
             )
         return responded
 
-    def _group_by_backup(self, places: Sequence[Place]) -> dict[Address, list[Place]]:
+    def _group_by_backup(self, places: Sequence[KeyPlace]) -> dict[Address, list[KeyPlace]]:
         """Return the keys to query on each backup.
 
         A backup with many pending queries gets another one only if the quorum needs it. Queries that no
         read awaits would otherwise fill the link to a slow backup, and keep writes out.
         """
         replication, pending = self._replication, self._pending
-        by_backup: dict[Address, list[Place]] = {}
+        by_backup: dict[Address, list[KeyPlace]] = {}
         for place in places:
             ownership = replication.serve(place[0])
             ownership.check_quorum("read_quorum", self._quorum)
@@ -124,11 +126,11 @@ class QuorumReads:
         return by_backup
 
     def _query(
-        self, map_name: str, address: Address, places: Sequence[Place]
+        self, map_name: str, address: Address, places: Sequence[KeyPlace]
     ) -> asyncio.Future[Reply]:
         def end(query: asyncio.Future[Reply]) -> None:
             mark_retrieved(query)
-            self._pending -= Counter([address])
+            self._pending -= Counter([address])  # Unlike `-= 1`, this removes an idle address.
 
         request = FetchKeyVersions(map_name, [one[0] for one in places], [one[1] for one in places])
         query = self._replication.rpc.call(address, request, timeout=BACKUP_TIMEOUT)
@@ -150,7 +152,7 @@ class QuorumReads:
             await self._repair.fetch(self._replication.serve(partition), keys, address)
 
 
-def _versions_in(reply: Reply, places: Sequence[Place]) -> BackupVersions:
+def _versions_in(reply: Reply, places: Sequence[KeyPlace]) -> BackupVersions:
     if not isinstance(reply, KeyVersions) or len(reply.versions) != len(places):
         raise RemoteProtocolError("a quorum read got an unexpected response")
     return dict(zip(places, reply.versions, strict=True))

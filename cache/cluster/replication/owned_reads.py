@@ -22,7 +22,7 @@ Hit = Entry | bytes
 """A value found without a request: an owned entry, or encoded bytes from a sibling or the near cache."""
 
 KeyPlace = tuple[int, bytes]
-"""The partition and the encoding of a key that must be fetched."""
+"""The partition and the encoding of a key."""
 
 
 class Validity:

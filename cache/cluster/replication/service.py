@@ -334,7 +334,7 @@ class ReplicationService:
         return ownership.has_write_below(quorum, live)
 
     def check_write_quorum(self, ownership: Ownership) -> None:
-        """Raise `NoQuorumError` if the table lists fewer replicas than the write quorum."""
+        """Raise if the table lists fewer replicas than the write quorum; see `Ownership.check_quorum`."""
         if self.config.write_quorum is not None:
             ownership.check_quorum("write_quorum", self.config.write_quorum)
 

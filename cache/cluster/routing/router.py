@@ -405,8 +405,9 @@ class Router:
         """Send each request to its member, once and concurrently; return the replies and errors.
 
         The requests get `share` of the operation timeout, which leaves the rest for the caller's retries.
-        Except for `GetMany`, a local handler that returns a coroutine starts only after the requests before
-        it have ended, and gets the whole share again.
+
+        This member's own `GetMany` requests wait together, within one share. Any other local handler that
+        returns a coroutine starts after the requests before it have ended, and gets the whole share again.
         """
         # Any: a map request.
         timeout = share * self.config.operation_timeout
