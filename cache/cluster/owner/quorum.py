@@ -1,8 +1,11 @@
 """Quorum reads: the owner fetches newer versions from its backups, and then reads its own replica.
 
 The owner does this for single keys and batches alike, so the way in which a caller sends a read has no
-effect on the quorum. A backup gets one request per read, and responds with versions instead of values.
-The read continues as soon as enough backups have responded.
+effect on the quorum. A backup gets at most one query per read, and responds with versions instead of values.
+
+The owner first queries only as many backups as the quorum needs. If one fails or is late, it queries the
+others, too, and abandons the queries that are left when the quorum is met. A backup with an abandoned query
+gets another one only if the quorum needs it. Such queries therefore cannot fill a link and keep writes out.
 """
 
 from __future__ import annotations
@@ -30,11 +33,55 @@ from cache.errors import CacheError, RemoteProtocolError, UnavailableError
 BACKUP_TIMEOUT: Final = 2.0
 """Seconds that a backup has to report its versions. `Repair.fetch` has its own timeout."""
 
-SPARE_QUERIES_SHARE: Final = 1 / 16
-"""Share of `in_flight_max` that queries may take on the link to a backup that the quorum does not need."""
+HEDGE_DELAY: Final = 0.1
+"""Seconds without a response after which a read queries further backups."""
 
 BackupVersions = Mapping[KeyPlace, Version | None]
 """The version of each key on one backup, or None if it has no entry."""
+
+
+class Tally:
+    """Counts the responses to one read, and chooses the backups to query. Pure.
+
+    Args:
+        backups: the backups of each key.
+        needed: the number of backups that must respond for each key.
+    """
+
+    def __init__(self, backups: Mapping[KeyPlace, Sequence[Address]], needed: int) -> None:
+        self.keys: dict[Address, list[KeyPlace]] = {}
+        """The keys of each backup."""
+        for place, addresses in backups.items():
+            for address in addresses:
+                self.keys.setdefault(address, []).append(place)
+        self.missing = Counter(dict.fromkeys(backups, needed))
+        """The number of responses that each key still needs. Subtraction removes the keys that reach 0."""
+        self._unqueried = list(self.keys)
+        self._pending: list[Address] = []
+
+    def next_backups(self, abandoned: Counter[Address], *, is_late: bool) -> list[Address]:
+        """Return the backups to query now, and count them as pending.
+
+        They complete the quorum if all pending backups respond. Those with the fewest `abandoned` queries
+        come first. If the read `is_late`, backups without abandoned queries are added as spares.
+        """
+        uncovered, chosen = self.missing.copy(), []
+        for address in self._pending:
+            uncovered -= Counter(self.keys[address])
+        for address in sorted(self._unqueried, key=abandoned.__getitem__):
+            wanted = self.missing if is_late and not abandoned[address] else uncovered
+            if any(place in wanted for place in self.keys[address]):
+                uncovered -= Counter(self.keys[address])
+                self._unqueried.remove(address)
+                chosen.append(address)
+        self._pending += chosen
+        return chosen
+
+    def end(self, address: Address, *, has_responded: bool) -> None:
+        """Record that the query of a pending backup has ended."""
+        self._pending.remove(address)
+        if has_responded:
+            self.missing -= Counter(self.keys[address])
 
 
 class QuorumReads:
@@ -44,9 +91,8 @@ class QuorumReads:
         self._replication = replication
         self._repair = repair
         self._quorum = replication.config.read_quorum
-        self._spare_queries_max = SPARE_QUERIES_SHARE * replication.config.limits.in_flight_max
-        self._pending: Counter[Address] = Counter()
-        """The number of queries that each backup has yet to answer."""
+        self._abandoned: Counter[Address] = Counter()
+        """The number of each backup's pending queries that no read awaits."""
 
     def wrap(self, handlers: dict[type, Handler]) -> None:
         """Wrap the handlers in place, if `read_quorum` is above 1."""
@@ -73,70 +119,66 @@ class QuorumReads:
     ) -> dict[Address, BackupVersions]:
         """Wait until enough backups have responded for each key; return their versions.
 
-        The remaining queries keep running, so that `_pending` shows how slow their backups are.
-
         Raises:
             NoQuorumError: the table lists too few replicas.
             UnavailableError: too few replicas responded, or one is still being filled. The router retries.
             NotOwnerError: this member does not serve one of the partitions.
         """
-        by_backup = self._group_by_backup(places)
-        queries = {
-            address: self._query(map_name, address, queried)
-            for address, queried in by_backup.items()
-        }
-        # Counts the responses that each key still needs. Subtraction removes the keys that reach 0.
-        missing = Counter(dict.fromkeys(places, self._quorum - 1))
+        tally = Tally(self._backups_of(places), self._quorum - 1)
+        queries: dict[Address, asyncio.Future[Reply]] = {}
         responded: dict[Address, BackupVersions] = {}
-        cause = "a backup has no address"
-        while missing and queries:
-            await asyncio.wait(queries.values(), return_when=asyncio.FIRST_COMPLETED)
-            for address in [address for address, query in queries.items() if query.done()]:
-                try:
-                    responded[address] = _versions_in(
-                        queries.pop(address).result(), by_backup[address]
+        is_late, cause = False, "a backup has no address"
+        try:
+            while tally.missing:
+                for address in tally.next_backups(self._abandoned, is_late=is_late):
+                    queries[address] = self._query(map_name, address, tally.keys[address])
+                if not queries:
+                    [((partition, _), count)] = tally.missing.most_common(1)
+                    raise UnavailableError(
+                        f"{self._quorum - count} of read_quorum={self._quorum} replicas responded for"
+                        f" partition {partition}: {cause}"
                     )
-                except CacheError as error:
-                    cause = str(error)
-                else:
-                    missing -= Counter(responded[address].keys())
-        if missing:
-            [((partition, _), count)] = missing.most_common(1)
-            raise UnavailableError(
-                f"{self._quorum - count} of read_quorum={self._quorum} replicas responded for"
-                f" partition {partition}: {cause}"
-            )
+                done, _ = await asyncio.wait(
+                    queries.values(), timeout=HEDGE_DELAY, return_when=asyncio.FIRST_COMPLETED
+                )
+                is_late |= not done
+                for address in [address for address, query in queries.items() if query in done]:
+                    try:
+                        responded[address] = _versions_in(
+                            queries.pop(address).result(), tally.keys[address]
+                        )
+                    except CacheError as error:
+                        cause = str(error)
+                    tally.end(address, has_responded=address in responded)
+        finally:
+            for address, query in queries.items():
+                self._abandon(address, query)
         return responded
 
-    def _group_by_backup(self, places: Sequence[KeyPlace]) -> dict[Address, list[KeyPlace]]:
-        """Return the keys to query on each backup.
-
-        A backup with many pending queries gets another one only if the quorum needs it. Queries that no
-        read awaits would otherwise fill the link to a slow backup, and keep writes out.
-        """
-        replication, pending = self._replication, self._pending
-        by_backup: dict[Address, list[KeyPlace]] = {}
+    def _backups_of(self, places: Sequence[KeyPlace]) -> dict[KeyPlace, list[Address]]:
+        replication = self._replication
+        backups: dict[KeyPlace, list[Address]] = {}
         for place in places:
             ownership = replication.serve(place[0])
             ownership.check_quorum("read_quorum", self._quorum)
-            backups = filter(None, map(replication.address_of, ownership.row.replicas[1:]))
-            for rank, address in enumerate(sorted(backups, key=pending.__getitem__), 1):
-                if rank < self._quorum or pending[address] < self._spare_queries_max:
-                    by_backup.setdefault(address, []).append(place)
-        return by_backup
+            backups[place] = list(
+                filter(None, map(replication.address_of, ownership.row.replicas[1:]))
+            )
+        return backups
 
     def _query(
         self, map_name: str, address: Address, places: Sequence[KeyPlace]
     ) -> asyncio.Future[Reply]:
-        def end(query: asyncio.Future[Reply]) -> None:
-            mark_retrieved(query)
-            self._pending -= Counter([address])  # Unlike `-= 1`, this removes an idle address.
-
         request = FetchKeyVersions(map_name, [one[0] for one in places], [one[1] for one in places])
-        query = self._replication.rpc.call(address, request, timeout=BACKUP_TIMEOUT)
-        self._pending[address] += 1
+        return self._replication.rpc.call(address, request, timeout=BACKUP_TIMEOUT)
+
+    def _abandon(self, address: Address, query: asyncio.Future[Reply]) -> None:
+        def end(_: object) -> None:
+            mark_retrieved(query)
+            self._abandoned -= Counter([address])  # Unlike `-= 1`, this removes an idle address.
+
+        self._abandoned[address] += 1
         query.add_done_callback(end)
-        return query
 
     async def _fetch_newer(self, map_name: str, address: Address, versions: BackupVersions) -> None:
         """Fetch the entries that are newer on a backup.

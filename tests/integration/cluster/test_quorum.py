@@ -14,6 +14,7 @@ from cache.cluster import DistributedMap, LimitsConfig, MapPolicy, Node, StoreCo
 from cache.cluster.maps.messages import Modification, Modify, Value
 from cache.cluster.maps.pipeline import Pipeline
 from cache.cluster.owner.operations import pack_reply
+from cache.cluster.owner.quorum import HEDGE_DELAY
 from cache.cluster.replication.messages import OperationRecord
 from cache.cluster.replication.repair import SETTLE_TIMEOUT, Repair
 from cache.cluster.replication.replica import PartitionReplica
@@ -186,41 +187,50 @@ async def test_a_quorum_read_outlasts_the_death_of_its_only_backup(cluster: Test
     assert 1 == await users.get("ada")
 
 
-@cluster_test("simulated", size=3, replica_count=3, read_quorum=2, partition_count=1)
-async def test_a_backup_that_the_quorum_does_not_need_delays_no_read(cluster: TestCluster) -> None:
-    owner, _, slow = replicas_of_first(cluster)
-    client, entries = await cluster.client(), dict.fromkeys(NAMES, "old")
-    await client.map("users").set_many(entries)
-    forbid_tunnels(cluster)
-    cluster.link(slow, owner, latency=1.5)
-    started_at = cluster.now()
-
-    await client.run(lambda one: _in_every_way(one.map("users")))
-
-    assert cluster.now() - started_at < 0.5
+every_backup = pytest.mark.parametrize("rank", [1, 2], ids=["first", "second"])
 
 
-@cluster_test(
-    "simulated",
-    size=3,
-    replica_count=3,
-    read_quorum=2,
-    partition_count=1,
-    limits=LimitsConfig(in_flight_max=32),
-)
-async def test_quorum_reads_do_not_fill_the_link_to_a_slow_backup(cluster: TestCluster) -> None:
-    """No read waits for that backup, but the next write does."""
-    owner, _, slow = replicas_of_first(cluster)
-    users = cluster.member(owner).map("users")
-    forbid_tunnels(cluster)
-    cluster.link(slow, owner, latency=0.5)
-    for _ in range(100):
-        await users.get("ada")
-    started_at = cluster.now()
+@every_backup
+@pytest.mark.parametrize("burst", [1, 1000])
+def test_a_slow_backup_delays_reads_only_until_another_one_is_queried(
+    rank: int, burst: int
+) -> None:
+    """Later reads avoid the slow backup, so the delay occurs once."""
 
-    await users.set("ada", 1)
+    async def scenario(cluster: TestCluster) -> None:
+        replicas, client = replicas_of_first(cluster), await cluster.client()
+        users = cluster.member(replicas[0]).map("users")
+        await users.set_many(dict.fromkeys(NAMES, "old"))
+        forbid_tunnels(cluster)
+        cluster.link(replicas[rank], replicas[0], latency=1.5)
+        started_at = cluster.now()
 
-    assert cluster.now() - started_at < 0.51
+        await asyncio.gather(*(users.get("ada") for _ in range(burst)))
+        await client.run(lambda one: _in_every_way(one.map("users")))
+
+        assert cluster.now() - started_at < 2 * HEDGE_DELAY
+
+    run_cluster(scenario, size=3, replica_count=3, read_quorum=2, partition_count=1)
+
+
+@every_backup
+@pytest.mark.parametrize("bandwidth", [50_000, 200_000])
+def test_quorum_reads_do_not_fill_a_narrow_link(rank: int, bandwidth: int) -> None:
+    """A write would wait behind the queries until the backup is removed from the table."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        replicas = replicas_of_first(cluster)
+        users = cluster.member(replicas[0]).map("users")
+        cluster.link(replicas[0], replicas[rank], bandwidth=bandwidth)
+        for _ in range(50):
+            await users.get_many([f"{number:040}" for number in range(200)])
+        started_at = cluster.now()
+
+        await users.set("ada", 1)
+
+        assert cluster.now() - started_at < 10_000 / bandwidth  # The time of one query.
+
+    run_cluster(scenario, size=3, replica_count=3, read_quorum=2, partition_count=1)
 
 
 @cluster_test("simulated", size=3, replica_count=2, read_quorum=2, partition_count=1)
