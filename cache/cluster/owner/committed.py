@@ -19,7 +19,8 @@ from typing import get_args
 from cache.cluster.loads.messages import BeginLoad
 from cache.cluster.maps.messages import Execute, Get, GetEntry, GetMany, Modify, TimeToLive
 from cache.cluster.owner.replies import Handler, ReplyOrAwaitable, ReplyOrFuture
-from cache.cluster.replication.ownership import Unconfirmed, after
+from cache.cluster.replication.messages import OperationRecord
+from cache.cluster.replication.ownership import PendingBatch, Unconfirmed, after
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.transport.rpc import Peer
 from cache.cluster.wire.registry import Reply
@@ -65,6 +66,18 @@ def check_committed(replication: ReplicationService, request: Reading) -> None:
     """Raise `UnavailableError`, which callers retry, if a key of `request` has an unconfirmed write."""
     if _unconfirmed(replication, request):
         raise UnavailableError("the last write of the key is not confirmed yet")
+
+
+def remember_unchanged(
+    replication: ReplicationService, request: Writing | TimeToLive, record: OperationRecord
+) -> None:
+    """Record a result without effect for retries. A rollback of a write that it shows discards it."""
+    ownership = replication.owned[request.partition]
+    ownership.replica.operations.remember_unchanged(record)
+    if any(isinstance(write, PendingBatch) for write in _unconfirmed(replication, request)):
+        ownership.writes()  # Splits the batch, which may also wait for other partitions.
+    for write in _unconfirmed(replication, request):
+        ownership.add_dependent(write, record.id)
 
 
 def places_of(request: Reading) -> list[tuple[int, bytes]]:

@@ -403,6 +403,7 @@ class Ownership:
     """State of one partition on its owner."""
 
     __slots__ = (
+        "_dependents",
         "epoch",
         "fence",
         "former_owner",
@@ -448,6 +449,8 @@ class Ownership:
         self.pending: dict[Unconfirmed, None] = {}
         """Unconfirmed writes, in the order in which they were applied."""
         replica.pending = self.pending
+        self._dependents: dict[Unconfirmed, list[int]] = {}
+        """For each unconfirmed write: the operations without effect whose recorded results show it."""
         self.store_calls = 0
         """Running writes to stores. A handover waits for them, because the next owner could overtake them."""
         self.stores_resume_at = 0.0
@@ -602,8 +605,23 @@ class Ownership:
                 latest |= dict.fromkeys(keys, pending.future)
         return latest
 
+    def add_dependent(self, write: Unconfirmed, operation: int) -> None:
+        """Discard the record of `operation` if `write` is rolled back, so that a retry runs it again."""
+
+        def forget(_: CacheError | None) -> None:
+            del self._dependents[write]
+
+        assert not write.is_over, "only an unconfirmed write can be rolled back"
+        if write not in self._dependents:
+            self._dependents[write] = []
+            write.watch(forget)
+        self._dependents[write].append(operation)
+
     def abandon(self, error: CacheError) -> None:
         """Roll back and fail all unconfirmed writes, because this member no longer owns the partition."""
+        for operations in self._dependents.values():
+            for operation in operations:
+                self.replica.operations.discard(operation)
         for pending in reversed(self.writes()):
             if not pending.is_over:
                 self._undo(pending)

@@ -5,6 +5,7 @@ import itertools
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import partial
+from typing import Any
 from unittest.mock import patch
 
 import pytest
@@ -449,6 +450,73 @@ async def test_an_increment_that_a_quorum_read_takes_from_a_backup_is_not_repeat
     await cluster.member(owner).run(lambda node: node._services.router.call_owner(0, retry))
 
     assert 1 == await users.get("hits")
+
+
+async def _add(users: DistributedMap[object], key: str) -> bool:
+    return await users.add(key, 1)
+
+
+async def _increment(users: DistributedMap[object], key: str) -> bool:
+    return 1 == await users.incr(key)
+
+
+async def _add_in_a_pipeline(users: DistributedMap[object], key: str) -> bool:
+    async with users.pipeline() as batch:
+        added = batch.add(key, 1)
+    return added.result()
+
+
+@pytest.mark.parametrize("is_batch", [False, True], ids=["set", "set_many"])
+@pytest.mark.parametrize(
+    ("create", "settings"),
+    [
+        pytest.param(_add, {"read_quorum": 2}, id="add"),
+        pytest.param(_increment, {"read_quorum": 2}, id="incr"),
+        pytest.param(_add_in_a_pipeline, {}, id="pipeline"),
+        pytest.param(
+            _add,
+            {"stores": {"users": StoreConfig(store=RecordingStore(), write=None)}},
+            id="store",
+        ),
+    ],
+)
+def test_a_retry_is_not_refused_because_of_a_write_that_was_rolled_back(
+    create: Callable[[DistributedMap[object], str], Coroutine[object, object, bool]],
+    settings: dict[str, Any],  # Any: fields of ClusterConfig
+    is_batch: bool,
+) -> None:
+    """The owner refuses the first attempt, is replaced, and has the partition back before the retry."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        partition_of = node_of(cluster, 0).map("users").partition_of
+        key = await anext(k for k in NAMES if await cluster.owner_of(partition_of(k)) == 1)
+        writer, caller = await cluster.client(), await cluster.client(operation_timeout=30)
+        for client in (writer, caller):
+            await client.map("users").get(key)
+        forbid_tunnels(cluster)
+        cluster.cut(1, 0)
+        users = writer.map("users")
+        write = users.set_many({key: "text"}) if is_batch else users.set(key, "text")
+        writing = asyncio.gather(write, return_exceptions=True)
+        await cluster.sleep(0.01)
+        creating = asyncio.ensure_future(caller.run(lambda one: create(one.map("users"), key)))
+        await cluster.sleep(0.01)
+        cuts = [(client.index, index) for client in (writer, caller) for index in (0, 1)]
+        cluster.set_cuts([*cuts, (1, 0)])
+        await cluster.pause(1)
+        await cluster.sleep(3.2)
+        cluster.set_cuts(cuts)
+        await cluster.resume(1)
+        await cluster.sleep(4)
+        await writing
+        assert 1 == await cluster.owner_of(partition_of(key))
+
+        cluster.set_cuts(cuts[:2])
+
+        assert await creating
+        assert 1 == await cluster.member(0).map("users").get(key)
+
+    run_cluster(scenario, size=2, partition_count=8, operation_timeout=30, **settings)
 
 
 def test_a_key_that_expires_during_a_quorum_read_is_loaded() -> None:
