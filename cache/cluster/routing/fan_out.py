@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 from cache.cluster.ids import MemberId
 from cache.cluster.maps.messages import Counted
@@ -21,6 +21,8 @@ from cache.errors import (
     StoreError,
     UnavailableError,
 )
+
+T = TypeVar("T")
 
 
 class _Progress:
@@ -95,10 +97,10 @@ class FanOut:
         replies: list[Reply | CacheError] = []
 
         async def advance(left: float) -> int | None:
-            nonlocal todo, replies
+            nonlocal todo
             members, todo = self._by_owner(todo), []
             requests = [(member, request(owned)) for member, owned in members]
-            replies = await self._router.to_members(requests, share=min(share, left))
+            replies[:] = await self._router.to_members(requests, share=min(share, left))
             for (_, partitions), reply in zip(members, replies, strict=True):
                 if isinstance(reply, CacheError):
                     progress.is_unknown |= isinstance(reply, IndeterminateError)
@@ -109,6 +111,18 @@ class FanOut:
                 todo.extend(reply.rejected)
             return None if todo else progress.total
 
+        return await self._until_done(advance, what, replies)
+
+    async def _until_done(
+        self,
+        advance: Callable[[float], Awaitable[T | None]],
+        what: str,
+        replies: Sequence[Reply | CacheError],
+    ) -> T:
+        """Run `Router.until_done`. If it times out because of a store or a quorum, raise that error.
+
+        `advance` must keep the replies of its last round in `replies`.
+        """
         try:
             return await self._router.until_done(advance, what)
         except UnavailableError as error:
@@ -134,18 +148,23 @@ class FanOut:
         # Any: a map request.
         every = range(self._partition_count)
         cursors = dict.fromkeys(every if partitions is None else partitions, b"")
-        advance = partial(self._round, cursors, request)
+        replies: list[Reply | CacheError] = []
+        advance = partial(self._round, cursors, replies, request)
         while cursors:
-            for page in await self._router.until_done(advance, what):
+            for page in await self._until_done(advance, what, replies):
                 yield page
             await asyncio.sleep(0)  # Local pages may never have yielded to the event loop.
 
     async def _round(
-        self, cursors: dict[int, bytes], request: Callable[[list[int], bytes], Any], share: float
+        self,
+        cursors: dict[int, bytes],
+        replies: list[Reply | CacheError],
+        request: Callable[[list[int], bytes], Any],
+        share: float,
     ) -> list[EntriesPage] | None:
         """Request a page from every owner; return None if none made progress.
 
-        This advances the cursors, and removes those of finished partitions.
+        This advances the cursors, removes those of finished partitions, and replaces the `replies`.
         """
         # Any: a map request.
         # A partly listed partition goes first, because a request has a cursor only for its first partition.
@@ -156,7 +175,8 @@ class FanOut:
             listed = [*started[:1], *(p for p in partitions if not cursors[p])]
             requests.append((member, request(listed, cursors[listed[0]])))
         pages = []
-        for reply in await self._router.to_members(requests, share=share):
+        replies[:] = await self._router.to_members(requests, share=share)
+        for reply in replies:
             if isinstance(reply, CacheError):
                 if isinstance(reply, RemoteProtocolError):
                     raise reply  # A retry would fail in the same way.

@@ -160,6 +160,20 @@ async def test_a_clear_below_the_write_quorum_names_the_quorum(cluster: TestClus
         await cluster.member(0).run(lambda node: node.map("users").clear())
 
 
+@cluster_test("simulated", size=2, member_quorum=2, partition_count=2)
+async def test_a_clients_scan_below_the_member_quorum_names_the_quorum(
+    cluster: TestCluster,
+) -> None:
+    """A client does not count members, so only the owners know the cause."""
+    client = await cluster.client()
+    await client.map("users").set("ada", 1)
+    await cluster.kill(1)
+    await cluster.sleep(5.0)
+
+    with pytest.raises(NoQuorumError, match="member_quorum=2"):
+        await client.map("users").scan()
+
+
 @cluster_test("simulated", "sockets", size=1, replica_count=2, read_quorum=2)
 async def test_a_read_quorum_that_cannot_be_met_is_refused(cluster: TestCluster) -> None:
     """With one copy a quorum read of two raises, and works with two."""
