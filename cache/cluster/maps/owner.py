@@ -509,7 +509,10 @@ class MapOwner:
     def _remember_unchanged(
         self, request: Set | Modify | Execute | TimeToLive, response: Reply | CacheError
     ) -> None:
-        """Record a result without effect for retries, because the pipeline may change the key later."""
+        """Record the result of an operation that changed nothing, unless it has a record already.
+
+        Another attempt must get the same result, even if the key has changed by then.
+        """
         assert not isinstance(request, Set), "a plain write always has an effect"
         ownership = self._replication.owned.get(request.partition)
         if ownership is not None and ownership.replica.operations.get(request.operation) is None:

@@ -20,6 +20,7 @@ from cache.cluster.loads.messages import BeginLoad
 from cache.cluster.maps.messages import Execute, Get, GetEntry, GetMany, Modify, TimeToLive
 from cache.cluster.owner.replies import Handler, ReplyOrAwaitable, ReplyOrFuture
 from cache.cluster.replication.messages import OperationRecord
+from cache.cluster.replication.owned_reads import KeyPlace
 from cache.cluster.replication.ownership import PendingBatch, Unconfirmed, after
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.transport.rpc import Peer
@@ -71,7 +72,10 @@ def check_committed(replication: ReplicationService, request: Reading) -> None:
 def remember_unchanged(
     replication: ReplicationService, request: Writing | TimeToLive, record: OperationRecord
 ) -> None:
-    """Record a result without effect for retries. A rollback of a write that it shows discards it."""
+    """Record the result of an operation that changed nothing, so that a retry gets the same result.
+
+    The result may depend on an unconfirmed write. A rollback of that write discards the record.
+    """
     ownership = replication.owned[request.partition]
     ownership.replica.operations.remember_unchanged(record)
     if any(isinstance(write, PendingBatch) for write in _unconfirmed(replication, request)):
@@ -80,7 +84,7 @@ def remember_unchanged(
         ownership.add_dependent(write, record.id)
 
 
-def places_of(request: Reading) -> list[tuple[int, bytes]]:
+def places_of(request: Reading) -> list[KeyPlace]:
     """Return the partition and the encoded key of each entry that `request` reads."""
     if isinstance(request, GetMany):
         return list(zip(request.partitions, request.keys, strict=True))

@@ -62,8 +62,8 @@ class Tally:
     def next_backups(self, abandoned: Counter[Address], *, is_late: bool) -> list[Address]:
         """Return the backups to query now, and count them as pending.
 
-        They complete the quorum if all pending backups respond. Those with the fewest `abandoned` queries
-        come first. If the read `is_late`, backups without abandoned queries are added as spares.
+        This adds backups until the pending ones could complete the quorum, and prefers those with the fewest
+        `abandoned` queries. If the read `is_late`, it also adds the backups without abandoned queries.
         """
         uncovered, chosen = self.missing.copy(), []
         for address in self._pending:
@@ -127,7 +127,8 @@ class QuorumReads:
         tally = Tally(self._backups_of(places), self._quorum - 1)
         queries: dict[Address, asyncio.Future[Reply]] = {}
         responded: dict[Address, BackupVersions] = {}
-        is_late, cause = False, "a backup has no address"
+        is_late = False
+        cause = "a backup has no address"  # The only way to miss the quorum without a failed query.
         try:
             while tally.missing:
                 for address in tally.next_backups(self._abandoned, is_late=is_late):
@@ -173,6 +174,8 @@ class QuorumReads:
         return self._replication.rpc.call(address, request, timeout=BACKUP_TIMEOUT)
 
     def _abandon(self, address: Address, query: asyncio.Future[Reply]) -> None:
+        """Count a query as abandoned until it ends. It is not cancelled, because it occupies the link."""
+
         def end(_: object) -> None:
             mark_retrieved(query)
             self._abandoned -= Counter([address])  # Unlike `-= 1`, this removes an idle address.

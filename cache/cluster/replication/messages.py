@@ -210,7 +210,10 @@ class FetchKeyVersions(WireMessage, frozen=True, tag=53):
 
 
 class KeyVersions(WireMessage, frozen=True, tag=54):
-    """The (hlc, origin) of each requested key, including tombstones. None means that there is no entry."""
+    """The (hlc, origin) of each requested key, including tombstones. None means that there is no entry.
+
+    Unlike `Versions`, this reply omits the keys and follows the order of the request.
+    """
 
     versions: list[tuple[VersionPart, VersionPart] | None]
 

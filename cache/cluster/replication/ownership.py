@@ -450,7 +450,7 @@ class Ownership:
         """Unconfirmed writes, in the order in which they were applied."""
         replica.pending = self.pending
         self._dependents: dict[Unconfirmed, list[int]] = {}
-        """For each unconfirmed write: the operations without effect whose recorded results show it."""
+        """For each unconfirmed write: the operations that changed nothing and whose results depend on it."""
         self.store_calls = 0
         """Running writes to stores. A handover waits for them, because the next owner could overtake them."""
         self.stores_resume_at = 0.0
@@ -503,7 +503,7 @@ class Ownership:
 
         Raises:
             UnavailableError: the replicas that are being filled will reach the quorum, so callers retry.
-            NoQuorumError: they will not reach it.
+            NoQuorumError: the table lists too few replicas, including those that are being filled.
         """
         if len(self.row.replicas) < quorum:
             if len(self.row.holders) >= quorum:
