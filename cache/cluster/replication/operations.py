@@ -235,6 +235,8 @@ class Operations:
 
     def remember(self, operation: OperationRecord) -> None:
         """Record an operation and its result."""
+        if self.unsent:  # The operation may have run again on another owner.
+            self.unsent.pop(operation.id, None)
         if operation.result is None:
             self.recent[operation.id] = operation.key
             return
@@ -262,6 +264,16 @@ class Operations:
         unsent, self.unsent = self.unsent, {}
         return [operation for number in unsent if (operation := self.get(number)) is not None]
 
+    def discard_unsent(self) -> None:
+        """Discard the records that only this replica has, because another owner may run their operations.
+
+        1. Two operations of a pipeline change nothing here, and the response is lost.
+        2. The next owner runs the first one again, with an effect.
+        3. The partition returns. The second one's record would place it before the first.
+        """
+        for operation in self.take_unsent():
+            self.discard(operation.id)
+
     def discard(self, operation: int) -> None:
         """Discard the record of an operation that was rolled back, so that a retry runs it again."""
         self._unsorted.sort_from(operation)
@@ -282,12 +294,16 @@ class Operations:
         return [_record(*pair) for kept in (self.before, self.recent) for pair in kept.items()]
 
     def to_pass_on(self, now: float) -> list[OperationRecord]:
-        """Return the operations that may still be retried, oldest first, each with its `ttl`."""
+        """Return the operations that may still be retried, oldest first, each with its `ttl`.
+
+        Unsent records are left out, because the recipient could not apply `discard_unsent` to them.
+        """
         latest = now + KEPT_SECONDS
         return [
             msgspec.structs.replace(operation, ttl=ttl)
             for operation in self.all()
-            if (ttl := self._deadlines.get(operation.id, latest) - now) > 0
+            if operation.id not in self.unsent
+            and (ttl := self._deadlines.get(operation.id, latest) - now) > 0
         ]
 
     def about(self, records: Iterable[EntryRecord]) -> list[OperationRecord]:

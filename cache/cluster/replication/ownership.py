@@ -619,6 +619,7 @@ class Ownership:
 
     def abandon(self, error: CacheError) -> None:
         """Roll back and fail all unconfirmed writes, because this member no longer owns the partition."""
+        self.replica.operations.discard_unsent()
         for operations in self._dependents.values():
             for operation in operations:
                 self.replica.operations.discard(operation)

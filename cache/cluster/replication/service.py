@@ -393,6 +393,7 @@ class ReplicationService:
                         self.request_repair(partition)
                         # Another member may have owned the partition in between, and served reads.
                         ownership.replica.take_over(self.clock.monotonic())
+                        ownership.replica.operations.discard_unsent()
                     ownership.update(row)
             elif ownership is not None:
                 del self.owned[partition]

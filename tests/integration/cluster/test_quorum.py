@@ -414,8 +414,9 @@ async def test_a_quorum_read_of_many_keys_takes_one_round_trip_to_each_backup(
         pytest.param(lambda batch: batch.incr("text"), id="incr"),
     ],
 )
+@pytest.mark.parametrize("has_new_epoch", [False, True], ids=["same epoch", "new epoch"])
 def test_a_pipeline_behind_quorum_reads_spares_later_writes(
-    write: Callable[[Pipeline[object]], object],
+    write: Callable[[Pipeline[object]], object], has_new_epoch: bool
 ) -> None:
     """The retry changes nothing and returns, while the owner still runs the reads of the first attempt."""
 
@@ -432,6 +433,10 @@ def test_a_pipeline_behind_quorum_reads_spares_later_writes(
         await users.set("text", "ada")
         cluster.link(owner, backup, latency=0.08)
         await client.run(lambda one: send(one.map("users")))
+        if has_new_epoch:  # The owner discards the result of the retry.
+            partitions = node_of(cluster, owner)._services.replication.partitions
+            await run_on(cluster, owner, lambda: partitions.report_fenced([0]))
+            await cluster.sleep(0.2)
 
         await users.set_many({"absent": 7, "text": 7})
         await cluster.sleep(3)

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from cache.cluster import LimitsConfig, Node, StoreConfig
+from cache.cluster import ClusterClient, LimitsConfig, Node, StoreConfig
 from cache.cluster.config.cluster import OPERATION_TIMEOUT_MAX
 from cache.cluster.maps.messages import (
     ClearEntries,
@@ -361,6 +361,44 @@ def test_a_repeated_pipeline_keeps_the_order_of_its_operations(name: str) -> Non
         assert left == await caller.map("users").get(KEY)
 
     run_cluster(scenario, size=3, replica_count=2, partition_count=8)
+
+
+@cluster_test("simulated", size=2, partition_count=8, operation_timeout=30)
+async def test_a_pipeline_keeps_its_order_when_its_first_owner_returns(
+    cluster: TestCluster,
+) -> None:
+    """Neither operation has an effect on the first owner. The second owner runs only `replace` again."""
+    caller, users = await cluster.client(operation_timeout=30), cluster.member(0).map("users")
+    partition = node_of(cluster, 0).map("users").partition_of
+    key = await anext(key for key in range(100) if await cluster.owner_of(partition(key)) == 1)
+    await caller.map("users").size()  # Connects to both members.
+
+    async def replace_and_pop(client: ClusterClient) -> tuple[bool, object]:
+        async with client.map("users").pipeline() as batch:
+            replaced, popped = batch.replace(key, "new"), batch.pop(key)
+        return replaced.result(), popped.result()
+
+    async def is_replaced() -> bool:
+        return bool("new" == await users.get(key))
+
+    forbid_tunnels(cluster)
+    cluster.set_cuts([(1, caller.index), (caller.index, 0)])
+    sending = asyncio.ensure_future(caller.run(replace_and_pop))
+    await cluster.sleep(0.01)
+    await cluster.pause(1)
+    await users.set(key, "old")
+    cluster.link(0, caller.index, latency=0.2)
+    cluster.set_cuts([])
+    await cluster.eventually(is_replaced)
+    cluster.set_cuts([(caller.index, 0), (caller.index, 1)])
+    await cluster.resume(1)
+    await cluster.sleep(4)
+    assert 1 == await cluster.owner_of(partition(key))
+
+    cluster.set_cuts([])
+
+    assert (True, "new") == await sending
+    assert await users.get(key) is None
 
 
 # -- many keys at once -----------------------------------------------------------------------

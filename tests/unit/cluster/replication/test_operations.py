@@ -51,6 +51,19 @@ def test_an_operation_is_kept_with_its_result() -> None:
     assert operations.get(2) is None
 
 
+def test_a_result_without_effect_outlasts_its_owner_only_if_it_was_replicated() -> None:
+    operations = operations_of()
+    operations.remember_unchanged(done(1))
+    operations.take_unsent()
+    operations.remember_unchanged(done(2))
+    operations.remember_unchanged(done(3))
+    operations.remember(done(3, result=b"ran again"))
+
+    assert [1, 3] == [one.id for one in operations.to_pass_on(0.0)]
+    operations.discard_unsent()
+    assert [1, 3] == [one.id for one in operations.all()]
+
+
 def test_a_plain_write_is_kept_by_its_key() -> None:
     """It has no result, and there are many of them."""
     operations = operations_of(done(1, result=None))
