@@ -5,7 +5,8 @@ effect on the quorum. A backup gets at most one query per read, and responds wit
 
 The owner first queries only as many backups as the quorum needs. If one fails or is late, it queries the
 others, too, and abandons the queries that are left when the quorum is met. A backup with an abandoned query
-gets another one only if the quorum needs it. Such queries therefore cannot fill a link and keep writes out.
+gets another one only if the quorum needs it. Such queries therefore do not pile up from read to read.
+Reads that start together all query the same backup, so a burst can still fill a narrow link.
 """
 
 from __future__ import annotations
