@@ -50,7 +50,6 @@ from cache.cluster.owner.replies import (
     outcomes,
     settle_each,
 )
-from cache.cluster.partitions.table import Table
 from cache.cluster.replication.commits import Commits
 from cache.cluster.replication.entries import Entry, Stamper, expiry_of, is_loaded
 from cache.cluster.replication.messages import OperationRecord
@@ -483,6 +482,11 @@ class MapOwner:
         responses: list[ReplyOrAwaitable | CacheError] = []
         deadline, is_overdue = self.stores.deadline(), False
         table = self._replication.partitions.table
+
+        def run(request: Any, peer: Peer | None) -> ReplyOrAwaitable:  # Any: one of `PIPELINED`
+            self._replication.check_same_epoch(request.partition, table)
+            return self._in_pipelines[type(request)](request, peer)
+
         for request in [_part_of_pipeline(body) for body in message.requests]:
             if is_overdue:
                 responses.append(overdue(request.map))
@@ -491,12 +495,7 @@ class MapOwner:
             if place in broken:  # It would overtake the retry of the failed operation.
                 responses.append(UnavailableError("an earlier operation on the key failed"))
                 continue
-            if self._has_new_epoch(
-                request.partition, table
-            ):  # A retry may have left no record here.
-                responses.append(UnavailableError("the partition moved during the pipeline"))
-                continue
-            response = self._try(self._in_pipelines[type(request)], request, peer)
+            response = self._try(run, request, peer)
             if asyncio.iscoroutine(response):  # Without a verdict, the next part would overtake it.
                 response = await outcome(response, None)
                 is_overdue = self._now() > deadline
@@ -512,11 +511,6 @@ class MapOwner:
                 response = once_committed(self._replication, request, response)
             responses.append(response)
         return PipelineReplies([encode_message(reply) for reply in await outcomes(responses)])
-
-    def _has_new_epoch(self, partition: int, since: Table) -> bool:
-        """Return whether this member owns the partition in another epoch than the table `since` names."""
-        ownership = self._replication.owned.get(partition)
-        return ownership is not None and ownership.epoch != since.rows[partition].epoch
 
     def _remember_unchanged(
         self, request: Set | Modify | Execute | TimeToLive, response: Reply | CacheError

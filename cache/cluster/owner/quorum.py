@@ -107,9 +107,12 @@ class QuorumReads:
         return handler(message, peer) if message.backup else self._read(handler, message, peer)
 
     async def _read(self, handler: Handler, message: Get | GetMany, peer: Peer | None) -> Reply:
-        responded = await self._query_backups(message.map, places_of(message))
+        places, table = places_of(message), self._replication.partitions.table
+        responded = await self._query_backups(message.map, places)
         for address, versions in responded.items():
             await self._fetch_newer(message.map, address, versions)
+        for partition, _ in places:
+            self._replication.check_same_epoch(partition, table)
         response = handler(message, peer)
         if not isinstance(response, Awaitable):
             response = once_committed(self._replication, message, response)

@@ -43,6 +43,7 @@ from cache.errors import (
     NotOwnerError,
     OverloadedError,
     RemoteProtocolError,
+    UnavailableError,
 )
 from cache.metrics import Metrics
 
@@ -237,6 +238,22 @@ class ReplicationService:
         partition = ownership.partition
         is_owner = self.owned.get(partition) is ownership and ownership.serving
         return is_owner and self.serving[partition] is not None and not self.stalled
+
+    def check_same_epoch(self, partition: int, since: Table) -> None:
+        """Raise `UnavailableError` if this member owns the partition in another epoch than in `since`.
+
+        A request that has waited on its owner calls this before it continues, and its caller retries.
+        A change of the epoch may roll back writes and discard results without effect. Otherwise:
+
+        1. A pipeline sets a key, and waits for the load of another one.
+        2. This member is replaced, rolls the write back, and regains the partition.
+        3. The pipeline increments the old value, and the retry of the first write overwrites the sum.
+        """
+        ownership = self.owned.get(partition)
+        if ownership is not None and ownership.epoch != since.rows[partition].epoch:
+            raise UnavailableError(
+                f"partition {partition} moved while the request waited on its owner"
+            )
 
     def serve(self, partition: int, *, merging: bool = False, reading: bool = False) -> Ownership:
         """Return the ownership of a partition that this member serves now.

@@ -21,6 +21,7 @@ from cache.cluster.maps.messages import (
 from cache.cluster.near.messages import GetNear
 from cache.cluster.owner.committed import once_committed, places_of
 from cache.cluster.owner.replies import Handler, ReplyOrAwaitable, confirmed
+from cache.cluster.partitions.table import Table
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.stores.stores import Stores
 from cache.cluster.transport.rpc import Peer
@@ -77,10 +78,11 @@ class Loading:
             # A read checks again, because the entry may have expired since the first check.
             if is_write or isinstance(response, Awaitable) or not self._stores.needs_load(message):
                 return response
-        return self._loaded(handler, message, peer, self._stores.deadline())
+        table = self._replication.partitions.table
+        return self._loaded(handler, message, peer, self._stores.deadline(), table)
 
     async def _loaded(
-        self, handler: Handler, message: Any, peer: Peer | None, deadline: float
+        self, handler: Handler, message: Any, peer: Peer | None, deadline: float, table: Table
     ) -> Reply:
         # Any: one of `LOADING`.
         if _is_plain_read(message):
@@ -88,8 +90,10 @@ class Loading:
             response: ReplyOrAwaitable = Value(
                 (await self._stores.load(message.map, [place], deadline))[place]
             )
+            self._replication.check_same_epoch(message.partition, table)
         else:
             await self._stores.bring_in(message, deadline)
+            self._replication.check_same_epoch(message.partition, table)
             response = handler(message, peer)
         if not isinstance(response, Awaitable) and not isinstance(message, GetNear):
             response = once_committed(self._replication, message, response)

@@ -109,7 +109,7 @@ def queued(map_name: str, key: bytes, entry: Entry) -> Change:
 def overdue(map_name: str) -> OverloadedError:
     """Return the error of a request that has waited beyond its deadline."""
     return OverloadedError(
-        f"a request of map {map_name!r} waited too long on its owner: is a store slow or down?"
+        f"a request of map {map_name!r} waited too long on its owner: is a store or a backup slow?"
     )
 
 

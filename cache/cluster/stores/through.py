@@ -21,6 +21,7 @@ from cache.cluster.loads.leases import Leases
 from cache.cluster.maps.messages import Execute, Modify, is_removal
 from cache.cluster.owner.committed import check_committed, once_committed
 from cache.cluster.owner.replies import ReplyOrAwaitable, confirmed
+from cache.cluster.partitions.table import Table
 from cache.cluster.replication.commits import Commits
 from cache.cluster.replication.entries import Entry, is_loaded
 from cache.cluster.replication.messages import OperationRecord
@@ -103,11 +104,11 @@ class WriteThrough:
         """Execute single-key writes of one map as one batch. If the store fails, they all fail."""
         if not messages:
             return []
-        map_name = messages[0].map
+        map_name, table = messages[0].map, self._replication.partitions.table
         async with self.locked(map_name, [(one.partition, one.key) for one in messages], deadline):
             if isinstance(messages[0], Modify | Execute) and self._stores.needs_load(messages[0]):
                 await self._stores.bring_in(messages[0], deadline)  # These are never batched.
-            outcomes = [self._decide(message, decide, repeated) for message in messages]
+            outcomes = [self._decide(message, decide, repeated, table) for message in messages]
             to_do = [one for one in outcomes if isinstance(one, Decided)]
             try:
                 done = iter(await self.carry_out(map_name, to_do, deadline))
@@ -120,9 +121,11 @@ class WriteThrough:
         message: Any,
         decide: Callable[[Any, Ownership], Decision],
         repeated: Callable[[Any, Ownership], ReplyOrAwaitable | None],
+        table: Table,
     ) -> Decided | ReplyOrAwaitable | CacheError:
         # Any: a request about one key.
         try:
+            self._replication.check_same_epoch(message.partition, table)
             ownership = self._replication.admit(message.partition, frees=is_removal(message))
             try:
                 if (response := repeated(message, ownership)) is not None:

@@ -1,0 +1,145 @@
+"""A pipeline keeps its order on each key if the owner loses and regains the partition while it runs."""
+
+import asyncio
+from collections.abc import Callable, Coroutine
+
+import pytest
+
+from cache.cluster import DistributedMap, StoreConfig
+from cache.cluster.maps.messages import Get, Modification, Modify
+from cache.cluster.wire.messages import NEVER
+from cache.codec import encode_key
+from cache.testing import RecordingStore, TestCluster, run_cluster
+from tests.integration.inside import forbid_tunnels, node_of, run_on
+
+
+async def _replace_owner_for_a_moment(cluster: TestCluster, *cuts: tuple[int, int]) -> None:
+    """Let member 1 roll back its unconfirmed writes and regain its partitions. Only `cuts` remain."""
+    await cluster.pause(1)
+    await cluster.sleep(2.6)
+    cluster.set_cuts(cuts)
+    await cluster.resume(1)
+
+
+def _keys_of_one_partition(cluster: TestCluster, index: int) -> list[int]:
+    """Return keys of "users" that share a partition of member `index`."""
+    node = node_of(cluster, index)
+    partition = node.partition_table().owners.index(cluster.member(index).id)
+    return [key for key in range(100) if node.map("users").partition_of(key) == partition]
+
+
+def _run_with_store(
+    scenario: Callable[[TestCluster], Coroutine[None, None, None]], store: RecordingStore
+) -> None:
+    stores = {"users": StoreConfig(store=store, write=None, timeout=5)}
+    run_cluster(scenario, size=2, partition_count=12, stores=stores, operation_timeout=30)
+
+
+every_load = pytest.mark.parametrize("loads_own_key", [False, True], ids=["other key", "own key"])
+
+
+@every_load
+def test_no_operation_overtakes_one_that_was_rolled_back_during_a_load(loads_own_key: bool) -> None:
+    """The owner has its partition back when the load ends, and the caller then retries the first write."""
+    store = RecordingStore()
+
+    async def send(users: DistributedMap[int], key: int, absent: int) -> int:
+        async with users.pipeline() as batch:
+            if loads_own_key:
+                batch.delete(key)
+            else:
+                batch.set(key, 0)
+                batch.get(absent)
+            count = batch.incr(key)
+        return int(count.result())
+
+    async def scenario(cluster: TestCluster) -> None:
+        key, absent, *_ = _keys_of_one_partition(cluster, 1)
+        owner = cluster.member(1)
+        await owner.map("users").set(key, 100)
+        forbid_tunnels(cluster)
+        cluster.cut(1, 0)
+        store.before = 4.9
+        sending = asyncio.ensure_future(owner.run(lambda one: send(one.map("users"), key, absent)))
+        await cluster.sleep(0.01)
+        store.before = 0
+
+        await _replace_owner_for_a_moment(cluster)
+
+        assert 1 == await sending
+        assert 1 == await owner.map("users").get(key)
+
+    _run_with_store(scenario, store)
+
+
+@every_load
+def test_a_retried_delete_of_an_absent_key_spares_a_write_after_a_rollback(
+    loads_own_key: bool,
+) -> None:
+    """Another caller's write carries the record of the delete, so its rollback discards that record."""
+    store = RecordingStore()
+
+    async def send(users: DistributedMap[int], key: int, absent: int) -> None:
+        async with users.pipeline() as batch:
+            batch.delete(key)
+            if loads_own_key:
+                batch.incr(key)
+            else:
+                batch.get(absent)
+                batch.set(key, 1)
+
+    async def scenario(cluster: TestCluster) -> None:
+        key, absent, other, *_ = _keys_of_one_partition(cluster, 1)
+        users, client = cluster.member(1).map("users"), await cluster.client(operation_timeout=30)
+        await client.map("users").get(key)
+        forbid_tunnels(cluster)
+        cuts = [(client.index, 0), (1, client.index)]
+        cluster.set_cuts([*cuts, (1, 0)])
+        store.before = 0.01
+        sending = asyncio.ensure_future(client.run(lambda one: send(one.map("users"), key, absent)))
+        await cluster.sleep(0.005)
+        store.before = 4.9
+        await cluster.sleep(0.02)
+        store.before = 0
+        writing = asyncio.ensure_future(users.set(other, 1))
+        await cluster.sleep(0.01)
+
+        await _replace_owner_for_a_moment(cluster, *cuts)
+        await cluster.sleep(15)
+        cluster.heal()
+
+        await asyncio.gather(sending, writing)
+        assert 1 == await users.get(key)
+
+    _run_with_store(scenario, store)
+
+
+@pytest.mark.parametrize(
+    ("waits_for", "is_read"),
+    [("load", True), ("load", False), ("write-through", False), ("backup", True)],
+)
+def test_a_request_that_has_waited_does_not_continue_in_a_new_epoch(
+    waits_for: str, is_read: bool
+) -> None:
+    """An earlier operation of its pipeline may have been rolled back in between."""
+    store, place = RecordingStore(), ("users", 0, encode_key("ada"))
+    store.before = 0.8
+    request = Get(*place, False) if is_read else Modify(*place, 7, Modification.POP, b"", NEVER, 0)
+
+    async def scenario(cluster: TestCluster) -> None:
+        owner = await cluster.owner_of(0)
+        services = node_of(cluster, owner)._services
+        cluster.link(1 - owner, owner, latency=0.8 if waits_for == "backup" else 0.001)
+
+        async def send() -> object:
+            sending = asyncio.ensure_future(
+                services.router.to_members([(services.router.owner(0), request)])
+            )
+            await services.replication.partitions.report_fenced([0])
+            return (await sending)[0]
+
+        assert "moved while the request waited" in str(await run_on(cluster, owner, send))
+
+    config = StoreConfig(store=store, write="through" if waits_for == "write-through" else None)
+    stores, quorum = ({}, 2) if waits_for == "backup" else ({"users": config}, 1)
+    run_cluster(scenario, size=2, partition_count=1, stores=stores, read_quorum=quorum)
