@@ -95,7 +95,7 @@ MUTATIONS: Final = (
     Mutation(
         "remember an operation that was undone",
         "Ownership._undo",
-        skip("discard"),
+        skip("discard number"),
         f"{SAFEGUARDS}::test_an_operation_that_was_taken_back_is_not_remembered_as_done[simulated]",
     ),
     Mutation(

@@ -37,7 +37,7 @@ from cache.cluster.maps.messages import (
 )
 from cache.cluster.near.owner import NearOwner
 from cache.cluster.owner.changes import ChangeFeed
-from cache.cluster.owner.committed import once_committed, read_committed, remember_unchanged
+from cache.cluster.owner.committed import once_committed, read_committed
 from cache.cluster.owner.operations import Outcome, modify, pack_reply, unpack_reply
 from cache.cluster.owner.processors import ExecutionError, MutableEntry, Processors
 from cache.cluster.owner.quorum import QuorumReads
@@ -519,12 +519,11 @@ class MapOwner:
 
         Another attempt must get the same result, even if the key has changed by then.
         """
-        assert not isinstance(request, Set), "a plain write always has an effect"
         ownership = self._replication.owned.get(request.partition)
         if ownership is not None and ownership.replica.operations.get(request.operation) is None:
             reply = exception_to_failure(response) if isinstance(response, CacheError) else response
             for record in _records(request, pack_reply(reply)):
-                remember_unchanged(self._replication, request, record)
+                ownership.replica.operations.remember_unchanged(record)
 
 
 def _without_peer(handler: Handler) -> Handler:

@@ -19,9 +19,8 @@ from typing import get_args
 from cache.cluster.loads.messages import BeginLoad
 from cache.cluster.maps.messages import Execute, Get, GetEntry, GetMany, Modify, TimeToLive
 from cache.cluster.owner.replies import Handler, ReplyOrAwaitable, ReplyOrFuture
-from cache.cluster.replication.messages import OperationRecord
 from cache.cluster.replication.owned_reads import KeyPlace
-from cache.cluster.replication.ownership import PendingBatch, Unconfirmed, after
+from cache.cluster.replication.ownership import Unconfirmed, after
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.transport.rpc import Peer
 from cache.cluster.wire.registry import Reply
@@ -67,21 +66,6 @@ def check_committed(replication: ReplicationService, request: Reading) -> None:
     """Raise `UnavailableError`, which callers retry, if a key of `request` has an unconfirmed write."""
     if _unconfirmed(replication, request):
         raise UnavailableError("the last write of the key is not confirmed yet")
-
-
-def remember_unchanged(
-    replication: ReplicationService, request: Writing | TimeToLive, record: OperationRecord
-) -> None:
-    """Record the result of an operation that changed nothing, so that a retry gets the same result.
-
-    The result may depend on an unconfirmed write. A rollback of that write discards the record.
-    """
-    ownership = replication.owned[request.partition]
-    ownership.replica.operations.remember_unchanged(record)
-    if any(isinstance(write, PendingBatch) for write in _unconfirmed(replication, request)):
-        ownership.writes()  # Splits the batch, which may also wait for other partitions.
-    for write in _unconfirmed(replication, request):
-        ownership.add_dependent(write, record.id)
 
 
 def places_of(request: Reading) -> list[KeyPlace]:

@@ -138,6 +138,8 @@ class Commits:
             evicted,
             plain,
         )
+        if unsent:
+            pending.carried = unsent
         is_plain = len(changes) == 1 and not operations and not evicted and not merging
         replication.unconfirmed_count += 1
         replication.unconfirmed[pending] = ownership.pending[pending] = None
@@ -158,7 +160,8 @@ class Commits:
         if size + size_of((*operations, *unsent)) <= self._bytes_max:
             return unsent
         for chunk, _ in in_chunks(unsent, self._bytes_max // 2):
-            self.commit(ownership, (), chunk)
+            if (pending := self.commit(ownership, (), chunk)) is not None:
+                pending.carried = chunk
         return ()
 
     def _evict(

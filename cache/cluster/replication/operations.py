@@ -267,6 +267,8 @@ class Operations:
     def discard_unsent(self) -> None:
         """Discard the records that only this replica has, because another owner may run their operations.
 
+        A record may depend on a write that is rolled back. It could also break the order of a pipeline:
+
         1. Two operations of a pipeline change nothing here, and the response is lost.
         2. The next owner runs the first one again, with an effect.
         3. The partition returns. The second one's record would place it before the first.

@@ -72,6 +72,7 @@ class PendingWrite:
         "_ended",
         "_watchers",
         "before",
+        "carried",
         "changes",
         "deadline",
         "error",
@@ -105,6 +106,8 @@ class PendingWrite:
         self.before = before
         self.operations = operations
         self.operation = operation
+        self.carried: Sequence[OperationRecord] = ()
+        """Those of `operations` that record earlier results without effect."""
         self.waiting = ownership.holders.copy()
         self.needed = needed
         """Confirmations of replicas still needed, or None for all of `waiting`."""
@@ -403,7 +406,6 @@ class Ownership:
     """State of one partition on its owner."""
 
     __slots__ = (
-        "_dependents",
         "epoch",
         "fence",
         "former_owner",
@@ -449,8 +451,6 @@ class Ownership:
         self.pending: dict[Unconfirmed, None] = {}
         """Unconfirmed writes, in the order in which they were applied."""
         replica.pending = self.pending
-        self._dependents: dict[Unconfirmed, list[int]] = {}
-        """For each unconfirmed write: the operations that changed nothing and whose results depend on it."""
         self.store_calls = 0
         """Running writes to stores. A handover waits for them, because the next owner could overtake them."""
         self.stores_resume_at = 0.0
@@ -605,24 +605,9 @@ class Ownership:
                 latest |= dict.fromkeys(keys, pending.future)
         return latest
 
-    def add_dependent(self, write: Unconfirmed, operation: int) -> None:
-        """Discard the record of `operation` if `write` is rolled back, so that a retry runs it again."""
-
-        def forget(_: CacheError | None) -> None:
-            del self._dependents[write]
-
-        assert not write.is_over, "only an unconfirmed write can be rolled back"
-        if write not in self._dependents:
-            self._dependents[write] = []
-            write.watch(forget)
-        self._dependents[write].append(operation)
-
     def abandon(self, error: CacheError) -> None:
         """Roll back and fail all unconfirmed writes, because this member no longer owns the partition."""
         self.replica.operations.discard_unsent()
-        for operations in self._dependents.values():
-            for operation in operations:
-                self.replica.operations.discard(operation)
         for pending in reversed(self.writes()):
             if not pending.is_over:
                 self._undo(pending)
@@ -634,7 +619,11 @@ class Ownership:
 
         The write was never acknowledged, and the new owner may have acknowledged another one since. This
         write could have the later timestamp, and would then win when the replicas are compared.
+
+        The records that it carried are discarded even if it changed nothing, as unsent ones are.
         """
+        for record in pending.carried:
+            self.replica.operations.discard(record.id)
         pairs = list(zip(pending.changes, pending.before, strict=False))
         if all(entry is before for (_, _, entry), before in pairs):
             return  # The write only resent the changes of an earlier one.

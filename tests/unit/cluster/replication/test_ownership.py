@@ -490,3 +490,15 @@ async def test_what_the_new_owner_wrote_meanwhile_is_not_undone() -> None:
     ownership.abandon(ERROR)
 
     assert Entry(b"theirs", 9, 2, math.inf) == ownership.replica.entry("m", b"k")
+
+
+async def test_a_rollback_of_a_resent_write_discards_only_the_records_that_it_carried() -> None:
+    """The first attempt was confirmed, but no backup may have the later result without effect."""
+    ownership = owning(B)
+    own, carried = (OperationRecord(number, "m", b"k", b"") for number in (1, 2))
+    write(ownership, operations=(own,)).confirm(B)
+    write(ownership, operations=(own, carried)).carried = (carried,)
+
+    ownership.abandon(IndeterminateError("the partition moved"))
+
+    assert [own] == ownership.replica.operations.all()
