@@ -21,6 +21,7 @@ from typing import Final, Protocol
 import msgspec
 
 from cache.cluster.config.cluster import OPERATION_TIMEOUT_MAX
+from cache.cluster.config.maps import INTENTS
 from cache.cluster.replication.messages import EntryRecord, OperationRecord
 from cache.cluster.replication.usage import Usage
 
@@ -308,9 +309,18 @@ class Operations:
             and (ttl := self._deadlines.get(operation.id, latest) - now) > 0
         ]
 
-    def about(self, records: Iterable[EntryRecord]) -> list[OperationRecord]:
-        """Return the operations on the keys of these entries, oldest first; see `with_keys`."""
+    def about(self, records: Sequence[EntryRecord]) -> list[OperationRecord]:
+        """Return the operations on the keys of these entries, oldest first; see `with_keys`.
+
+        An intent also counts as an entry of the key that it will write. The recipient finishes that write,
+        and the retry of an earlier operation must not run after it.
+        """
         keys = [(record.map, record.key) for record in records]
+        keys += [
+            (record.map.removeprefix(INTENTS), record.key)
+            for record in records
+            if record.value is not None and record.map.startswith(INTENTS)
+        ]
         return with_keys(self.all(), keys, (name for name, _ in keys)) if keys else []
 
     def discard_finished(self, callers: Callers) -> None:

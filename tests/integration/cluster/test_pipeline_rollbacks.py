@@ -1,4 +1,4 @@
-"""A pipeline keeps its order on each key if the owner loses and regains the partition while it runs."""
+"""A pipeline keeps its order on each key if the owner loses the partition while it runs."""
 
 import asyncio
 from collections.abc import Callable, Coroutine
@@ -143,3 +143,32 @@ def test_a_request_that_has_waited_does_not_continue_in_a_new_epoch(
     config = StoreConfig(store=store, write="through" if waits_for == "write-through" else None)
     stores, quorum = ({}, 2) if waits_for == "backup" else ({"users": config}, 1)
     run_cluster(scenario, size=2, partition_count=1, stores=stores, read_quorum=quorum)
+
+
+def test_a_retry_does_not_follow_the_write_of_a_fetched_intent() -> None:
+    """The promoted backup fetches the intent of `set` from the other one, with the result of `replace`."""
+    store = RecordingStore()
+
+    async def send(users: DistributedMap[str]) -> bool:
+        async with users.pipeline() as batch:
+            replaced = batch.replace("ada", "first")
+            batch.set("ada", "second")
+        return replaced.result()
+
+    async def scenario(cluster: TestCluster) -> None:
+        indexes = {member.id: member.index for member in cluster.members}
+        row = node_of(cluster, 0)._services.replication.partitions.table.rows[0]
+        owner, successor, _ = (indexes[member] for member in row.replicas)
+        client = await cluster.client()
+        await client.map("users").get("ada")
+        cluster.cut(owner, successor)
+        sending = asyncio.ensure_future(client.run(lambda one: send(one.map("users"))))
+        await cluster.sleep(0.02)
+
+        await cluster.kill(owner)
+
+        assert not await sending
+        assert {"ada": "second"} == store.rows
+
+    stores = {"users": StoreConfig(store=store, write="through")}
+    run_cluster(scenario, size=3, replica_count=3, partition_count=1, stores=stores)
