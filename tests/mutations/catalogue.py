@@ -176,8 +176,8 @@ MUTATIONS: Final = (
     ),
     Mutation(
         "let an operation of a pipeline overtake a refused one",
-        "MapOwner._on_pipelined",
-        skip("broken place None", at=(2, 2)),
+        "MapOwner._end_part",
+        skip("broken request map request key None"),
         "tests/integration/structures/test_pipelines.py::test_no_operation_overtakes_one_that_was_refused",
     ),
     Mutation(

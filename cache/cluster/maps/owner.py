@@ -7,7 +7,7 @@ It does not await between reading and writing, except under the key lock of writ
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, TypeVar
 
@@ -50,6 +50,7 @@ from cache.cluster.owner.replies import (
     outcomes,
     settle_each,
 )
+from cache.cluster.partitions.table import Table
 from cache.cluster.replication.commits import Commits
 from cache.cluster.replication.entries import Entry, Stamper, expiry_of, is_loaded
 from cache.cluster.replication.messages import OperationRecord
@@ -80,6 +81,12 @@ W = TypeVar("W", bound=Set | Modify | Execute)
 
 PIPELINED: Final = (Get, Set, Modify, Execute, TimeToLive, GetEntry)
 """The request types that a pipeline may contain."""
+
+Part = Get | Set | Modify | Execute | TimeToLive | GetEntry
+"""One operation of a pipeline."""
+
+BrokenKeys = dict[tuple[str, bytes], None]
+"""The (map, key) of a pipeline's failed operations. A later one on that key would overtake their retry."""
 
 DONE: Final = Done()
 
@@ -404,9 +411,7 @@ class MapOwner:
         outdates: bool = False,
     ) -> Decision:
         stamper = self.stores.stamper(message.map)
-        # This may be a retry whose first attempt still waits in a pipeline, behind calls of the store or
-        # quorum reads.
-        may_run_again = message.map in self._config.stores or self._config.read_quorum > 1
+        may_run_again = self._may_wait(message.map)  # This retry's first attempt may still wait.
         try:
             entry, result = decide(message, ownership.replica, stamper)
             reply: Reply = Value(result)
@@ -425,6 +430,17 @@ class MapOwner:
         if entry is None and may_run_again:
             self._remember_unchanged(message, reply)
         return entry, reply, () if entry is None else _records(message, pack_reply(reply))
+
+    def _may_wait(self, map_name: str) -> bool:
+        """Return whether the parts of a pipeline or batch may wait for a store or for quorum reads.
+
+        Otherwise they must run on arrival, because a single write without effect then leaves no record:
+
+        1. A pipeline, the retry of its `replace` and another caller's `set` arrive together.
+        2. The retry finds the key absent and returns False. The `set` creates the key.
+        3. A task starts the pipeline, whose `replace` overwrites the key.
+        """
+        return map_name in self._config.stores or self._config.read_quorum > 1
 
     def _on_set_many(self, message: SetMany, peer: Peer | None) -> ReplyOrAwaitable:
         name = message.map
@@ -450,14 +466,25 @@ class MapOwner:
                 self._leases.outdate((partition, name, key))
         return after_each(written)
 
-    async def _on_delete_many(self, message: DeleteMany, peer: Peer | None) -> Reply:
+    def _on_delete_many(self, message: DeleteMany, peer: Peer | None) -> ReplyOrAwaitable:
+        if self._may_wait(message.map):
+            return self._delete_many_later(message, peer)
+        return settle_each(self._delete_each(message, peer))
+
+    async def _delete_many_later(self, message: DeleteMany, peer: Peer | None) -> Reply:
+        """Start the deletes in the task that awaits them, so that no coroutine is left unawaited."""
+        return await settle_each(self._delete_each(message, peer))
+
+    def _delete_each(
+        self, message: DeleteMany, peer: Peer | None
+    ) -> list[ReplyOrAwaitable | CacheError]:
         responses: list[ReplyOrAwaitable | CacheError] = []
         columns = zip(message.partitions, message.keys, strict=True)
         for operation, (partition, key) in enumerate(columns, message.operation):
             what = (Modification.DELETE, b"", NEVER, 0, message.finished_below)
             request = Modify(message.map, partition, key, operation, *what)
             responses.append(self._try(self._handlers[Modify], request, peer))
-        return await settle_each(responses)
+        return responses
 
     def _try(
         self, handler: Handler, request: Any, peer: Peer | None = None
@@ -477,40 +504,62 @@ class MapOwner:
         )
         return await settle_each(responses)
 
-    async def _on_pipelined(self, message: Pipelined, peer: Peer | None) -> Reply:
-        broken: dict[tuple[str, bytes], None] = {}
+    def _on_pipelined(self, message: Pipelined, peer: Peer | None) -> ReplyOrAwaitable:
+        requests = [_part_of_pipeline(body) for body in message.requests]
+        if any(map(self._may_wait, {request.map: None for request in requests})):
+            return self._run_with_waits(requests, peer)
+        table = self._replication.partitions.table
+        broken: BrokenKeys = {}
+        return _pipeline_replies(
+            [
+                self._end_part(request, self._start_part(request, peer, table, broken), broken)
+                for request in requests
+            ]
+        )
+
+    async def _run_with_waits(self, requests: Iterable[Part], peer: Peer | None) -> Reply:
+        broken: BrokenKeys = {}
         responses: list[ReplyOrAwaitable | CacheError] = []
         deadline, is_overdue = self.stores.deadline(), False
         table = self._replication.partitions.table
-
-        def run(request: Any, peer: Peer | None) -> ReplyOrAwaitable:  # Any: one of `PIPELINED`
-            self._replication.check_same_epoch(request.partition, table)
-            return self._in_pipelines[type(request)](request, peer)
-
-        for request in [_part_of_pipeline(body) for body in message.requests]:
+        for request in requests:
             if is_overdue:
                 responses.append(overdue(request.map))
                 continue
-            place = (request.map, request.key)
-            if place in broken:  # It would overtake the retry of the failed operation.
-                responses.append(UnavailableError("an earlier operation on the key failed"))
-                continue
-            response = self._try(run, request, peer)
+            response = self._start_part(request, peer, table, broken)
             if asyncio.iscoroutine(response):  # Without a verdict, the next part would overtake it.
                 response = await outcome(response, None)
                 is_overdue = self._now() > deadline
                 if isinstance(response, IndeterminateError):
-                    broken[place] = None  # The store may not have the write yet.
-            if isinstance(response, RejectedError):
-                broken[place] = None
-            elif not isinstance(response, Awaitable | IndeterminateError) and not isinstance(
-                request, Get | GetEntry | Set
-            ):
-                self._remember_unchanged(request, response)
-            if not isinstance(response, Awaitable | CacheError) and not isinstance(request, Set):
-                response = once_committed(self._replication, request, response)
-            responses.append(response)
-        return PipelineReplies([encode_message(reply) for reply in await outcomes(responses)])
+                    broken[request.map, request.key] = None  # The store may not have the write yet.
+            responses.append(self._end_part(request, response, broken))
+        return await _pipeline_replies(responses)
+
+    def _start_part(
+        self, request: Part, peer: Peer | None, table: Table, broken: BrokenKeys
+    ) -> ReplyOrAwaitable | CacheError:
+        """Run one operation of a pipeline that began with `table`."""
+        if (request.map, request.key) in broken:
+            return UnavailableError("an earlier operation on the key failed")
+        try:
+            self._replication.check_same_epoch(request.partition, table)
+            return self._in_pipelines[type(request)](request, peer)
+        except CacheError as error:
+            return error
+
+    def _end_part(
+        self, request: Part, response: ReplyOrAwaitable | CacheError, broken: BrokenKeys
+    ) -> ReplyOrAwaitable | CacheError:
+        """Record a rejection or a result without effect; return the response for the caller."""
+        if isinstance(response, RejectedError):
+            broken[request.map, request.key] = None
+        elif not isinstance(response, Awaitable | IndeterminateError) and not isinstance(
+            request, Get | GetEntry | Set
+        ):
+            self._remember_unchanged(request, response)
+        if not isinstance(response, Awaitable | CacheError) and not isinstance(request, Set):
+            return once_committed(self._replication, request, response)
+        return response
 
     def _remember_unchanged(
         self, request: Set | Modify | Execute | TimeToLive, response: Reply | CacheError
@@ -531,7 +580,11 @@ def _without_peer(handler: Handler) -> Handler:
     return lambda request, _: handler(request, None)
 
 
-def _part_of_pipeline(body: bytes) -> Get | Set | Modify | Execute | TimeToLive | GetEntry:
+async def _pipeline_replies(responses: Sequence[ReplyOrAwaitable | CacheError]) -> Reply:
+    return PipelineReplies([encode_message(reply) for reply in await outcomes(responses)])
+
+
+def _part_of_pipeline(body: bytes) -> Part:
     request = decode_request(body)
     if not isinstance(request, PIPELINED):
         raise RemoteProtocolError(f"{type(request).__name__} cannot be in a pipeline")
