@@ -190,6 +190,7 @@ class Inspection:
             "settled": ready
             and stats.settled
             and not (self._awaits_worker() or self._awaits_holder()),
+            "stores": sorted(self._config.stores),
             "version": PROTOCOL_VERSION,
         }
 

@@ -548,7 +548,7 @@ class ClusterCache(OpenedCache[V, Node]):
             atexit.register(node._dump_at_exit)
         await node.start()
         repeat_missed_sigterm()
-        node._scope.spawn_if_open(_compare_memory_limits(node), name="compare_limits")
+        node._scope.spawn_if_open(_compare_settings(node), name="compare_settings")
 
     async def _start_beside(self, config: ClusterConfig, error: OSError) -> Node:
         """Start a node beside the process that has the configured port, and wait to take the port over.
@@ -594,8 +594,11 @@ def _warn_without_dumps(config: ClusterConfig) -> None:
         )
 
 
-async def _compare_memory_limits(node: Node) -> None:
-    """Warn if the oldest other member has another memory limit, because only a key's owner evicts it."""
+async def _compare_settings(node: Node) -> None:
+    """Warn if the oldest other member has another memory limit or stores for other maps.
+
+    Only a key's owner evicts it and calls its store, so both settings hold only if all members have them.
+    """
     own, timeout = node.config.limits.memory_bytes_max, node.config.operation_timeout
     with suppress(CacheError):
         other = next((m for m in node.members() if m.holds_data and m.id != node.id), None)
@@ -603,7 +606,8 @@ async def _compare_memory_limits(node: Node) -> None:
             return
         reply = await node._rpc.call(other.address, Inspect("status"), timeout=timeout)
         assert isinstance(reply, Inspected)
-        if own != (theirs := msgpack.unpackb(reply.result).get("memory_bytes_max", own)):
+        status = msgpack.unpackb(reply.result)
+        if own != (theirs := status.get("memory_bytes_max", own)):
             logger.warning(
                 "cache.memory_limit_differs member=%s limit=%s other=%s other_limit=%s: the lower limit does"
                 " not hold; put the same limits.memory_bytes_max into every URL of this cluster",
@@ -611,6 +615,16 @@ async def _compare_memory_limits(node: Node) -> None:
                 own,
                 other.id,
                 theirs,
+            )
+        stores = sorted(node.config.stores)
+        if stores != (other_stores := status.get("stores", stores)):
+            logger.warning(
+                "cache.stores_differ member=%s stores=%s other=%s other_stores=%s: a member without a map's"
+                " store neither reads nor writes the database; give every member the same stores",
+                node.id,
+                stores,
+                other.id,
+                other_stores,
             )
 
 

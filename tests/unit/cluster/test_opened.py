@@ -13,12 +13,13 @@ from typing import Any, assert_type
 
 import pytest
 
-from cache.cluster import ClusterConfig, DistributedMap
+from cache.cluster import ClusterConfig, DistributedMap, StoreConfig
 from cache.cluster.config import LimitsConfig
 from cache.cluster.ids import format_address
 from cache.cluster.opened import BOUND, ClusterCache
 from cache.errors import CacheError, ClosedError, WrongLoopError
 from cache.interface import Cache
+from cache.testing import RecordingStore
 from tests.ports import free_port
 from tests.unit.cluster.transport.support import eventually
 
@@ -156,6 +157,26 @@ async def test_only_a_member_with_another_memory_limit_warns(
             await eventually(lambda: f"memory_limit_differs member={last.node.id}" in caplog.text)
 
     assert 1 == caplog.text.count("memory_limit_differs")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("usual", "other"), [(["users"], []), ([], ["users"])])
+async def test_only_a_member_with_other_stores_warns(
+    usual: list[str], other: list[str], caplog: pytest.LogCaptureFixture
+) -> None:
+    """An owner without the store acknowledges writes that never reach the database."""
+    store = StoreConfig(store=RecordingStore())
+    same, different = dict.fromkeys(usual, store), dict.fromkeys(other, store)
+    async with make(stores=same) as first:
+        peers = [first.node.address]
+        async with (
+            make(peers=peers, stores=same),
+            make(peers=peers, stores=different, data=False),
+            make(peers=peers, stores=different) as last,
+        ):
+            await eventually(lambda: f"stores_differ member={last.node.id}" in caplog.text)
+
+    assert 1 == caplog.text.count("stores_differ")
 
 
 @pytest.mark.slow
