@@ -512,7 +512,9 @@ class MapOwner:
         broken: BrokenKeys = {}
         return _pipeline_replies(
             [
-                self._end_part(request, self._start_part(request, peer, table, broken), broken)
+                self._end_part(
+                    request, self._start_part(request, peer, table, broken), table, broken
+                )
                 for request in requests
             ]
         )
@@ -532,7 +534,7 @@ class MapOwner:
                 is_overdue = self._now() > deadline
                 if isinstance(response, IndeterminateError):
                     broken[request.map, request.key] = None  # The store may not have the write yet.
-            responses.append(self._end_part(request, response, broken))
+            responses.append(self._end_part(request, response, table, broken))
         return await _pipeline_replies(responses)
 
     def _start_part(
@@ -548,13 +550,20 @@ class MapOwner:
             return error
 
     def _end_part(
-        self, request: Part, response: ReplyOrAwaitable | CacheError, broken: BrokenKeys
+        self,
+        request: Part,
+        response: ReplyOrAwaitable | CacheError,
+        table: Table,
+        broken: BrokenKeys,
     ) -> ReplyOrAwaitable | CacheError:
         """Record a rejection or a result without effect; return the response for the caller."""
         if isinstance(response, RejectedError):
             broken[request.map, request.key] = None
-        elif not isinstance(response, Awaitable | IndeterminateError) and not isinstance(
-            request, Get | GetEntry | Set
+        elif not (
+            isinstance(response, Awaitable | IndeterminateError)
+            or isinstance(request, Get | GetEntry | Set)
+            # A new epoch has discarded the earlier results. This one alone would reverse the order.
+            or self._replication.has_new_epoch(request.partition, table)
         ):
             self._remember_unchanged(request, response)
         if not isinstance(response, Awaitable | CacheError) and not isinstance(request, Set):

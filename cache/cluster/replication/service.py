@@ -239,6 +239,11 @@ class ReplicationService:
         is_owner = self.owned.get(partition) is ownership and ownership.serving
         return is_owner and self.serving[partition] is not None and not self.stalled
 
+    def has_new_epoch(self, partition: int, since: Table) -> bool:
+        """Return whether this member owns the partition in another epoch than in `since`."""
+        ownership = self.owned.get(partition)
+        return ownership is not None and ownership.epoch != since.rows[partition].epoch
+
     def check_same_epoch(self, partition: int, since: Table) -> None:
         """Raise `UnavailableError` if this member owns the partition in another epoch than in `since`.
 
@@ -249,8 +254,7 @@ class ReplicationService:
         2. This member is replaced, rolls the write back, and regains the partition.
         3. The pipeline increments the old value, and the retry of the first write overwrites the sum.
         """
-        ownership = self.owned.get(partition)
-        if ownership is not None and ownership.epoch != since.rows[partition].epoch:
+        if self.has_new_epoch(partition, since):
             raise UnavailableError(
                 f"partition {partition} moved while the request waited on its owner"
             )

@@ -172,3 +172,37 @@ def test_a_retry_does_not_follow_the_write_of_a_fetched_intent() -> None:
 
     stores = {"users": StoreConfig(store=store, write="through")}
     run_cluster(scenario, size=3, replica_count=3, partition_count=1, stores=stores)
+
+
+def test_a_new_epoch_discards_the_result_of_an_operation_that_still_waits() -> None:
+    """The retry runs `ttl` again, so a record of `pop` alone would reverse their order."""
+
+    async def send(users: DistributedMap[int]) -> tuple[float | None, int | None]:
+        async with users.pipeline() as batch:
+            remaining, popped = batch.ttl("ada"), batch.pop("ada")
+        return remaining.result(), popped.result()
+
+    async def scenario(cluster: TestCluster) -> None:
+        owner, client = await cluster.owner_of(0), await cluster.client(operation_timeout=30)
+        users = cluster.member(owner).map("users")
+        partitions = node_of(cluster, owner)._services.replication.partitions
+        await client.map("users").set("ada", 1)
+        forbid_tunnels(cluster)
+        cluster.link(1 - owner, owner, latency=0.4)
+        cluster.set_cuts([(owner, client.index), (client.index, 1 - owner)])
+        deleting = asyncio.ensure_future(users.delete("ada"))
+        await cluster.sleep(0.01)
+        sending = asyncio.ensure_future(client.run(lambda one: send(one.map("users"))))
+        await cluster.sleep(0.01)
+
+        await run_on(cluster, owner, lambda: partitions.report_fenced([0]))
+        await deleting
+        await users.set("ada", 2, ttl=1000)
+        await cluster.sleep(15)
+        cluster.heal()
+
+        remaining, popped = await sending
+        assert (True, 2) == (remaining is not None, popped)
+
+    stores = {"users": StoreConfig(store=RecordingStore(), write=None)}
+    run_cluster(scenario, size=2, partition_count=1, stores=stores, operation_timeout=30)
