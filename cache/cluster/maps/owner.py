@@ -1,7 +1,8 @@
 """The owner's side of map operations: one handler per request type, for local and remote callers alike.
 
 A handler responds at once, or returns a future that resolves when enough replicas have confirmed the write.
-It does not await between reading and writing, except under the key lock of write-through.
+It does not await between reading and writing, except under the key lock of write-through. A handler that
+waits before it runs a part of a pipeline must then call `ReplicationService.check_same_epoch`.
 """
 
 from __future__ import annotations

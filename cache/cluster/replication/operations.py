@@ -236,7 +236,7 @@ class Operations:
 
     def remember(self, operation: OperationRecord) -> None:
         """Record an operation and its result."""
-        if self.unsent:  # The operation may have run again on another owner.
+        if self.unsent:  # This record replaces an unsent one, so `discard_unsent` must spare it.
             self.unsent.pop(operation.id, None)
         if operation.result is None:
             self.recent[operation.id] = operation.key
@@ -299,7 +299,7 @@ class Operations:
     def to_pass_on(self, now: float) -> list[OperationRecord]:
         """Return the operations that may still be retried, oldest first, each with its `ttl`.
 
-        Unsent records are left out, because the recipient could not apply `discard_unsent` to them.
+        Unsent records are left out, because the recipient would keep them when the owner changes.
         """
         latest = now + KEPT_SECONDS
         return [

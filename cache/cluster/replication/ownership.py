@@ -107,7 +107,7 @@ class PendingWrite:
         self.operations = operations
         self.operation = operation
         self.carried: Sequence[OperationRecord] = ()
-        """Those of `operations` that record earlier results without effect."""
+        """The unsent records that were added to `operations`; see `Operations.remember_unchanged`."""
         self.waiting = ownership.holders.copy()
         self.needed = needed
         """Confirmations of replicas still needed, or None for all of `waiting`."""
@@ -606,7 +606,10 @@ class Ownership:
         return latest
 
     def abandon(self, error: CacheError) -> None:
-        """Roll back and fail all unconfirmed writes, because this member no longer owns the partition."""
+        """Roll back and fail all unconfirmed writes, because the partition has moved or its epoch is over.
+
+        This also discards the unsent operation records.
+        """
         self.replica.operations.discard_unsent()
         for pending in reversed(self.writes()):
             if not pending.is_over:
@@ -620,7 +623,7 @@ class Ownership:
         The write was never acknowledged, and the new owner may have acknowledged another one since. This
         write could have the later timestamp, and would then win when the replicas are compared.
 
-        The records that it carried are discarded even if it changed nothing, as unsent ones are.
+        The `carried` records are discarded even if the write changed nothing, because backups may lack them.
         """
         for record in pending.carried:
             self.replica.operations.discard(record.id)

@@ -143,7 +143,8 @@ class FanOut:
             partitions: the partitions to list; None for all.
 
         Raises:
-            RejectedError: no remaining partition had an owner within the operation timeout.
+            NoQuorumError: an owner still lacked its quorum when the operation timeout passed.
+            UnavailableError: no owner returned a page within the operation timeout.
         """
         # Any: a map request.
         every = range(self._partition_count)
