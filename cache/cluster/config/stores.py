@@ -28,9 +28,10 @@ class MapStore:
     `TimeoutError` and `IndeterminateError` mean that a write may have been stored. Any other exception means
     that nothing was stored. Failed calls may be retried, so make writes idempotent.
 
-    `version` increases with every write of a key, on any member. A member that was paused during a call may
-    finish it after later writes. A database that stores the version and rejects lower ones is safe from this,
-    and from the two sides of a network split.
+    `version` increases with every write of a key, while one of its replicas survives. A member that was
+    paused during a call may finish it after later writes. A database that stores the version and rejects
+    lower ones is safe from this, and from the two sides of a network split. It must keep the version of a
+    deleted key, too.
     """
 
     async def load(self, key: Key) -> Any:
