@@ -58,3 +58,9 @@ async def halfway(
         await reading
     finally:
         reading.cancel()
+
+
+def replicas_of_first(cluster: TestCluster) -> list[int]:
+    """Return the indexes of the members that hold partition 0, beginning with its owner."""
+    index_of = {member.id: member.index for member in cluster.members}
+    return [index_of[one] for one in node_of(cluster, 0).partition_table().rows[0].replicas]

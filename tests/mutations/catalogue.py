@@ -165,7 +165,7 @@ MUTATIONS: Final = (
     Mutation(
         "forget operation ids",
         "MapOwner._repeated",
-        always("done"),
+        always("done None"),
         f"{SAFEGUARDS}::test_a_repeated_operation_takes_effect_once[simulated]",
     ),
     Mutation(

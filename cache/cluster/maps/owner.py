@@ -397,6 +397,10 @@ class MapOwner:
         reply = unpack_reply(done.result)
         if isinstance(reply, Failure):
             raise failure_to_exception(reply)
+        if not isinstance(message, Set) and ownership.replica.operations.is_unsent(done):
+            return once_committed(
+                self._replication, message, reply
+            )  # It had no effect to replicate.
         keys = self.stores.keys(message.map, message.key)
         if isinstance(message, Execute):
             keys = [*keys, *((message.map, key) for key in message.others)]

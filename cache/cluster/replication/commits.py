@@ -153,7 +153,9 @@ class Commits:
 
         If the records exceed the write's frame, this method sends them first and returns none.
         """
-        unsent = ownership.replica.operations.take_unsent()
+        unsent = ownership.replica.operations.take_unsent(key for _, key, _ in changes)
+        if not unsent:
+            return ()
         size = sum(
             len(name.encode()) + len(key) + len(one.value or b"") for name, key, one in changes
         )
@@ -249,7 +251,7 @@ class Commits:
                 if (
                     (done.recent and first + place in done.recent)
                     or (done.before and first + place in done.before)
-                    or done.unsent
+                    or (done.unsent and key in done.unsent)
                     or is_unbatched
                     or replica.bookkeeping
                     or len(value) >= BATCH_BYTES_MAX

@@ -225,8 +225,8 @@ class Operations:
         """Operations of this generation, oldest first. Hot paths add plain writes directly."""
         self.before: dict[int, Completed] = {}
         """Operations of the previous generation."""
-        self.unsent: dict[int, None] = {}
-        """Operations that changed nothing. They are replicated with the next write."""
+        self.unsent: dict[bytes, dict[int, None]] = {}
+        """For each key: the operations that changed nothing, and that its next write will replicate."""
         self.size_bytes = 0
         """Approximate memory of the results."""
 
@@ -236,8 +236,8 @@ class Operations:
 
     def remember(self, operation: OperationRecord) -> None:
         """Record an operation and its result."""
-        if self.unsent:  # This record replaces an unsent one, so `discard_unsent` must spare it.
-            self.unsent.pop(operation.id, None)
+        if self.unsent and self.is_unsent(operation):  # `discard_unsent` must spare the new record.
+            del self.unsent[operation.key][operation.id]
         if operation.result is None:
             self.recent[operation.id] = operation.key
             return
@@ -254,16 +254,21 @@ class Operations:
     def remember_unchanged(self, operation: OperationRecord) -> None:
         """Record an operation that changed nothing.
 
-        It ran before its caller's next write, and a retry must not run after that write. The record is
-        therefore replicated with the next write, see `take_unsent`.
+        It ran before its caller's next write of the key, and a retry must not run after that write. The
+        record is therefore replicated with the next write of that key, see `take_unsent`. A write of another
+        key would not do: a new owner that fetches that write from a backup would not get the record.
         """
         self.remember(operation)
-        self.unsent[operation.id] = None
+        self.unsent.setdefault(operation.key, {})[operation.id] = None
 
-    def take_unsent(self) -> list[OperationRecord]:
-        """Return the records that the next write must replicate, and mark them as sent."""
-        unsent, self.unsent = self.unsent, {}
-        return [operation for number in unsent if (operation := self.get(number)) is not None]
+    def is_unsent(self, operation: OperationRecord) -> bool:
+        """Return whether `operation` changed nothing, and no write has replicated its record."""
+        return operation.id in self.unsent.get(operation.key, ())
+
+    def take_unsent(self, keys: Iterable[bytes]) -> list[OperationRecord]:
+        """Return the records that a write of `keys` must replicate, and mark them as sent."""
+        numbers = [number for key in keys for number in self.unsent.pop(key, ())]
+        return [operation for number in numbers if (operation := self.get(number)) is not None]
 
     def discard_unsent(self) -> None:
         """Discard the records that only this replica has, because another owner may run their operations.
@@ -274,7 +279,7 @@ class Operations:
         2. The next owner runs the first one again, with an effect.
         3. The partition returns. The second one's record would place it before the first.
         """
-        for operation in self.take_unsent():
+        for operation in self.take_unsent(list(self.unsent)):
             self.discard(operation.id)
 
     def discard(self, operation: int) -> None:
@@ -305,7 +310,7 @@ class Operations:
         return [
             msgspec.structs.replace(operation, ttl=ttl)
             for operation in self.all()
-            if operation.id not in self.unsent
+            if not self.is_unsent(operation)
             and (ttl := self._deadlines.get(operation.id, latest) - now) > 0
         ]
 
@@ -329,8 +334,8 @@ class Operations:
         self.before = _under_way(self.before, callers)
         self._measure()
         self._drop_deadlines()
-        if self.unsent:
-            self.unsent = {number: None for number in self.unsent if self.get(number) is not None}
+        for operation in self.take_unsent(list(self.unsent)):  # It leaves out the discarded ones.
+            self.unsent.setdefault(operation.key, {})[operation.id] = None
 
     def drop_results(self) -> None:
         """Drop large results to free memory. Their operations stay recorded as completed."""

@@ -10,7 +10,7 @@ from cache.cluster.maps.messages import Get, Modification, Modify
 from cache.cluster.wire.messages import NEVER
 from cache.codec import encode_key
 from cache.testing import RecordingStore, TestCluster, run_cluster
-from tests.integration.inside import forbid_tunnels, node_of, run_on
+from tests.integration.inside import forbid_tunnels, node_of, replicas_of_first, run_on
 
 
 async def _replace_owner_for_a_moment(cluster: TestCluster, *cuts: tuple[int, int]) -> None:
@@ -156,9 +156,7 @@ def test_a_retry_does_not_follow_the_write_of_a_fetched_intent() -> None:
         return replaced.result()
 
     async def scenario(cluster: TestCluster) -> None:
-        indexes = {member.id: member.index for member in cluster.members}
-        row = node_of(cluster, 0)._services.replication.partitions.table.rows[0]
-        owner, successor, _ = (indexes[member] for member in row.replicas)
+        owner, successor, _ = replicas_of_first(cluster)
         client = await cluster.client()
         await client.map("users").get("ada")
         cluster.cut(owner, successor)
@@ -206,3 +204,44 @@ def test_a_new_epoch_discards_the_result_of_an_operation_that_still_waits() -> N
 
     stores = {"users": StoreConfig(store=RecordingStore(), write=None)}
     run_cluster(scenario, size=2, partition_count=1, stores=stores, operation_timeout=30)
+
+
+@pytest.mark.parametrize("written", ["ada", "other"])
+def test_a_pipeline_keeps_its_order_if_a_write_reached_only_the_second_backup(written: str) -> None:
+    """Neither operation has an effect at first. The next owner dies after the retry of `replace`."""
+
+    async def send(users: DistributedMap[str]) -> tuple[bool, str | None]:
+        async with users.pipeline() as batch:
+            replaced, popped = batch.replace("ada", "new"), batch.pop("ada")
+        return replaced.result(), popped.result()
+
+    async def scenario(cluster: TestCluster) -> None:
+        first, second, third = replicas_of_first(cluster)
+        client, users = (
+            await cluster.client(operation_timeout=30),
+            cluster.member(third).map("users"),
+        )
+        await client.map("users").get("ada")
+        forbid_tunnels(cluster)
+        to_backups = [(client.index, second), (client.index, third)]
+        cluster.set_cuts([(first, second), (first, client.index), *to_backups])
+        sending = asyncio.ensure_future(client.run(lambda one: send(one.map("users"))))
+        await cluster.sleep(0.01)
+        writing = asyncio.ensure_future(users.set(written, "old"))
+        await cluster.sleep(0.01)
+        await cluster.kill(first)
+        await writing
+        await users.set("ada", "old")
+        cluster.link(second, client.index, latency=0.2)
+        cluster.set_cuts([])
+
+        async def is_retried() -> bool:
+            return sending.done() or "new" == await users.get("ada")
+
+        await cluster.eventually(is_retried)
+        await cluster.kill(second)
+
+        expected = ((False, None), "old") if written == "ada" else ((True, "new"), None)
+        assert expected == (await sending, await users.get("ada"))
+
+    run_cluster(scenario, size=3, replica_count=3, partition_count=1)

@@ -23,7 +23,7 @@ from cache.cluster.wire.messages import NEVER
 from cache.codec import encode_key, encode_value
 from cache.errors import BatchError, CacheError, NoQuorumError
 from cache.testing import RecordingStore, TestCluster, cluster_test, run_cluster
-from tests.integration.inside import forbid_tunnels, node_of, run_on
+from tests.integration.inside import forbid_tunnels, node_of, replicas_of_first, run_on
 
 LATE = 2.0
 """Seconds by which a copy lags behind the others."""
@@ -39,12 +39,6 @@ def held_elsewhere(cluster: TestCluster) -> tuple[str, list[int]]:
         for number in range(1000)
     }
     return next((key, indexes) for key, indexes in holding.items() if 0 not in indexes)
-
-
-def replicas_of_first(cluster: TestCluster) -> list[int]:
-    """Return the indexes of the members that hold partition 0, beginning with its owner."""
-    index_of = {member.id: member.index for member in cluster.members}
-    return [index_of[one] for one in node_of(cluster, 0).partition_table().rows[0].replicas]
 
 
 async def read_while_it_stands_still(cluster: TestCluster, key: str, index: int) -> int | None:
