@@ -18,7 +18,7 @@ from cache.cluster.replication.budget import Placed
 from cache.cluster.replication.digest import seed_of
 from cache.cluster.replication.entries import Entry
 from cache.cluster.replication.messages import KeyVersion, OperationRecord
-from cache.cluster.replication.operations import in_chunks, size_of
+from cache.cluster.replication.operations import in_chunks, key_written_by, size_of
 from cache.cluster.replication.ownership import (
     BATCH_BYTES_MAX,
     Change,
@@ -153,7 +153,9 @@ class Commits:
 
         If the records exceed the write's frame, this method sends them first and returns none.
         """
-        unsent = ownership.replica.operations.take_unsent(key for _, key, _ in changes)
+        unsent = ownership.replica.operations.take_unsent(
+            key_written_by(name, key, entry.value) for name, key, entry in changes
+        )
         if not unsent:
             return ()
         size = sum(
@@ -251,7 +253,7 @@ class Commits:
                 if (
                     (done.recent and first + place in done.recent)
                     or (done.before and first + place in done.before)
-                    or (done.unsent and key in done.unsent)
+                    or (done.unsent and (map_name, key) in done.unsent)
                     or is_unbatched
                     or replica.bookkeeping
                     or len(value) >= BATCH_BYTES_MAX

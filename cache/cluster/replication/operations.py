@@ -225,8 +225,8 @@ class Operations:
         """Operations of this generation, oldest first. Hot paths add plain writes directly."""
         self.before: dict[int, Completed] = {}
         """Operations of the previous generation."""
-        self.unsent: dict[bytes, dict[int, None]] = {}
-        """For each key: the operations that changed nothing, and that its next write will replicate."""
+        self.unsent: dict[tuple[str, bytes], dict[int, None]] = {}
+        """For each (map, key): the operations that changed nothing. Its next write will replicate them."""
         self.size_bytes = 0
         """Approximate memory of the results."""
 
@@ -237,7 +237,7 @@ class Operations:
     def remember(self, operation: OperationRecord) -> None:
         """Record an operation and its result."""
         if self.unsent and self.is_unsent(operation):  # `discard_unsent` must spare the new record.
-            del self.unsent[operation.key][operation.id]
+            del self.unsent[operation.map, operation.key][operation.id]
         if operation.result is None:
             self.recent[operation.id] = operation.key
             return
@@ -256,17 +256,20 @@ class Operations:
 
         It ran before its caller's next write of the key, and a retry must not run after that write. The
         record is therefore replicated with the next write of that key, see `take_unsent`. A write of another
-        key would not do: a new owner that fetches that write from a backup would not get the record.
+        key or map would not do: a new owner that fetches that write from a backup would not get the record.
         """
         self.remember(operation)
-        self.unsent.setdefault(operation.key, {})[operation.id] = None
+        self._mark_unsent(operation)
+
+    def _mark_unsent(self, operation: OperationRecord) -> None:
+        self.unsent.setdefault((operation.map, operation.key), {})[operation.id] = None
 
     def is_unsent(self, operation: OperationRecord) -> bool:
         """Return whether `operation` changed nothing, and no write has replicated its record."""
-        return operation.id in self.unsent.get(operation.key, ())
+        return operation.id in self.unsent.get((operation.map, operation.key), ())
 
-    def take_unsent(self, keys: Iterable[bytes]) -> list[OperationRecord]:
-        """Return the records that a write of `keys` must replicate, and mark them as sent."""
+    def take_unsent(self, keys: Iterable[tuple[str, bytes]]) -> list[OperationRecord]:
+        """Return the unsent records of these (map, key) pairs, and mark them as sent."""
         numbers = [number for key in keys for number in self.unsent.pop(key, ())]
         return [operation for number in numbers if (operation := self.get(number)) is not None]
 
@@ -315,17 +318,8 @@ class Operations:
         ]
 
     def about(self, records: Sequence[EntryRecord]) -> list[OperationRecord]:
-        """Return the operations on the keys of these entries, oldest first; see `with_keys`.
-
-        An intent also counts as an entry of the key that it will write. The recipient finishes that write,
-        and the retry of an earlier operation must not run after it.
-        """
-        keys = [(record.map, record.key) for record in records]
-        keys += [
-            (record.map.removeprefix(INTENTS), record.key)
-            for record in records
-            if record.value is not None and record.map.startswith(INTENTS)
-        ]
+        """Return the operations on the keys of these entries, oldest first; see `with_keys`."""
+        keys = [key_written_by(record.map, record.key, record.value) for record in records]
         return with_keys(self.all(), keys, (name for name, _ in keys)) if keys else []
 
     def discard_finished(self, callers: Callers) -> None:
@@ -335,7 +329,7 @@ class Operations:
         self._measure()
         self._drop_deadlines()
         for operation in self.take_unsent(list(self.unsent)):  # It leaves out the discarded ones.
-            self.unsent.setdefault(operation.key, {})[operation.id] = None
+            self._mark_unsent(operation)
 
     def drop_results(self) -> None:
         """Drop large results to free memory. Their operations stay recorded as completed."""
@@ -372,6 +366,15 @@ class Operations:
         self.size_bytes += size
         self._usage.bytes += size
         self._usage.result_bytes += size
+
+
+def key_written_by(map_name: str, key: bytes, value: bytes | None) -> tuple[str, bytes]:
+    """Return the (map, key) whose operation records travel with an entry.
+
+    An intent counts as an entry of the key that it will write. The recipient finishes that write, and the
+    retry of an earlier operation must not run after it.
+    """
+    return (map_name if value is None else map_name.removeprefix(INTENTS)), key
 
 
 def size_of(operations: Iterable[OperationRecord]) -> int:

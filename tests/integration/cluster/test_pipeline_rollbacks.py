@@ -206,7 +206,7 @@ def test_a_new_epoch_discards_the_result_of_an_operation_that_still_waits() -> N
     run_cluster(scenario, size=2, partition_count=1, stores=stores, operation_timeout=30)
 
 
-@pytest.mark.parametrize("written", ["ada", "other"])
+@pytest.mark.parametrize("written", ["users/ada", "users/other", "pages/ada"])
 def test_a_pipeline_keeps_its_order_if_a_write_reached_only_the_second_backup(written: str) -> None:
     """Neither operation has an effect at first. The next owner dies after the retry of `replace`."""
 
@@ -227,7 +227,8 @@ def test_a_pipeline_keeps_its_order_if_a_write_reached_only_the_second_backup(wr
         cluster.set_cuts([(first, second), (first, client.index), *to_backups])
         sending = asyncio.ensure_future(client.run(lambda one: send(one.map("users"))))
         await cluster.sleep(0.01)
-        writing = asyncio.ensure_future(users.set(written, "old"))
+        name, key = written.split("/")
+        writing = asyncio.ensure_future(cluster.member(third).map(name).set(key, "old"))
         await cluster.sleep(0.01)
         await cluster.kill(first)
         await writing
@@ -241,7 +242,7 @@ def test_a_pipeline_keeps_its_order_if_a_write_reached_only_the_second_backup(wr
         await cluster.eventually(is_retried)
         await cluster.kill(second)
 
-        expected = ((False, None), "old") if written == "ada" else ((True, "new"), None)
+        expected = ((False, None), "old") if written == "users/ada" else ((True, "new"), None)
         assert expected == (await sending, await users.get("ada"))
 
     run_cluster(scenario, size=3, replica_count=3, partition_count=1)

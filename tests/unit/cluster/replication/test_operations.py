@@ -54,7 +54,7 @@ def test_an_operation_is_kept_with_its_result() -> None:
 def test_a_result_without_effect_outlasts_its_owner_only_if_it_was_replicated() -> None:
     operations = operations_of()
     operations.remember_unchanged(done(1))
-    operations.take_unsent([done(1).key])
+    operations.take_unsent([(done(1).map, done(1).key)])
     operations.remember_unchanged(done(2))
     operations.remember_unchanged(done(3))
     operations.remember(done(3, result=b"ran again"))
