@@ -151,10 +151,14 @@ class Commits:
     ) -> Sequence[OperationRecord]:
         """Return the unsent records that a write must carry.
 
+        An entry that is only resent carries none, because a new owner that has the entry does not fetch it.
         If the records exceed the write's frame, this method sends them first and returns none.
         """
-        unsent = ownership.replica.operations.take_unsent(
-            key_written_by(name, key, entry.value) for name, key, entry in changes
+        replica = ownership.replica
+        unsent = replica.operations.take_unsent(
+            key_written_by(name, key, entry.value)
+            for name, key, entry in changes
+            if entry is not replica.entry(name, key)
         )
         if not unsent:
             return ()

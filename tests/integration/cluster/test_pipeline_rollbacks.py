@@ -206,7 +206,7 @@ def test_a_new_epoch_discards_the_result_of_an_operation_that_still_waits() -> N
     run_cluster(scenario, size=2, partition_count=1, stores=stores, operation_timeout=30)
 
 
-@pytest.mark.parametrize("written", ["users/ada", "users/other", "pages/ada"])
+@pytest.mark.parametrize("written", ["users/ada", "users/other", "pages/ada", "retry"])
 def test_a_pipeline_keeps_its_order_if_a_write_reached_only_the_second_backup(written: str) -> None:
     """Neither operation has an effect at first. The next owner dies after the retry of `replace`."""
 
@@ -221,14 +221,27 @@ def test_a_pipeline_keeps_its_order_if_a_write_reached_only_the_second_backup(wr
             await cluster.client(operation_timeout=30),
             cluster.member(third).map("users"),
         )
-        await client.map("users").get("ada")
+        await client.map("users").set("ada", "deleted")
+        router = node_of(cluster, third)._services.router
+        delete = Modify("users", 0, encode_key("ada"), 7, Modification.DELETE, b"", NEVER, 0)
+
+        async def send_delete() -> None:
+            await run_on(cluster, third, lambda: router.to_members([(router.owner(0), delete)]))
+
+        async def write() -> None:
+            if written == "retry":
+                await send_delete()
+            else:
+                name, key = written.split("/")
+                await cluster.member(third).map(name).set(key, "old")
+
+        await send_delete()
         forbid_tunnels(cluster)
         to_backups = [(client.index, second), (client.index, third)]
         cluster.set_cuts([(first, second), (first, client.index), *to_backups])
         sending = asyncio.ensure_future(client.run(lambda one: send(one.map("users"))))
         await cluster.sleep(0.01)
-        name, key = written.split("/")
-        writing = asyncio.ensure_future(cluster.member(third).map(name).set(key, "old"))
+        writing = asyncio.ensure_future(write())
         await cluster.sleep(0.01)
         await cluster.kill(first)
         await writing
