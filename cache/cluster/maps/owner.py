@@ -87,7 +87,7 @@ Part = Get | Set | Modify | Execute | TimeToLive | GetEntry
 """One operation of a pipeline."""
 
 BrokenKeys = dict[tuple[str, bytes], None]
-"""The (map, key) of a pipeline's failed operations. A later one on that key would overtake their retry."""
+"""The (map, key) of each failed part of a pipeline. A later part on that key would overtake the retry."""
 
 DONE: Final = Done()
 
@@ -398,9 +398,8 @@ class MapOwner:
         if isinstance(reply, Failure):
             raise failure_to_exception(reply)
         if not isinstance(message, Set) and ownership.replica.operations.is_unsent(done):
-            return once_committed(
-                self._replication, message, reply
-            )  # It had no effect to replicate.
+            # The operation changed nothing, so there is nothing to replicate.
+            return once_committed(self._replication, message, reply)
         keys = self.stores.keys(message.map, message.key)
         if isinstance(message, Execute):
             keys = [*keys, *((message.map, key) for key in message.others)]
@@ -439,7 +438,8 @@ class MapOwner:
     def _may_wait(self, map_name: str) -> bool:
         """Return whether the parts of a pipeline or batch may wait for a store or for quorum reads.
 
-        Otherwise they must run on arrival, because a single write without effect then leaves no record:
+        Parts that cannot wait must run on arrival, because a single write without effect in such a map leaves
+        no record. If they ran in a task:
 
         1. A pipeline, the retry of its `replace` and another caller's `set` arrive together.
         2. The retry finds the key absent and returns False. The `set` creates the key.
