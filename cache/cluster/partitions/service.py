@@ -695,7 +695,11 @@ class PartitionService:
         member = self._membership.member(owner)
         if member is None:
             return []
-        if self._confirmed.get(owner) is not self.table and not await self._push_once(member):
+        table = self.table
+        if self._confirmed.get(owner) is not table and not await self._push_once(member):
+            return []
+        if self.table.id != table.id:
+            # `_release` would discard the response, and the owner would wait for a table that may not come.
             return []
         message = ReleasePartitions(id=self._table_id(), partitions=partitions)
         response = await self._rpc.call(member.address, message, timeout=2 * CALL_TIMEOUT)

@@ -252,6 +252,26 @@ def test_coordinators_that_leave_in_quick_succession_hand_over_everything(
     )
 
 
+@pytest.mark.parametrize("milliseconds", range(20, 60, 10))
+def test_a_member_that_leaves_during_a_handover_stalls_no_partition(milliseconds: int) -> None:
+    """Its departure publishes a table while the coordinator is about to request the last releases."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await cluster.add_member(data=False)
+        await cluster.wait_for_convergence()
+        cluster.link(0, 1, latency=0.01)
+        cluster.link(1, 0, latency=0.01)
+
+        async with asyncio.TaskGroup() as group:
+            leave = group.create_task(cluster.remove_member(1))
+            await cluster.sleep(milliseconds / 1000)
+            await cluster.remove_member(2)
+
+        assert leave.result()["seconds"] < THAW_TIMEOUT
+
+    run_cluster(scenario, size=2, partition_count=4 * RELEASE_BATCH)
+
+
 @cluster_test("simulated", size=2)
 async def test_a_leaver_is_not_declared_dead_if_its_packets_are_not_read(
     cluster: TestCluster,
