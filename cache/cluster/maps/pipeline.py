@@ -7,6 +7,7 @@ each coroutine with its reply.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Coroutine, Generator, Sequence
 from types import TracebackType
 from typing import Any, Generic, Self, TypeVar, overload
@@ -53,6 +54,7 @@ class Pending(Generic[T]):
 
         Raises:
             ClosedError: nothing was sent, because the pipeline's block has not ended or has raised.
+            IndeterminateError: the operation may have been applied, for example in a cancelled pipeline.
         """
         if not self._is_settled:
             raise ClosedError(
@@ -264,6 +266,12 @@ class Pipeline(Generic[V]):
             reserve = (1 - BATCH_SHARE) * self._router.config.operation_timeout
             await delivery.attempt(operations, deadline - reserve)
             await delivery.retry(operations, deadline)
+        except asyncio.CancelledError:
+            text = "the pipeline was cancelled; the operation may have been applied"
+            for operation in operations:
+                if operation.outcome is None:
+                    operation.outcome = IndeterminateError(text)
+            raise
         finally:
             delivery.report_writes(operations)
             for operation in operations:

@@ -437,3 +437,25 @@ async def test_no_write_overtakes_one_whose_retry_was_rejected(cluster: TestClus
     await cluster.sleep(1.0)
 
     assert "last" == await cluster.member(caller).map("users").get("k")
+
+
+@cluster_test("simulated", size=2, partition_count=1)
+async def test_a_cancelled_pipeline_does_not_call_its_operations_unsent(
+    cluster: TestCluster,
+) -> None:
+    """A caller that trusted "not sent" would repeat the increment."""
+    owner = await cluster.owner_of(0)
+    users = cluster.member(1 - owner).node.map("users")
+    await cluster.pause(owner)
+
+    async def give_up() -> None:
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(0.2), users.pipeline() as batch:
+                visits = batch.incr("visits")
+        with pytest.raises(IndeterminateError, match="cancelled"):
+            visits.result()
+
+    await run_on(cluster, 1 - owner, give_up)
+    await cluster.resume(owner)
+
+    assert 1 == await cluster.member(1 - owner).map("users").get("visits")
