@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeVar, get_args
 
 from cache.cluster.loads.leases import Leases
 from cache.cluster.maps.messages import (
@@ -80,9 +80,6 @@ from cache.errors import (
 
 W = TypeVar("W", bound=Set | Modify | Execute)
 
-PIPELINED: Final = (Get, Set, Modify, Execute, TimeToLive, GetEntry)
-"""The request types that a pipeline may contain."""
-
 Part = Get | Set | Modify | Execute | TimeToLive | GetEntry
 """One operation of a pipeline."""
 
@@ -145,7 +142,7 @@ class MapOwner:
         QuorumReads(replication, repair).wrap(self._handlers)
         self._uncommitted = self._handlers
         self._in_pipelines: dict[type, Handler] = {
-            kind: _without_peer(self._uncommitted[kind]) for kind in PIPELINED
+            kind: _without_peer(self._uncommitted[kind]) for kind in get_args(Part)
         }
         self._unwrapped: dict[type, Handler] = {}
         self._handlers = read_committed(replication, self._uncommitted)
@@ -600,7 +597,7 @@ async def _pipeline_replies(responses: Sequence[ReplyOrAwaitable | CacheError]) 
 
 def _part_of_pipeline(body: bytes) -> Part:
     request = decode_request(body)
-    if not isinstance(request, PIPELINED):
+    if not isinstance(request, Part):
         raise RemoteProtocolError(f"{type(request).__name__} cannot be in a pipeline")
     return request
 

@@ -11,7 +11,7 @@ from enum import Flag, auto
 from typing import Final, get_args
 from unittest.mock import Mock
 
-from cache.cluster.maps.owner import PIPELINED
+from cache.cluster.maps.owner import Part
 from cache.cluster.near.entries import NearEntries
 from cache.cluster.owner.committed import read_committed
 from cache.cluster.owner.replies import Handler
@@ -97,4 +97,4 @@ def test_requests_that_write_invalidate_the_near_cache() -> None:
 
 
 def test_a_pipeline_accepts_the_requests_for_one_key() -> None:
-    assert having(Trait.PIPELINED) == sorted(kind.__name__ for kind in PIPELINED)
+    assert having(Trait.PIPELINED) == sorted(kind.__name__ for kind in get_args(Part))
