@@ -512,16 +512,14 @@ class MapOwner:
             return self._run_with_waits(requests, peer)
         table = self._replication.partitions.table
         broken: BrokenKeys = {}
-        return _pipeline_replies(
-            [
-                self._end_part(
-                    request, self._start_part(request, peer, table, broken), table, broken
-                )
-                for request in requests
-            ]
-        )
+        responses: list[ReplyOrAwaitable | CacheError] = []
+        for request in requests:
+            response = self._start_part(request, peer, table, broken)
+            responses.append(self._end_part(request, response, table, broken))
+        return _pipeline_replies(responses)
 
     async def _run_with_waits(self, requests: Iterable[Part], peer: Peer | None) -> Reply:
+        """Run a pipeline whose parts may wait. Each part starts when the previous one is decided."""
         broken: BrokenKeys = {}
         responses: list[ReplyOrAwaitable | CacheError] = []
         deadline, is_overdue = self.stores.deadline(), False
