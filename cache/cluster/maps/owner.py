@@ -386,7 +386,8 @@ class MapOwner:
     ) -> ReplyOrFuture | None:
         """Return the response to an operation that was already applied, or None for a new one.
 
-        The response waits until the replicas have the effect of the first attempt.
+        The response waits until the replicas have the effect of the first attempt. If that had none, it waits
+        for the key's unconfirmed write, as a read does.
         """
         done = self._replication.find(ownership, message.operation, message.finished_below)
         if done is None:
@@ -395,7 +396,7 @@ class MapOwner:
         if isinstance(reply, Failure):
             raise failure_to_exception(reply)
         if not isinstance(message, Set) and ownership.replica.operations.is_unsent(done):
-            # The operation changed nothing, so there is nothing to replicate.
+            # Only a write of the key may carry the record, see `Operations.remember_unchanged`.
             return once_committed(self._replication, message, reply)
         keys = self.stores.keys(message.map, message.key)
         if isinstance(message, Execute):
@@ -412,7 +413,8 @@ class MapOwner:
         outdates: bool = False,
     ) -> Decision:
         stamper = self.stores.stamper(message.map)
-        may_run_again = self._may_wait(message.map)  # This retry's first attempt may still wait.
+        # This may be a retry whose first attempt still waits in a pipeline or batch.
+        may_run_again = self._may_wait(message.map)
         try:
             entry, result = decide(message, ownership.replica, stamper)
             reply: Reply = Value(result)

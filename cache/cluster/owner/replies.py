@@ -22,7 +22,10 @@ ReplyOrFuture = Reply | asyncio.Future[Reply]
 """The result of a handler that has done its work: the reply, or the future of a commit or a long poll."""
 
 ReplyOrAwaitable = Reply | Awaitable[Reply]
-"""A `ReplyOrFuture`, or a coroutine that has yet to do the handler's work. Later requests may overtake it."""
+"""A `ReplyOrFuture`, or a coroutine. Later requests may overtake the work that is left to the coroutine.
+
+The handler of a pipeline or batch may already have applied writes. Closing its coroutine does not undo them.
+"""
 
 Handler = Callable[[Any, Peer | None], ReplyOrAwaitable]  # Any: the registered request type
 """Handles one type of request on the owner. The peer is None for this member's own requests."""

@@ -372,7 +372,8 @@ def key_written_by(map_name: str, key: bytes, value: bytes | None) -> tuple[str,
     """Return the (map, key) whose operation records travel with an entry.
 
     An intent counts as an entry of the key that it will write. The recipient finishes that write, and the
-    retry of an earlier operation must not run after it.
+    retry of an earlier operation must not run after it. The removal of an intent has no `value` and does not
+    count, because it leaves the key unchanged.
     """
     return (map_name if value is None else map_name.removeprefix(INTENTS)), key
 
