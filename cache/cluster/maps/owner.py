@@ -583,7 +583,7 @@ class MapOwner:
         if ownership is not None and ownership.replica.operations.get(request.operation) is None:
             reply = exception_to_failure(response) if isinstance(response, CacheError) else response
             for record in _records(request, pack_reply(reply)):
-                ownership.replica.operations.remember_unchanged(record)
+                self._replication.remember_unchanged(ownership.replica, record)
 
 
 def _without_peer(handler: Handler) -> Handler:

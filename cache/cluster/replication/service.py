@@ -389,6 +389,14 @@ class ReplicationService:
                 replica.operations.remember(operation)
             else:
                 replica.operations.inherit(operation, self.clock.monotonic())
+        self._limit_results()
+
+    def remember_unchanged(self, replica: PartitionReplica, operation: OperationRecord) -> None:
+        """Record an operation that changed nothing, and free results if they use too much memory."""
+        replica.operations.remember_unchanged(operation)
+        self._limit_results()
+
+    def _limit_results(self) -> None:
         usage = self.budget.usage
         if usage.result_bytes > usage.result_bytes_due:
             for held in self.replicas.values():

@@ -178,6 +178,23 @@ async def test_large_results_under_way_leave_room_for_writes(cluster: TestCluste
         assert usage.result_bytes <= 2 * usage.result_bytes_max
 
 
+@cluster_test("simulated", size=1, limits=ROOM)
+async def test_large_results_without_effect_stay_within_their_limit(cluster: TestCluster) -> None:
+    """The owner keeps the result of each read that precedes a write of its key."""
+    value = bytes(8 * 1024)
+
+    async def swap(node: Node) -> None:
+        async with node.map("users").pipeline() as batch:
+            for _ in range(50):
+                batch.get("ada")
+                batch.set("ada", value)
+
+    await cluster.member(0).run(swap)
+
+    usage = _node(cluster, 0)._services.replication.budget.usage
+    assert usage.result_bytes <= 2 * usage.result_bytes_max
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(("size", "replicas"), [(1, 1), (3, 1), (3, 2), (4, 3)])
 @pytest.mark.parametrize("fitting", [1, 5, 40])
