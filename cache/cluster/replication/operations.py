@@ -328,8 +328,7 @@ class Operations:
         self.before = _under_way(self.before, callers)
         self._measure()
         self._drop_deadlines()
-        for operation in self.take_unsent(list(self.unsent)):  # It leaves out the discarded ones.
-            self._mark_unsent(operation)
+        self._prune_unsent()
 
     def drop_results(self) -> None:
         """Drop large results to free memory. Their operations stay recorded as completed."""
@@ -344,10 +343,15 @@ class Operations:
         self.before, self.recent = self.recent, {}
         self._measure()
         self._drop_deadlines()
+        self._prune_unsent()
 
     def close(self) -> None:
         """Stop counting the memory of the results, because the replica is dropped."""
         self._count(-self.size_bytes)
+
+    def _prune_unsent(self) -> None:
+        for operation in self.take_unsent(list(self.unsent)):  # It leaves out the discarded ones.
+            self._mark_unsent(operation)
 
     def _drop_deadlines(self) -> None:
         if self._deadlines:

@@ -64,6 +64,16 @@ def test_a_result_without_effect_outlasts_its_owner_only_if_it_was_replicated() 
     assert [1, 3] == [one.id for one in operations.all()]
 
 
+def test_an_expired_result_without_effect_leaves_no_key() -> None:
+    operations = operations_of()
+    operations.remember_unchanged(done(1))
+
+    operations.rotate()
+    assert operations.is_unsent(done(1))
+    operations.rotate()
+    assert not operations.unsent
+
+
 def test_a_plain_write_is_kept_by_its_key() -> None:
     """It has no result, and there are many of them."""
     operations = operations_of(done(1, result=None))
