@@ -317,8 +317,8 @@ class Leaving:
     async def _may_leave(self) -> bool:
         """Return whether this member may leave: the table no longer lists it, or a successor responds.
 
-        The table lists it to the end only if fewer than `replica_count` members stay. The member that took
-        all data may have died since, without anybody having noticed.
+        The table lists it to the end if fewer than `replica_count` members stay, or if its new replicas are
+        still surplus. The member that took all data may have died since, without anybody having noticed.
         """
         if not self._replication.partitions.table.held_by(self._replication.member):
             return True
@@ -326,8 +326,23 @@ class Leaving:
             with suppress(CacheError):
                 request = StreamPing(target=member)
                 await self._replication.rpc.call(address, request, timeout=RESPONSE_TIMEOUT)
+                is_coordinator = member == self._replication.partitions.coordinator_id()
+                if is_coordinator and not await self._confirm_leave(address):
+                    return False
                 return not self._is_needed()
         return False
+
+    async def _confirm_leave(self, coordinator: Address) -> bool:
+        """Inform the coordinator of the leave, then adopt its table; return whether the table is current.
+
+        A coordinator that does not know of the leave can still move a partition here:
+
+        1. The table here lists this member as a new backup, so it seems free to leave.
+        2. The coordinator makes it the owner, and removes the former owner from the row.
+        3. This member leaves. The partition counts as lost, and another member serves it empty.
+        """
+        await self._membership.send_record(coordinator, timeout=RESPONSE_TIMEOUT)
+        return await self._replication.partitions.confirm(RESPONSE_TIMEOUT)
 
     def _has_live_entries(self) -> bool:
         """Return whether a replica here has an entry. Tombstones matter only to members that stay."""

@@ -505,9 +505,17 @@ class MembershipService:
         self.close()
 
     async def _send_leave(self, address: Address) -> None:
-        message = PushPull(join=False, records=[self.local().to_record()])
         with suppress(CacheError):
-            await self._rpc.call(address, message, timeout=LEAVE_RESPONSE_TIMEOUT)
+            await self.send_record(address, timeout=LEAVE_RESPONSE_TIMEOUT)
+
+    async def send_record(self, address: Address, *, timeout: float) -> None:
+        """Send this member's own record by stream, and wait until the receiver has it.
+
+        Raises:
+            CacheError: the receiver did not confirm it.
+        """
+        message = PushPull(join=False, records=[self.local().to_record()])
+        await self._rpc.call(address, message, timeout=timeout)
 
     def close(self) -> None:
         """Stop at once, without leave messages."""

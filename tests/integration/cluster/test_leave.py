@@ -77,6 +77,29 @@ def test_a_leave_outlasts_a_cut_that_swallows_its_announcement(
     run_cluster(scenario, size=0, replica_count=1, partition_count=3, gossip=GossipConfig())
 
 
+@pytest.mark.parametrize("delay", [0.065, 0.07, 0.075, 0.08, 0.085])
+def test_a_member_that_leaves_just_before_its_promotion_loses_no_partition(delay: float) -> None:
+    """It leaves as a new backup, and the coordinator makes it the only holder before it learns of that."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        users = cluster.member(0).map("users")
+        await users.set_many(dict(KEYS))
+        joiner = await cluster.add_member()
+        for other in (0, 1):
+            cluster.link(other, joiner.index, latency=0.01)
+            cluster.link(joiner.index, other, latency=0.01)
+        await cluster.sleep(delay)
+
+        receipt = await cluster.remove_member(joiner.index)
+        await cluster.wait_for_convergence(2)
+
+        assert receipt["complete"]
+        assert [] == await cluster.member(0).inspect("lost")
+        assert KEYS == await users.get_many(list(KEYS))
+
+    run_cluster(scenario, size=2, replica_count=1, partition_count=12)
+
+
 @cluster_test(size=3, replica_count=2)
 async def test_peers_know_of_a_leave_at_once(cluster: TestCluster) -> None:
     """No suspicion is involved: nobody counts a suspect or a death."""
