@@ -17,7 +17,6 @@ from cache.cluster.dumps.service import Dumps
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.maps.owner import MapOwner
 from cache.cluster.membership.members import MemberState
-from cache.cluster.membership.messages import StreamPing
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.replication.messages import RetireBackup
 from cache.cluster.replication.ownership import Unconfirmed
@@ -315,34 +314,29 @@ class Leaving:
         return 0
 
     async def _may_leave(self) -> bool:
-        """Return whether this member may leave: the table no longer lists it, or a successor responds.
+        """Return whether this member may leave: the table no longer lists it, or the coordinator confirms.
 
-        The table lists it to the end if fewer than `replica_count` members stay, or if its new replicas are
-        still surplus. The member that took all data may have died since, without anybody having noticed.
-        """
-        if not self._replication.partitions.table.held_by(self._replication.member):
-            return True
-        for member, address in self._staying().items():
-            with suppress(CacheError):
-                request = StreamPing(target=member)
-                await self._replication.rpc.call(address, request, timeout=RESPONSE_TIMEOUT)
-                is_coordinator = member == self._replication.partitions.coordinator_id()
-                if is_coordinator and not await self._confirm_leave(address):
-                    return False
-                return not self._is_needed()
-        return False
-
-    async def _confirm_leave(self, coordinator: Address) -> bool:
-        """Inform the coordinator of the leave, then adopt its table; return whether the table is current.
-
-        A coordinator that does not know of the leave can still move a partition here:
+        The table lists it to the end if fewer than `replica_count` members stay. The response then shows that
+        a successor is alive. The table also lists a member that has just joined, and a coordinator that does
+        not know of the leave can still move a partition to it. No other member can rule that out:
 
         1. The table here lists this member as a new backup, so it seems free to leave.
         2. The coordinator makes it the owner, and removes the former owner from the row.
         3. This member leaves. The partition counts as lost, and another member serves it empty.
         """
-        await self._membership.send_record(coordinator, timeout=RESPONSE_TIMEOUT)
-        return await self._replication.partitions.confirm(RESPONSE_TIMEOUT)
+        partitions = self._replication.partitions
+        if not partitions.table.held_by(self._replication.member):
+            return True
+        coordinator = partitions.coordinator_id()
+        address = self._staying().get(coordinator)
+        if address is None:
+            return False
+        try:
+            await self._membership.send_record(address, timeout=RESPONSE_TIMEOUT)
+        except CacheError:
+            return False
+        is_current = await partitions.confirm(RESPONSE_TIMEOUT)
+        return is_current and coordinator == partitions.coordinator_id() and not self._is_needed()
 
     def _has_live_entries(self) -> bool:
         """Return whether a replica here has an entry. Tombstones matter only to members that stay."""

@@ -77,8 +77,11 @@ def test_a_leave_outlasts_a_cut_that_swallows_its_announcement(
     run_cluster(scenario, size=0, replica_count=1, partition_count=3, gossip=GossipConfig())
 
 
+@pytest.mark.parametrize("is_cut", [False, True])
 @pytest.mark.parametrize("delay", [0.065, 0.07, 0.075, 0.08, 0.085])
-def test_a_member_that_leaves_just_before_its_promotion_loses_no_partition(delay: float) -> None:
+def test_a_member_that_leaves_just_before_its_promotion_loses_no_partition(
+    delay: float, is_cut: bool
+) -> None:
     """It leaves as a new backup, and the coordinator makes it the only holder before it learns of that."""
 
     async def scenario(cluster: TestCluster) -> None:
@@ -89,6 +92,8 @@ def test_a_member_that_leaves_just_before_its_promotion_loses_no_partition(delay
             cluster.link(other, joiner.index, latency=0.01)
             cluster.link(joiner.index, other, latency=0.01)
         await cluster.sleep(delay)
+        if is_cut:  # Member 1 still responds, but member 0 is the coordinator.
+            cluster.partition([joiner.index], [0])
 
         receipt = await cluster.remove_member(joiner.index)
         await cluster.wait_for_convergence(2)
