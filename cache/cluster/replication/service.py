@@ -378,7 +378,7 @@ class ReplicationService:
         found = done.get(operation)
         if found is not None and found.result == DROPPED:
             raise IndeterminateError(
-                "the operation took effect, but its large result was discarded"
+                "the operation has already run, but its large result was discarded"
             )
         return found
 
