@@ -189,6 +189,7 @@ class SiblingsPresence(Presence, StreamPaths):
                 if config.dump_lifetime is not None:
                     self._siblings.remove_old_dumps(config.dump_lifetime)
                     self._warn_if_all_were_killed(register, config)
+                    self._warn_of_stray_dumps(register, config)
             else:
                 # A stalled process holds the lock. If two clusters form now, they will find each other.
                 logger.warning("siblings.lock_busy folder=%s: starting without it", register.folder)
@@ -224,6 +225,20 @@ class SiblingsPresence(Presence, StreamPaths):
                 " starts empty; stop them with SIGTERM and give them time, or close the cache first",
                 self._siblings.app,
                 register.dead_count,
+            )
+
+    def _warn_of_stray_dumps(self, register: Register, config: ClusterConfig) -> None:
+        """Report the dumps in the siblings' folder if this member loads its dumps from another one."""
+        folder = self._siblings.dump_folder(config)
+        if folder == register.folder:
+            return
+        for path in dumps_in(register.folder):
+            logger.warning(
+                "dumps.ignored path=%s: not loaded, because its writer had no data_dir or dump_dir, and this"
+                " member uses %s. Give every member the same setting, including scripts. Remove the file, or"
+                " a member without the setting restores its old entries",
+                path,
+                folder,
             )
 
     async def _may_start(self, register: Register, config: ClusterConfig) -> bool:

@@ -564,6 +564,23 @@ async def test_a_dump_whose_first_line_is_damaged_is_left_alone_with_a_warning(
     assert content == damaged.read_bytes()
 
 
+@pytest.mark.parametrize("field", ["dump_dir", "data_dir"])
+async def test_a_dump_of_a_sibling_without_the_configured_folder_is_left_alone_with_a_warning(
+    folder: Path, field: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    """A script that lacks the setting takes all entries if it outlasts the workers."""
+    async with worker(folder) as script:
+        await script.map("shop").set_many(KEYS)
+    [stray] = dumps(folder)
+
+    async with worker(folder, **{field: str(folder / "volume")}) as after:
+        assert 0 == await after.map("shop").size()
+
+    [warning] = [one.getMessage() for one in caplog.records if "dumps." in one.msg]
+    assert f"dumps.ignored path={stray}" in warning
+    assert stray.exists()
+
+
 async def test_a_dump_of_another_user_is_left_alone_with_a_warning(
     folder: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
