@@ -105,6 +105,33 @@ def test_a_member_that_leaves_just_before_its_promotion_loses_no_partition(
     run_cluster(scenario, size=2, replica_count=1, partition_count=12)
 
 
+@pytest.mark.parametrize("delay", [0.045, 0.05, 0.055])
+def test_a_leave_during_a_stall_of_the_coordinator_loses_no_partition(delay: float) -> None:
+    """The coordinator has made the leaver the only holder, and stalls before it has sent that table."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        users, some = cluster.member(1).map("users"), dict(list(KEYS.items())[:30])
+        await users.set_many(some)
+        joiner = await cluster.add_member()
+        for other in (0, 1):
+            cluster.link(other, joiner.index, latency=0.01)
+            cluster.link(joiner.index, other, latency=0.01)
+        await cluster.sleep(delay)
+
+        await cluster.pause(0)
+        leave = asyncio.create_task(cluster.remove_member(joiner.index))
+        await cluster.sleep(1.5)
+        await cluster.resume(0)
+        receipt = await leave
+        await cluster.wait_for_convergence(2)
+
+        assert receipt["complete"]
+        assert [] == await cluster.member(1).inspect("lost")
+        assert some == await users.get_many(list(some))
+
+    run_cluster(scenario, size=2, replica_count=1, partition_count=12)
+
+
 @cluster_test(size=3, replica_count=2)
 async def test_peers_know_of_a_leave_at_once(cluster: TestCluster) -> None:
     """No suspicion is involved: nobody counts a suspect or a death."""
