@@ -83,8 +83,8 @@ class Leaving:
         self._through = map_owner.through
         self._consensus = consensus
         self._dumps = dumps
-        self._has_unresponsive_successors = False
-        """Whether the leave timed out while it waited for a response, so that no other replica counts."""
+        self._is_unconfirmed = False
+        """Whether the leave ends without the confirmation of `_may_leave`. No other replica counts then."""
         self._idle: asyncio.Task[None] | None = None
         """A task that does nothing. Its cancellation shows that the member's other tasks have ended, too."""
         self._has_announced = False
@@ -107,6 +107,7 @@ class Leaving:
         """Write the dump of an interrupted `hand_over`. This never suspends, so nothing can cancel it."""
         if self._has_dumped:
             return
+        self._is_unconfirmed = True
         self._dumps.writer.is_urgent = True
         if not self._has_announced:
             self._dumps.writer.measure()
@@ -122,6 +123,7 @@ class Leaving:
 
     def dump_without_loop(self) -> None:
         """Write the dump that the close of the event loop has prevented or interrupted."""
+        self._is_unconfirmed = True
         if not self._has_dumped and self._needs_dump():
             self._replication.isolate()
             self._through.invalidate_unfinished()
@@ -227,7 +229,7 @@ class Leaving:
         """
         clock = self._replication.clock
         starter_deadline = min(deadline, clock.monotonic() + STARTER_TIMEOUT)
-        may_leave = True
+        may_leave = clock.monotonic() < deadline  # A leave without time gets no confirmation.
         # Poll, because several unrelated events can end the wait.
         while clock.monotonic() < deadline:
             if not self._is_needed():
@@ -240,7 +242,7 @@ class Leaving:
                 if is_held or clock.monotonic() >= starter_deadline:
                     return 0
             await asyncio.sleep(DRAIN_POLL_INTERVAL)
-        self._has_unresponsive_successors = not may_leave
+        self._is_unconfirmed = not may_leave
         return sum(map(len, self._backups().values()))
 
     async def _until_replicated(self, deadline: float) -> int:
@@ -365,7 +367,7 @@ class Leaving:
     def _listed(self) -> list[int]:
         """Return the partitions held here that lack an owner or replicas among the staying members."""
         table = self._replication.partitions.table
-        staying = {} if self._has_unresponsive_successors else self._staying()
+        staying = {} if self._is_unconfirmed else self._staying()
         wanted = min(self._replication.partitions.replica_count(), len(staying))
         return [
             partition

@@ -132,6 +132,43 @@ def test_a_leave_during_a_stall_of_the_coordinator_loses_no_partition(delay: flo
     run_cluster(scenario, size=2, replica_count=1, partition_count=12)
 
 
+@pytest.mark.parametrize("is_leaving", [False, True])
+@pytest.mark.parametrize("delay", [0.055, 0.06, 0.065])
+def test_a_member_whose_loop_ends_just_before_its_promotion_dumps_its_replicas(
+    delay: float, is_leaving: bool, tmp_path: Path
+) -> None:
+    """It has no time to ask the coordinator, which makes it the only holder."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        users, some = cluster.member(1).map("users"), dict(list(KEYS.items())[:30])
+        await users.set_many(some)
+        joiner = await cluster.add_member(dump_dir=str(tmp_path))
+        node = node_of(cluster, joiner.index)
+        for other in (0, 1):
+            cluster.link(other, joiner.index, latency=0.01)
+            cluster.link(joiner.index, other, latency=0.01)
+        await cluster.sleep(delay)
+
+        async def end_loop() -> None:
+            tasks = list(node._services.replication.scope._tasks)
+            if is_leaving:
+                tasks.append(asyncio.create_task(node.close()))
+                await cluster.sleep(0.001)
+            for task in tasks:
+                task.cancel()
+            await asyncio.wait(tasks)
+            await node.close()
+
+        await run_on(cluster, joiner.index, end_loop)
+        await cluster.kill(joiner.index)
+        await cluster.wait_for_convergence(2)
+        await cluster.restart(joiner.index)
+
+        assert some == await users.get_many(list(some))
+
+    run_cluster(scenario, size=2, replica_count=1, partition_count=12)
+
+
 @cluster_test(size=3, replica_count=2)
 async def test_peers_know_of_a_leave_at_once(cluster: TestCluster) -> None:
     """No suspicion is involved: nobody counts a suspect or a death."""
