@@ -34,7 +34,7 @@ SESSIONS_TIMEOUT: Final = 1.0
 """Seconds for closing the consensus sessions. A session that stays open expires by itself."""
 
 RESPONSE_TIMEOUT: Final = 1.0
-"""Seconds for a remaining member to show that it is alive, before this one relies on its replicas."""
+"""Seconds for each request that confirms a leave with the coordinator, and the least for `RetireBackup`."""
 
 STARTER_TIMEOUT: Final = 2.0
 """Seconds that a leave waits for the next starting process, to hand over to it."""
@@ -318,12 +318,12 @@ class Leaving:
     async def _may_leave(self) -> bool:
         """Return whether this member may leave: the table no longer lists it, or the coordinator confirms.
 
-        The table lists it to the end if fewer than `replica_count` members stay. The response then shows that
-        a successor is alive. The table also lists a member that has just joined, and a coordinator that does
-        not know of the leave can still move a partition to it. No other member can rule that out:
+        The table can list a member that is no longer needed in two cases. If fewer than `replica_count`
+        members stay, the coordinator's response shows that a successor is alive. If this member has just
+        joined, the coordinator must learn of the leave before this member checks the table. Otherwise:
 
         1. The table here lists this member as a new backup, so it seems free to leave.
-        2. The coordinator makes it the owner, and removes the former owner from the row.
+        2. The coordinator makes this member the owner, and removes the former owner from the row.
         3. This member leaves. The partition counts as lost, and another member serves it empty.
         """
         partitions = self._replication.partitions
@@ -331,7 +331,7 @@ class Leaving:
             return True
         coordinator = partitions.coordinator_id()
         address = self._staying().get(coordinator)
-        if address is None:
+        if address is None:  # No member with data stays, because `elect` would prefer it.
             return False
         try:
             await self._membership.send_record(address, timeout=RESPONSE_TIMEOUT)
