@@ -350,7 +350,8 @@ class Operations:
         self._count(-self.size_bytes)
 
     def _prune_unsent(self) -> None:
-        for operation in self.take_unsent(list(self.unsent)):  # It leaves out the discarded ones.
+        """Remove the discarded operations from `unsent`. `take_unsent` returns only the others."""
+        for operation in self.take_unsent(list(self.unsent)):
             self._mark_unsent(operation)
 
     def _drop_deadlines(self) -> None:

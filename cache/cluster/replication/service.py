@@ -397,6 +397,10 @@ class ReplicationService:
         self._limit_results()
 
     def _limit_results(self) -> None:
+        """Discard finished operations if a search is due, and large results if the rest exceeds the limit.
+
+        The search visits every replica, so the next one is due only when the results have doubled.
+        """
         usage = self.budget.usage
         if usage.result_bytes > usage.result_bytes_due:
             for held in self.replicas.values():
