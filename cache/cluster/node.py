@@ -287,6 +287,7 @@ class Node:
         if services.gate is not None:
             await services.gate.open()
         services.dumps.prepare()
+        services.leaving.start()  # Before the join, because partitions can move here during it.
         services.membership.may_form_cluster = not self._is_beside_port
         # A sibling, or a member that loads dumps, may stall briefly. Wait for it, because it has the data.
         has_data = self._finder.is_only_host or services.dumps.folder.is_busy()
@@ -303,7 +304,6 @@ class Node:
         services.partitions.start()
         services.upkeep.start()
         services.repair.start()
-        services.leaving.start()
         services.map_owner.start()
         services.shared_reader.start()
         # Visitors and host members use no map. A visitor may have come to examine the outage. A host member's

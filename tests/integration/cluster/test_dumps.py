@@ -48,6 +48,7 @@ from cache.cluster.partitions.table import Row
 from cache.cluster.replication.messages import Entries, FetchEntries, OperationRecord
 from cache.cluster.resp.port import SharedPort
 from cache.cluster.system import system_environment
+from cache.cluster.timekeeping import Timekeeping
 from cache.cluster.wire.registry import Reply
 from cache.codec import encode_key
 from cache.durable import App
@@ -1410,6 +1411,40 @@ def test_a_start_keeps_what_it_took_over_when_its_event_loop_ends(
 
     async def read() -> Mapping[Key, object]:
         async with Node(new) as after:
+            return await after.map("shop").get_many(KEYS)
+
+    asyncio.run(take_over())
+
+    assert KEYS == asyncio.run(read())
+
+
+def test_a_start_dumps_when_its_event_loop_ends_before_it_has_the_clusters_time(
+    folder: Path,
+) -> None:
+    """Partitions move to a member as soon as it has joined, however long the rest of its start takes."""
+    config = ClusterConfig.local(partition_count=8, replica_count=1, dump_dir=str(folder))
+
+    async def stall(self: Timekeeping) -> None:
+        await asyncio.Event().wait()
+
+    async def take_over() -> None:
+        [old] = await filled([Node(config)])
+        new = Node(config.with_changes(peers=(old.address,)))
+
+        async def has_moved() -> bool:
+            return len(old.partition_table().held_by(old.id)) == 4
+
+        with patch.object(Timekeeping, "start", stall):
+            starting = asyncio.create_task(new.start())
+            await eventually(has_moved, within=5, what="the migration")
+        assert not starting.done()
+        for task in asyncio.all_tasks() - {asyncio.current_task()}:
+            task.cancel()  # As the end of `asyncio.run` does, so that both members must dump.
+        await old.close()
+        await asyncio.wait([starting])
+
+    async def read() -> Mapping[Key, object]:
+        async with Node(config.with_changes(join_timeout=0.2)) as after:
             return await after.map("shop").get_many(KEYS)
 
     asyncio.run(take_over())
