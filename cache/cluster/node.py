@@ -116,6 +116,8 @@ class Node:
     _http: HttpPort | None = None
     _http_port: Takeover[Address] | None = None
     _on_built: tuple[Callable[[Services], None], ...] = ()
+    _is_founder = False
+    """Whether this node has formed the cluster."""
 
     def __init__(
         self,
@@ -292,14 +294,14 @@ class Node:
         # A sibling, or a member that loads dumps, may stall briefly. Wait for it, because it has the data.
         has_data = self._finder.is_only_host or services.dumps.folder.is_busy()
         hand_over_time = self.config.leave_timeout if has_data else 0.0
-        has_begun = await services.membership.join(self.config.join_timeout + hand_over_time)
+        self._is_founder = await services.membership.join(self.config.join_timeout + hand_over_time)
         services.consensus.start()
         await self._finder.announce()
         await self._stand_by()
         await services.timekeeping.start()
         if services.gate is not None:
             services.gate.approvals.start(self._scope)
-        if has_begun and await services.dumps.load():
+        if self._is_founder and await services.dumps.load():
             services.partitions.found()
         services.partitions.start()
         services.upkeep.start()
@@ -571,11 +573,23 @@ class Node:
                 await self._closed.wait()
 
     async def _finish_start(self) -> None:
-        """Wait for the running start of a node that closes. A cancellation stops the node."""
+        """Wait for the running start of a node that closes. A cancellation stops the node.
+
+        The start's wait for a table has no timeout, so the node dumps its entries if none arrives.
+        """
         self._guard.check()
         self._services.dumps.is_closing = True
+        starting = list(self._starting)
         try:
-            await asyncio.wait(self._starting)
+            await asyncio.wait(starting, timeout=self.config.leave_timeout / 2)
+            if self._id in self._services.partitions.table.addresses:
+                await asyncio.wait(starting)
+            elif self._state is _State.STARTING:
+                logger.warning(
+                    "leaving.incomplete partitions=%d queued=0: not handed over, because no table arrived",
+                    len(self._services.repair.orphans()),
+                )
+                self._services.leaving.dump_cancelled_start()
         except asyncio.CancelledError:
             # At the end of the event loop, `abort` dumps only if the node does not serve yet.
             must_drain = self._state is _State.SERVING and not self._services.leaving.has_tasks
@@ -583,7 +597,14 @@ class Node:
             raise
 
     def _holds_entries(self) -> bool:
-        if self._built is None or not self._built.partitions.table.held_by(self._id):
+        """Return whether this starting node may have the only replica of an entry.
+
+        A joining node can become an owner before its first table arrives. The entries of a founder without
+        partitions come from dumps, which stay.
+        """
+        if self._built is None:
+            return False
+        if self._is_founder and not self._built.partitions.table.held_by(self._id):
             return False
         return any(replica.entry_count for replica in self._built.replication.replicas.values())
 

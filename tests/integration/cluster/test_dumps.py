@@ -12,7 +12,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator, Mapping
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack, ExitStack, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, BinaryIO, Final
@@ -47,6 +47,7 @@ from cache.cluster.opened import ClusterCache
 from cache.cluster.partitions.table import Row
 from cache.cluster.replication.messages import Entries, FetchEntries, OperationRecord
 from cache.cluster.resp.port import SharedPort
+from cache.cluster.services import Services
 from cache.cluster.system import system_environment
 from cache.cluster.timekeeping import Timekeeping
 from cache.cluster.wire.registry import Reply
@@ -1450,6 +1451,40 @@ def test_a_start_dumps_when_its_event_loop_ends_before_it_has_the_clusters_time(
     asyncio.run(take_over())
 
     assert KEYS == asyncio.run(read())
+
+
+@pytest.mark.parametrize("gets_table", [True, False])
+async def test_a_start_that_closes_before_its_first_table_keeps_what_it_took_over(
+    folder: Path, gets_table: bool
+) -> None:
+    """The coordinator has made it the only holder of some partitions, but those tables are delayed."""
+    config = ClusterConfig.local(partition_count=8, replica_count=1, dump_dir=str(folder))
+    [old] = await filled([Node(config)])
+    timeout = config.leave_timeout if gets_table else 0.1
+    new = Node(config.with_changes(peers=(old.address,), leave_timeout=timeout))
+    delay = ExitStack()
+
+    def ignore_tables(services: Services) -> None:
+        delay.enter_context(patch.object(services.partitions, "_adopt"))
+
+    async def has_moved() -> bool:
+        return len(old.partition_table().held_by(old.id)) == 4
+
+    async def has_all_keys() -> bool:
+        return await old.map("shop").get_many(KEYS) == KEYS
+
+    new.with_services(ignore_tables)
+    starting = asyncio.create_task(new.start())
+    await eventually(has_moved, within=5, what="the migration")
+    if gets_table:
+        delay.close()
+    await new.close()
+    await asyncio.gather(starting, return_exceptions=True)
+
+    try:
+        await eventually(has_all_keys, within=10, what="the return of the entries")
+    finally:
+        await old.close()
 
 
 def test_a_cancelled_start_dumps_when_its_event_loop_ends_as_it_begins_to_serve(
