@@ -53,7 +53,7 @@ class DrainReceipt:
     seconds: float
     """The duration of the drain."""
     remaining: int
-    """Partitions with data that could not be migrated or replicated (0 when complete)."""
+    """Partitions with data whose migration or replication was not confirmed (0 when complete)."""
     queued: int = 0
     """Queued writes that reached neither their store nor another member; lost unless `dumped` has them."""
     voting: int = 0
@@ -224,12 +224,15 @@ class Leaving:
     async def _until_taken(self, deadline: float) -> int:
         """Wait until this member is no longer needed, no member can replace it, or the deadline passes.
 
+        If the deadline passes before `_may_leave` agrees, the table here may be outdated. The leave is then
+        unconfirmed, even if that table needs this member only for empty partitions.
+
         Returns:
             The number of partitions whose write quorum may still rely on this backup at `deadline`.
         """
         clock = self._replication.clock
         starter_deadline = min(deadline, clock.monotonic() + STARTER_TIMEOUT)
-        may_leave = clock.monotonic() < deadline  # A leave without time gets no confirmation.
+        may_leave = False
         # Poll, because several unrelated events can end the wait.
         while clock.monotonic() < deadline:
             if not self._is_needed():

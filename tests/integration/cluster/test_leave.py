@@ -132,6 +132,36 @@ def test_a_leave_during_a_stall_of_the_coordinator_loses_no_partition(delay: flo
     run_cluster(scenario, size=2, replica_count=1, partition_count=12)
 
 
+@pytest.mark.parametrize("delay", [0.075, 0.08, 0.085])
+def test_a_leave_that_times_out_on_empty_partitions_dumps_its_other_replicas(
+    delay: float, tmp_path: Path
+) -> None:
+    """The leaver owns only empty partitions. The stalled coordinator makes it the only holder of others."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        users, owner_of = cluster.member(1).map("users"), node_of(cluster, 1).map("users").owner_of
+        some = {key: KEYS[key] for key in list(KEYS)[:30] if owner_of(key) == cluster.member(1).id}
+        await users.set_many(some)
+        joiner = await cluster.add_member(dump_dir=str(tmp_path), leave_timeout=1.0)
+        for other, latency in ((0, 0.01), (1, 0.02)):
+            cluster.link(other, joiner.index, latency=latency)
+            cluster.link(joiner.index, other, latency=latency)
+        await cluster.sleep(delay)
+
+        await cluster.pause(0)
+        leave = asyncio.create_task(cluster.remove_member(joiner.index))
+        await cluster.sleep(1.5)
+        await cluster.resume(0)
+        receipt = await leave
+        await cluster.wait_for_convergence(2)
+        await cluster.restart(joiner.index)
+
+        assert some == await users.get_many(list(some))
+        assert not receipt["complete"]
+
+    run_cluster(scenario, size=2, replica_count=1, partition_count=12)
+
+
 @pytest.mark.parametrize("is_leaving", [False, True])
 @pytest.mark.parametrize("delay", [0.055, 0.06, 0.065])
 def test_a_member_whose_loop_ends_just_before_its_promotion_dumps_its_replicas(
