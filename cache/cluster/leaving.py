@@ -34,7 +34,7 @@ SESSIONS_TIMEOUT: Final = 1.0
 """Seconds for closing the consensus sessions. A session that stays open expires by itself."""
 
 RESPONSE_TIMEOUT: Final = 1.0
-"""Seconds for each request that confirms a leave with the coordinator, and the least for `RetireBackup`."""
+"""Seconds that a leave waits for each response of the coordinator. `RetireBackup` gets at least as long."""
 
 STARTER_TIMEOUT: Final = 2.0
 """Seconds that a leave waits for the next starting process, to hand over to it."""
