@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -11,6 +12,8 @@ from collections.abc import Callable, Iterator
 from typing import Final
 
 import pytest
+
+from tests.docs.documented import ROOT
 
 pytestmark = pytest.mark.timeout(120)
 
@@ -48,7 +51,12 @@ threading.Thread(target=terminate).start()
 lock(mutex)
 """
 
-ASYNC_RECIPE: Final = """
+RECIPES_PAGE: Final = (ROOT / "docs/recipes.md").read_text()
+RECIPE_MAIN: Final = re.findall(
+    r"(?s)A script with an event loop:.*?(async def main.*?)```", RECIPES_PAGE
+)[0].replace('"cluster://siblings/shop"', "URL + sys.argv[1]")
+
+ASYNC_RECIPE: Final = f"""
 import cache
 
 async def work(shop):
@@ -56,13 +64,23 @@ async def work(shop):
     signal.raise_signal(signal.SIGTERM)
     await asyncio.Event().wait()
 
-async def main():
-    async with cache.open(URL + sys.argv[1]) as shop:
-        working = asyncio.create_task(work(shop))
-        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, working.cancel)
-        await working
+{RECIPE_MAIN}
+"""
 
-asyncio.run(main())
+ASYNC_RECIPE_DURING_START: Final = f"""
+import cache
+from cache.cluster import Node
+
+async def start(node, start=Node.start):
+    await start(node)
+    await node.map("shop").incr("n")
+    signal.raise_signal(signal.SIGTERM)
+
+async def work(shop):
+    await asyncio.Event().wait()
+
+Node.start = start
+{RECIPE_MAIN}
 """
 
 ALL_TASKS_CANCELLED: Final = """
@@ -951,6 +969,7 @@ def run() -> Iterator[Run]:
         (TERMINATED, -signal.SIGTERM),
         (HANDLED + TERMINATED, 7),
         (TWICE + ASYNC_RECIPE, 1),
+        (TWICE + ASYNC_RECIPE_DURING_START, 1),
         (UVICORN, 0),
         (HANDLED + UVICORN, 7),
         (OUTLIVES_UVICORN + UVICORN, -signal.SIGTERM),
@@ -967,6 +986,7 @@ def run() -> Iterator[Run]:
         "no handler",
         "the application's handler",
         "the recipe for a script with an event loop",
+        "the same recipe before the start returns",
         "uvicorn",
         "uvicorn and the application's handler",
         "uvicorn beside other work",
