@@ -27,6 +27,9 @@ SPREADS: Final = (0.0, 0.01, 0.03, 0.1, 0.3, 1.0)
 SETTLING_SECONDS: Final = 3.0
 """Time for the replicas to become complete after the last reload."""
 
+SLOWNESS: Final = (0.0, 0.0001, 0.001)
+"""Seconds that each callback of a worker takes."""
+
 UNUSUAL: Final[Mapping[str, Sequence[object]]] = {
     "partition_count": (1, 2, 31),
     "limits": (
@@ -48,8 +51,12 @@ def run(seed: int, folder: Path, reload_count: int, *, is_unusual: bool = False)
     With `is_unusual`, the seed also draws quorums and some of `UNUSUAL`.
     """
     world = World(seed)
-    record(world, _Deployment(world, folder, is_unusual=is_unusual).run(reload_count), folder)
-    return worker.violations(folder / "journal")
+    deployment = _Deployment(world, folder, is_unusual=is_unusual)
+    record(world, deployment.run(reload_count), folder)
+    expected = ("dumps.incomplete",) if deployment.has_late_host else ()
+    return worker.violations(
+        folder / "journal", [one for one in worker.ALARMS if one not in expected]
+    )
 
 
 def record(world: World, scenario: Coroutine[None, None, None], folder: Path) -> None:
@@ -86,6 +93,11 @@ class _Deployment:
         )
         if is_unusual:
             self._config = self._config.with_changes(**self._draw_settings())
+        self.has_late_host = False
+        """Whether the leave of a slowest worker outlasted `join_timeout`, for which the others wait.
+
+        The retries of its own calls can take all its time. The others then warn, but must lose nothing.
+        """
         self._numbers = itertools.count()
         self._running: dict[tuple[str, int], tuple[SimProcess, Node]] = {}
 
@@ -128,7 +140,10 @@ class _Deployment:
         for _ in range(count):
             await asyncio.sleep(self._rng.uniform(0, signals))
             process, node = self._running[place]
+            stopped_at = self._world.now
             await process.run(self._stop(node))
+            if self._world.now - stopped_at > self._config.join_timeout:
+                self.has_late_host |= process.loop.lane.slowness == max(SLOWNESS)
             process.kill()
             await asyncio.sleep(self._rng.uniform(0, pauses))
             await self._start(*place)
@@ -138,7 +153,7 @@ class _Deployment:
     async def _start(self, host: str, port: int) -> None:
         name = f"h{host[-1]}w{next(self._numbers)}"
         process = self._world.process(name, host)
-        process.loop.lane.slowness = self._rng.choice((0.0, 0.0001, 0.001))
+        process.loop.lane.slowness = self._rng.choice(SLOWNESS)
         config = self._config.with_changes(
             name=name, bind=f"{host}:{port}", host=host, dump_dir=str(self._folder / host)
         )
