@@ -115,11 +115,24 @@ class Leaving:
         run_at_once(self._dump())
         self._has_dumped = True
 
-    def dump_cancelled_start(self) -> None:
-        """Dump the entries that a starting member has taken over. This never suspends."""
+    def dump_unfinished_start(self, *, reason: str | None = None) -> None:
+        """Dump the entries that a starting member has taken over, at most once. This never suspends.
+
+        Args:
+            reason: why the start cannot finish, for a warning; None if the event loop ends.
+        """
+        if self._has_dumped:
+            return
+        if reason is not None:
+            count = sum(one.entry_count > 0 for one in self._replication.replicas.values())
+            logger.warning(
+                "leaving.incomplete partitions=%d queued=0: not handed over, because %s",
+                *(count, reason),
+            )
         self._dumps.writer.is_urgent = True
         self._through.invalidate_unfinished()
         run_at_once(self._dumps.give_up_start())
+        self._has_dumped = True
 
     def dump_without_loop(self) -> None:
         """Write the dump that the close of the event loop has prevented or interrupted."""

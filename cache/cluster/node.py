@@ -226,8 +226,8 @@ class Node:
         It also waits without a timeout for a live coordinator that accepts no connection.
         With `admit="ask"`, a new member waits here for its approval.
 
-        Cancelling this call acts like `close`: a node that already holds entries finishes its start and
-        drains. A second cancellation stops it like `abort`.
+        Cancelling this call acts like `close`: a node that already holds entries drains or dumps them.
+        A second cancellation stops it like `abort`.
 
         Raises:
             JoinRefusedError: a peer rejected this node; both sides log the reason.
@@ -559,7 +559,8 @@ class Node:
         """Drain, then stop; idempotent. See `drain` for cancellation.
 
         A running `start` is interrupted, unless the node already holds entries. That start finishes first,
-        because the members that migrated them here may be gone.
+        because the members that migrated them here may be gone. If no partition table lists the node after
+        half of `config.leave_timeout`, it writes a dump instead of draining.
         """
         with anyio_shield():
             if self._state is _State.STARTING and self._starting and self._holds_entries():
@@ -585,11 +586,7 @@ class Node:
             if self._id in self._services.partitions.table.addresses:
                 await asyncio.wait(starting)
             elif self._state is _State.STARTING:
-                logger.warning(
-                    "leaving.incomplete partitions=%d queued=0: not handed over, because no table arrived",
-                    len(self._services.repair.orphans()),
-                )
-                self._services.leaving.dump_cancelled_start()
+                self._services.leaving.dump_unfinished_start(reason="no table arrived")
         except asyncio.CancelledError:
             # At the end of the event loop, `abort` dumps only if the node does not serve yet.
             must_drain = self._state is _State.SERVING and not self._services.leaving.has_tasks
@@ -620,7 +617,7 @@ class Node:
         is_starting, self._state = self._state is _State.STARTING, _State.CLOSED
         try:
             if is_starting and self._holds_entries() and not self._services.leaving.has_tasks:
-                self._services.leaving.dump_cancelled_start()
+                self._services.leaving.dump_unfinished_start()
             await cancel_and_wait(self._starting)
         finally:
             await self._release()

@@ -43,7 +43,7 @@ class DumpWriter:
         metrics: Metrics,
     ) -> None:
         self.is_urgent = False
-        """Whether the event loop is ending, so that a dump must be written without a pause."""
+        """Whether a dump must be written without suspending, for example because the event loop ends."""
         self.version_at_leave: float = math.inf
         """Version of the table at which this member began to leave."""
         self.this_run: set[str] = set()
