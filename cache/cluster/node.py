@@ -272,6 +272,9 @@ class Node:
             await self._start_services()
         except Exception as error:  # noqa: BLE001  # `start` raises it.
             errors.append(error)
+            has_dumped = isinstance(error, ClosedError)  # See `Dumps.open`.
+            if self._state is _State.STARTING and self._holds_entries() and not has_dumped:
+                self._services.leaving.dump_unfinished_start(reason="the start failed")
 
     async def _start_services(self) -> None:
         if self.config.setup is not None:

@@ -35,6 +35,7 @@ from cache.cluster import (
     Siblings,
     StoreConfig,
 )
+from cache.cluster.discovery.base import Presence
 from cache.cluster.discovery.register import Register
 from cache.cluster.discovery.standbys import Standbys
 from cache.cluster.dumps import file, loading, service, writing
@@ -1482,6 +1483,31 @@ async def test_a_start_that_closes_before_its_first_table_keeps_what_it_took_ove
     await asyncio.gather(starting, return_exceptions=True)
 
     try:
+        await eventually(has_all_keys, within=10, what="the return of the entries")
+    finally:
+        await old.close()
+
+
+async def test_a_start_that_fails_after_its_join_keeps_what_it_took_over(folder: Path) -> None:
+    """Partitions move to a member while the hook of its discovery waits for a registry."""
+    config = ClusterConfig.local(partition_count=8, replica_count=1, dump_dir=str(folder))
+    [old] = await filled([Node(config)])
+    new = Node(config.with_changes(peers=(old.address,)))
+
+    async def has_moved() -> bool:
+        return len(old.partition_table().held_by(old.id)) == 4
+
+    async def announce(self: Presence) -> None:
+        await eventually(has_moved, within=5, what="the migration")
+        raise ConnectionError("the registry is down")
+
+    async def has_all_keys() -> bool:
+        return await old.map("shop").get_many(KEYS) == KEYS
+
+    try:
+        with patch.object(Presence, "announce", announce), pytest.raises(ConnectionError):
+            await new.start()
+
         await eventually(has_all_keys, within=10, what="the return of the entries")
     finally:
         await old.close()
