@@ -47,6 +47,7 @@ from cache.cluster.membership.members import Member
 from cache.cluster.near.settings import NearCache
 from cache.cluster.owner.processors import Processor
 from cache.cluster.partitions.table import Table
+from cache.cluster.replication.holder import reject_entries
 from cache.cluster.replication.merges import MergeReport
 from cache.cluster.resp.port import GAUGE, SharedPort
 from cache.cluster.scope import Scope
@@ -619,6 +620,8 @@ class Node:
             self._guard.check()
         is_starting, self._state = self._state is _State.STARTING, _State.CLOSED
         try:
+            if self._built is not None and self._drain_result is None:
+                reject_entries(self._services.replication)
             if is_starting and self._holds_entries() and not self._services.leaving.has_tasks:
                 self._services.leaving.dump_unfinished_start()
             await cancel_and_wait(self._starting)

@@ -324,6 +324,20 @@ class Holder:
         return fitted(replica.operations.about(entries), entries, self._bytes_max)
 
 
+def reject_entries(replication: ReplicationService) -> None:
+    """Reject all further writes and copies, because this member stops without a leave.
+
+    The coordinator could otherwise make it the only holder of entries that arrive while it stops.
+    """
+
+    def reject(message: object, peer: Peer) -> Reply:
+        # `NotOwnerError` would tell the sender that its own epoch is over.
+        raise OverloadedError(f"{replication.member} is stopping")
+
+    for kind in (Replicate, ReplicateEach, CopyEntries):
+        replication.rpc.replace_handler(kind, reject)
+
+
 def _without(message: ReplicateEach, rejected: Mapping[int, Failure]) -> Numbers:
     """Return the operation numbers of the writes, with 0 for each rejected one."""
     numbers = [first + place for first, places in message.operations for place in places]

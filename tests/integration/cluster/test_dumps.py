@@ -36,6 +36,7 @@ from cache.cluster import (
     StoreConfig,
 )
 from cache.cluster.discovery.base import Presence
+from cache.cluster.discovery.finder import Finder
 from cache.cluster.discovery.register import Register
 from cache.cluster.discovery.standbys import Standbys
 from cache.cluster.dumps import file, loading, service, writing
@@ -1511,6 +1512,36 @@ async def test_a_start_that_fails_after_its_join_keeps_what_it_took_over(folder:
         await eventually(has_all_keys, within=10, what="the return of the entries")
     finally:
         await old.close()
+
+
+async def test_a_start_that_closes_without_entries_takes_over_none_while_it_stops() -> None:
+    """Its connections stay open while it withdraws from the discovery, which may need a round trip."""
+    config = ClusterConfig.local(partition_count=8, replica_count=1)
+    [old] = await filled([Node(config)])
+    new = Node(config.with_changes(peers=(old.address,)))
+    has_joined = asyncio.Event()
+
+    async def announce(self: Finder) -> None:
+        has_joined.set()
+        await asyncio.Event().wait()
+
+    async def has_moved() -> bool:
+        return len(old.partition_table().held_by(old.id)) < 8
+
+    async def withdraw(self: Finder) -> None:
+        with suppress(AssertionError):
+            await eventually(has_moved, within=0.3, what="a migration")
+
+    with patch.object(Finder, "announce", announce), patch.object(Finder, "withdraw", withdraw):
+        starting = asyncio.create_task(new.start())
+        await has_joined.wait()
+        await new.close()
+        await asyncio.gather(starting, return_exceptions=True)
+
+    try:
+        assert KEYS == await old.map("shop").get_many(KEYS)
+    finally:
+        await old.abort()
 
 
 def test_a_cancelled_start_dumps_when_its_event_loop_ends_as_it_begins_to_serve(
