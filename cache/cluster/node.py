@@ -273,8 +273,9 @@ class Node:
             await self._start_services()
         except Exception as error:  # noqa: BLE001  # `start` raises it.
             errors.append(error)
-            has_dumped = isinstance(error, ClosedError)  # See `Dumps.open`.
-            if self._state is _State.STARTING and self._holds_entries() and not has_dumped:
+            # A founder's dumps stay, and `Dumps.open` dumps before it raises `ClosedError`.
+            is_kept = self._is_founder or isinstance(error, ClosedError)
+            if self._state is _State.STARTING and self._holds_entries() and not is_kept:
                 self._services.leaving.dump_unfinished_start(reason="the start failed")
 
     async def _start_services(self) -> None:
