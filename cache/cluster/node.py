@@ -273,10 +273,15 @@ class Node:
             await self._start_services()
         except Exception as error:  # noqa: BLE001  # `start` raises it.
             errors.append(error)
-            # A founder's dumps stay, and `Dumps.open` dumps before it raises `ClosedError`.
-            is_kept = self._is_founder or isinstance(error, ClosedError)
-            if self._state is _State.STARTING and self._holds_entries() and not is_kept:
-                self._services.leaving.dump_unfinished_start(reason="the start failed")
+            if self._state is _State.STARTING and self._built is not None:
+                self._end_failed_start()
+
+    def _end_failed_start(self) -> None:
+        """Dump the entries that have moved here, unless a dump has them already."""
+        # A founder's entries come from dumps, which stay.
+        is_on_disk = self._is_founder or self._services.dumps.has_given_up_start
+        if self._holds_entries() and not is_on_disk:
+            self._services.leaving.dump_unfinished_start(reason="the start failed")
 
     async def _start_services(self) -> None:
         if self.config.setup is not None:

@@ -93,6 +93,8 @@ class Dumps:
         self.writer = writer
         self.is_closing = False
         """Whether this member was asked to stop. Other closing members then do not count on its memory."""
+        self.has_given_up_start = False
+        """Whether `give_up_start` has finished."""
         self._loader = loader
         self._config = replication.config
         self._membership = membership
@@ -198,6 +200,7 @@ class Dumps:
         """Dump the entries that this member has received, and keep the dumps that it has found."""
         self.folder.unlock()  # First, because writing removes the loaded dumps that are still locked.
         await self.write()
+        self.has_given_up_start = True
 
     async def _open_later(self, start: Start) -> None:
         """Continue a start that `open` has left below the member quorum. `begin_leave` ends it."""

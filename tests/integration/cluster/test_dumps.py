@@ -56,7 +56,7 @@ from cache.cluster.wire.registry import Reply
 from cache.codec import encode_key
 from cache.durable import App
 from cache.durable.locations import OnCluster
-from cache.errors import CacheError, ConfigError
+from cache.errors import CacheError, ClosedError, ConfigError
 from cache.keys import Key
 from tests.integration.waiting import eventually
 from tests.ports import free_port
@@ -1489,7 +1489,10 @@ async def test_a_start_that_closes_before_its_first_table_keeps_what_it_took_ove
         await old.close()
 
 
-async def test_a_start_that_fails_after_its_join_keeps_what_it_took_over(folder: Path) -> None:
+@pytest.mark.parametrize("error", [ConnectionError, ClosedError])
+async def test_a_start_that_fails_after_its_join_keeps_what_it_took_over(
+    folder: Path, error: type[Exception]
+) -> None:
     """Partitions move to a member while the hook of its discovery waits for a registry."""
     config = ClusterConfig.local(partition_count=8, replica_count=1, dump_dir=str(folder))
     [old] = await filled([Node(config)])
@@ -1500,13 +1503,13 @@ async def test_a_start_that_fails_after_its_join_keeps_what_it_took_over(folder:
 
     async def announce(self: Presence) -> None:
         await eventually(has_moved, within=5, what="the migration")
-        raise ConnectionError("the registry is down")
+        raise error("the registry is down")
 
     async def has_all_keys() -> bool:
         return await old.map("shop").get_many(KEYS) == KEYS
 
     try:
-        with patch.object(Presence, "announce", announce), pytest.raises(ConnectionError):
+        with patch.object(Presence, "announce", announce), pytest.raises(error):
             await new.start()
 
         await eventually(has_all_keys, within=10, what="the return of the entries")
