@@ -277,7 +277,9 @@ class Node:
                 self._end_failed_start()
 
     def _end_failed_start(self) -> None:
-        """Dump the entries that have moved here, unless a dump has them already."""
+        """Accept no further entries, and dump those that have moved here, unless a dump has them."""
+        # `abort` comes too late for this, because the event loop runs before `start` closes the node.
+        reject_entries(self._services.replication)
         # A founder's entries come from dumps, which stay.
         is_on_disk = self._is_founder or self._services.dumps.has_given_up_start
         if self._holds_entries() and not is_on_disk:

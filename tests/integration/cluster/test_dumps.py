@@ -1547,6 +1547,31 @@ async def test_a_start_that_closes_without_entries_takes_over_none_while_it_stop
         await old.abort()
 
 
+async def test_a_start_that_fails_without_entries_takes_over_none_before_it_closes() -> None:
+    """The event loop runs between the failure and the close, and no dump would keep such entries."""
+    config = ClusterConfig.local(partition_count=8, replica_count=1)
+    [old] = await filled([Node(config)])
+    new = Node(config.with_changes(peers=(old.address,)))
+    close = new.close
+
+    async def has_moved() -> bool:
+        return len(old.partition_table().held_by(old.id)) < 8
+
+    async def close_late() -> None:
+        with suppress(AssertionError):
+            await eventually(has_moved, within=0.3, what="a migration")
+        await close()
+
+    failing = patch.object(Presence, "announce", side_effect=ConnectionError)
+    with failing, patch.object(new, "close", close_late), pytest.raises(ConnectionError):
+        await new.start()
+
+    try:
+        assert KEYS == await old.map("shop").get_many(KEYS)
+    finally:
+        await old.abort()
+
+
 def test_a_cancelled_start_dumps_when_its_event_loop_ends_as_it_begins_to_serve(
     folder: Path,
 ) -> None:
