@@ -325,7 +325,7 @@ class Holder:
 
 
 def reject_entries(replication: ReplicationService) -> None:
-    """Reject all further writes and copies, because this member stops without a leave.
+    """Reject all further entries that owners send to this member, because it stops without a leave.
 
     The coordinator could otherwise make it the only holder of entries that arrive while it stops.
     """
