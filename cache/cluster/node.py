@@ -280,8 +280,7 @@ class Node:
         """Accept no further entries, and dump those that have moved here, unless a dump has them."""
         # `abort` comes too late for this, because the event loop runs before `start` closes the node.
         reject_entries(self._services.replication)
-        # A founder's entries come from dumps, which stay.
-        is_on_disk = self._is_founder or self._services.dumps.has_given_up_start
+        is_on_disk = self._has_only_loaded_entries() or self._services.dumps.has_given_up_start
         if self._holds_entries() and not is_on_disk:
             self._services.leaving.dump_unfinished_start(reason="the start failed")
 
@@ -608,14 +607,20 @@ class Node:
     def _holds_entries(self) -> bool:
         """Return whether this starting node may have the only replica of an entry.
 
-        A joining node can become an owner before its first table arrives. The entries of a founder without
-        partitions come from dumps, which stay.
+        A joining node can become an owner before its first table arrives.
         """
         if self._built is None:
             return False
-        if self._is_founder and not self._built.partitions.table.held_by(self._id):
+        if self._has_only_loaded_entries() and not self._built.partitions.table.held_by(self._id):
             return False
         return any(replica.entry_count for replica in self._built.replication.replicas.values())
+
+    def _has_only_loaded_entries(self) -> bool:
+        """Return whether all entries of this starting node come from dumps, which stay on disk.
+
+        A founder can also have others, because a running cluster may find it and move partitions to it.
+        """
+        return self._is_founder and not self._services.replication.has_been_backup
 
     async def abort(self) -> None:
         """Stop immediately, without migrating data or sending a leave message; idempotent.

@@ -57,6 +57,9 @@ backups.
 class ReplicationService:
     """Holds this member's replicas, follows the partition table, and admits operations."""
 
+    has_been_backup = False
+    """Whether this member has accepted a write, a copy or a comparison from another owner."""
+
     def __init__(
         self,
         *,

@@ -1517,6 +1517,47 @@ async def test_a_start_that_fails_after_its_join_keeps_what_it_took_over(
         await old.close()
 
 
+@pytest.mark.parametrize("fails", [True, False])
+async def test_a_founder_keeps_what_another_cluster_moved_to_it_during_its_start(
+    folder: Path, fails: bool
+) -> None:
+    """A running cluster finds it while its discovery waits. It fails, or closes before its first table."""
+    config = ClusterConfig.local(partition_count=8, replica_count=1, dump_dir=str(folder))
+    [old] = await filled([Node(config.with_changes(name="a"))])  # The lower name coordinates.
+    new = Node(config.with_changes(name="b", leave_timeout=0.1))
+    delay, may_fail = ExitStack(), asyncio.Event()
+
+    def ignore_tables(services: Services) -> None:
+        delay.enter_context(patch.object(services.partitions, "_adopt"))
+
+    async def announce(self: Presence) -> None:
+        await old._services.membership.meet([new.address])
+        await may_fail.wait()
+        raise ConnectionError("the registry is down")
+
+    async def has_moved() -> bool:
+        return len(old.partition_table().held_by(old.id)) == 4
+
+    async def has_all_keys() -> bool:
+        return await old.map("shop").get_many(KEYS) == KEYS
+
+    if not fails:
+        new.with_services(ignore_tables)
+    with delay, patch.object(Presence, "announce", announce):
+        starting = asyncio.create_task(new.start())
+        await eventually(has_moved, within=5, what="the migration")
+        if fails:
+            may_fail.set()
+        else:
+            await new.close()
+        await asyncio.gather(starting, return_exceptions=True)
+
+    try:
+        await eventually(has_all_keys, within=10, what="the return of the entries")
+    finally:
+        await old.close()
+
+
 async def test_a_start_that_closes_without_entries_takes_over_none_while_it_stops() -> None:
     """Its connections stay open while it withdraws from the discovery, which may need a round trip."""
     config = ClusterConfig.local(partition_count=8, replica_count=1)
