@@ -278,7 +278,7 @@ class Node:
 
     def _end_failed_start(self) -> None:
         """Accept no further entries, and dump those that have moved here, unless a dump has them."""
-        # `abort` comes too late for this, because the event loop runs before `start` closes the node.
+        # `abort` rejects entries, too, but more can arrive before `start` closes the node.
         reject_entries(self._services.replication)
         is_on_disk = self._has_only_loaded_entries() or self._services.dumps.has_given_up_start
         if self._holds_entries() and not is_on_disk:
