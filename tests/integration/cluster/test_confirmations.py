@@ -326,6 +326,24 @@ async def test_no_call_sees_a_write_before_the_backups_have_it(cluster: TestClus
         assert encode_value(value) == held, (caller, write, look)
 
 
+@cluster_test("simulated", size=3, partition_count=1, read_quorum=2)
+async def test_a_quorum_read_waits_for_a_write_that_follows_its_query(cluster: TestCluster) -> None:
+    """The backup responds to the query before it receives the write."""
+    partition, owner, (holder,) = await placed(cluster)
+    copy = node_of(cluster, holder)._services.replication.replicas[partition]
+    users = cluster.member(owner).map("users")
+    cluster.link(owner, holder, latency=0.05)
+
+    for value, read in enumerate((partial(users.get, KEY), partial(users.get_many, [KEY])), 2):
+        reading = asyncio.ensure_future(read())
+        await cluster.sleep(0.02)
+        writing = asyncio.ensure_future(users.set(KEY, value))
+
+        assert await reading in (value, {KEY: value})
+        assert encode_value(value) == copy.get("users", encode_key(KEY), 0.0)
+        await writing
+
+
 @cluster_test("simulated", size=3, partition_count=1)
 async def test_an_unconfirmed_write_delays_no_read_of_another_key(cluster: TestCluster) -> None:
     _, owner, (holder,) = await placed(cluster)
