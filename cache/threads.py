@@ -8,6 +8,7 @@ function has its own, too, because the threads of any other pool may be waiting 
 from __future__ import annotations
 
 import asyncio
+import atexit
 import faulthandler
 import functools
 import ipaddress
@@ -157,6 +158,21 @@ async def resolve(host: str) -> list[str]:
     return [str(entry[4][0]) for entry in found]
 
 
+_PIPED_SIGNALS: Final[set[int]] = set()
+"""The signals that `pipe_for_signal` has given a handler. Handlers belong to the whole process."""
+
+
+@atexit.register  # At import, so that it runs after the exit handlers that close the caches.
+def _end_pipes() -> None:
+    """Remove the handlers of `pipe_for_signal` while Python can still reset its own.
+
+    `faulthandler` would otherwise restore Python's handler after that reset. A late signal would then run it
+    without an interpreter, and crash the process.
+    """
+    for number in _PIPED_SIGNALS:
+        faulthandler.unregister(number)
+
+
 def pipe_for_signal(number: int) -> int:
     """Return a pipe that becomes readable at a signal. The current handler still runs.
 
@@ -166,6 +182,7 @@ def pipe_for_signal(number: int) -> int:
     readable, writable = os.pipe()
     os.set_blocking(writable, False)
     faulthandler.register(number, writable, all_threads=False, chain=True)
+    _PIPED_SIGNALS.add(number)
     return readable
 
 
