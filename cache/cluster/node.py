@@ -277,7 +277,7 @@ class Node:
                 self._end_failed_start()
 
     def _end_failed_start(self) -> None:
-        """Accept no further entries, and dump those that have moved here, unless a dump has them."""
+        """Reject further entries, and dump the entries that have moved here unless they are on disk."""
         # `abort` rejects entries, too, but more can arrive before `start` closes the node.
         reject_entries(self._services.replication)
         is_on_disk = self._has_only_loaded_entries() or self._services.dumps.has_given_up_start
@@ -618,7 +618,7 @@ class Node:
     def _has_only_loaded_entries(self) -> bool:
         """Return whether all entries of this starting node come from dumps, which stay on disk.
 
-        A founder can also have others, because a running cluster may find it and move partitions to it.
+        A founder can have entries that are in no dump, because a running cluster may move partitions to it.
         """
         return self._is_founder and not self._services.replication.has_been_backup
 

@@ -94,7 +94,7 @@ class Dumps:
         self.is_closing = False
         """Whether this member was asked to stop. Other closing members then do not count on its memory."""
         self.has_given_up_start = False
-        """Whether `give_up_start` has dumped the received entries, so that they need no second dump."""
+        """Whether `give_up_start` has finished, even if the disk failed. `Node` then tries no second dump."""
         self._loader = loader
         self._config = replication.config
         self._membership = membership
