@@ -620,7 +620,7 @@ class Node:
 
         A founder can have entries that are in no dump, because a running cluster may move partitions to it.
         """
-        return self._is_founder and not self._services.replication.has_been_backup
+        return self._is_founder and not self._services.replication.has_received_entries
 
     async def abort(self) -> None:
         """Stop immediately, without migrating data or sending a leave message; idempotent.

@@ -247,7 +247,7 @@ class Holder:
         are waiting for replicas, and requests the current table from the coordinator.
         """
         self._fences[partition] = epoch
-        self._replication.has_been_backup = True
+        self._replication.has_received_entries = True
         ownership = self._replication.owned.get(partition)
         if ownership is not None and ownership.epoch < epoch:
             self._handover.fence(ownership, epoch)

@@ -708,6 +708,8 @@ class Repair:
 
     async def _on_offer(self, message: Offer, peer: Peer) -> Reply:
         ownership = self._replication.serve(message.partition, merging=True)
+        if peer.member != self._replication.member:
+            self._replication.has_received_entries = True
         if message.evictions is not None:
             await self._evict(ownership, message.evictions)
             return Offered(won=0, lost=0)

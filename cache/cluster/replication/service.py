@@ -57,8 +57,8 @@ backups.
 class ReplicationService:
     """Holds this member's replicas, follows the partition table, and admits operations."""
 
-    has_been_backup = False
-    """Whether this member has accepted a write, a copy or a comparison from another owner."""
+    has_received_entries = False
+    """Whether this member has accepted a write, a copy, an offer or a comparison from another one."""
 
     def __init__(
         self,

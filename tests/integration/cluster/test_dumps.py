@@ -1558,6 +1558,31 @@ async def test_a_founder_keeps_what_another_cluster_moved_to_it_during_its_start
         await old.close()
 
 
+async def test_a_founder_whose_start_fails_keeps_the_entries_of_a_merge(folder: Path) -> None:
+    """It has its own table when a running cluster finds it, so it receives the entries as their owner."""
+    config = ClusterConfig.local(partition_count=8, replica_count=1, dump_dir=str(folder))
+    [old] = await filled([Node(config.with_changes(name="a"))])
+    new = Node(config.with_changes(name="b"))
+
+    async def has_moved() -> bool:
+        return len(old._services.replication.replicas) == 4
+
+    async def fail_after_merge(self: service.Dumps) -> None:
+        await old._services.membership.meet([new.address])
+        await eventually(has_moved, within=5, what="the merge")
+        raise MemoryError
+
+    async def has_all_keys() -> bool:
+        return await old.map("shop").get_many(KEYS) == KEYS
+
+    try:
+        with patch.object(service.Dumps, "open", fail_after_merge), pytest.raises(MemoryError):
+            await new.start()
+        await eventually(has_all_keys, within=5, what="the return of the entries")
+    finally:
+        await old.close()
+
+
 async def test_a_start_that_closes_without_entries_takes_over_none_while_it_stops() -> None:
     """Its connections stay open while it withdraws from the discovery, which may need a round trip."""
     config = ClusterConfig.local(partition_count=8, replica_count=1)
