@@ -241,7 +241,7 @@ class Holder:
             )
 
     def _raise_fence(self, partition: int, epoch: int) -> None:
-        """Reject requests with an epoch older than `epoch` from now on, and set `has_been_backup`.
+        """Reject requests with an epoch older than `epoch` from now on, and set `has_received_entries`.
 
         If this member itself owns the partition in an older epoch, it stops serving it, fails the writes that
         are waiting for replicas, and requests the current table from the coordinator.

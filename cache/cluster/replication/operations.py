@@ -226,7 +226,7 @@ class Operations:
         self.before: dict[int, Completed] = {}
         """Operations of the previous generation."""
         self.unsent: dict[tuple[str, bytes], dict[int, None]] = {}
-        """For each (map, key): the operations that changed nothing. Its next write will replicate them."""
+        """For each (map, key): the operations that changed nothing. The key's next write replicates them."""
         self.size_bytes = 0
         """Approximate memory of the results."""
 

@@ -251,7 +251,7 @@ class ReplicationService:
         """Raise `UnavailableError` if this member owns the partition in another epoch than in `since`.
 
         A request that has waited on its owner calls this before it continues, and its caller retries.
-        A change of the epoch may roll back writes and discard results without effect. Otherwise:
+        A change of the epoch may roll back writes and discard results without effect. Without the check:
 
         1. A pipeline sets a key, and waits for the load of another one.
         2. This member is replaced, rolls the write back, and regains the partition.
