@@ -14,6 +14,7 @@ import functools
 import ipaddress
 import os
 import select
+import signal
 import socket
 import sys
 import threading
@@ -171,6 +172,11 @@ def _end_pipes() -> None:
     """
     for number in _PIPED_SIGNALS:
         faulthandler.unregister(number)
+        if (handler := signal.getsignal(number)) is not None:
+            # `unregister` has restored Python's handler even if the application has since set `SIG_IGN` or
+            # `SIG_DFL`. Python would not reset it in those cases.
+            with suppress(ValueError):  # Only the main thread can set a handler.
+                signal.signal(number, handler)
 
 
 def pipe_for_signal(number: int) -> int:

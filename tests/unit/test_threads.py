@@ -21,6 +21,7 @@ import ctypes, signal
 from cache.threads import pipe_for_signal
 signal.signal(signal.SIGTERM, lambda *_: None)
 pipe_for_signal(signal.SIGTERM)
+{later}
 libc = ctypes.CDLL(None)
 libc["__cxa_atexit"](libc["raise"], ctypes.c_void_p(signal.SIGTERM), None)
 """
@@ -99,8 +100,21 @@ async def test_a_call_runs_once_if_no_thread_can_start() -> None:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="the script uses the exit handlers of glibc")
-def test_a_piped_signal_after_the_end_of_the_interpreter_causes_no_crash() -> None:
+@pytest.mark.parametrize(
+    ("later", "status"),
+    [
+        ("", -signal.SIGTERM),
+        ("signal.signal(signal.SIGTERM, signal.SIG_DFL)", -signal.SIGTERM),
+        ("signal.signal(signal.SIGTERM, signal.SIG_IGN)", 0),
+    ],
+    ids=["handled", "reset", "ignored"],
+)
+def test_a_piped_signal_after_the_end_of_the_interpreter_causes_no_crash(
+    later: str, status: int
+) -> None:
     """A master of gunicorn can send SIGTERM to a worker that is already exiting."""
-    process = subprocess.run([sys.executable, "-c", LATE_SIGNAL], check=False, timeout=60)
+    script = LATE_SIGNAL.format(later=later)
 
-    assert -signal.SIGTERM == process.returncode
+    process = subprocess.run([sys.executable, "-c", script], check=False, timeout=60)
+
+    assert status == process.returncode
