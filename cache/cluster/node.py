@@ -271,13 +271,19 @@ class Node:
     async def _try_start(self, errors: list[Exception]) -> None:
         try:
             await self._start_services()
+        except asyncio.CancelledError:
+            # A hook that awaits a cancelled future raises this, too, although nobody cancels the start.
+            if not any(task.cancelling() for task in self._starting):
+                self._end_failed_start()
+            raise
         except Exception as error:  # noqa: BLE001  # `start` raises it.
             errors.append(error)
-            if self._state is _State.STARTING and self._built is not None:
-                self._end_failed_start()
+            self._end_failed_start()
 
     def _end_failed_start(self) -> None:
         """Reject further entries, and dump the entries that have moved here unless they are on disk."""
+        if self._state is not _State.STARTING or self._built is None:
+            return
         # `abort` rejects entries, too, but more can arrive before `start` closes the node.
         reject_entries(self._services.replication)
         is_on_disk = self._has_only_loaded_entries() or self._services.dumps.has_given_up_start

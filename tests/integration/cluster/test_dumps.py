@@ -1489,9 +1489,9 @@ async def test_a_start_that_closes_before_its_first_table_keeps_what_it_took_ove
         await old.close()
 
 
-@pytest.mark.parametrize("error", [ConnectionError, ClosedError])
+@pytest.mark.parametrize("error", [ConnectionError, ClosedError, asyncio.CancelledError])
 async def test_a_start_that_fails_after_its_join_keeps_what_it_took_over(
-    folder: Path, error: type[Exception]
+    folder: Path, error: type[BaseException]
 ) -> None:
     """Partitions move to a member while the hook of its discovery waits for a registry."""
     config = ClusterConfig.local(partition_count=8, replica_count=1, dump_dir=str(folder))
@@ -1509,7 +1509,8 @@ async def test_a_start_that_fails_after_its_join_keeps_what_it_took_over(
         return await old.map("shop").get_many(KEYS) == KEYS
 
     try:
-        with patch.object(Presence, "announce", announce), pytest.raises(error):
+        raised = ClosedError if error is asyncio.CancelledError else error
+        with patch.object(Presence, "announce", announce), pytest.raises(raised):
             await new.start()
 
         await eventually(has_all_keys, within=10, what="the return of the entries")
