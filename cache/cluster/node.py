@@ -313,6 +313,7 @@ class Node:
         hand_over_time = self.config.leave_timeout if has_data else 0.0
         self._is_founder = await services.membership.join(self.config.join_timeout + hand_over_time)
         services.consensus.start()
+        self._scope.spawn(services.dumps.learn_history(), name="dumps")
         await self._finder.announce()
         await self._stand_by()
         await services.timekeeping.start()

@@ -102,6 +102,8 @@ class Dumps:
         self._repair = repair
         self._clock = folder.clock
         self._history = DeleteHistory()
+        self._early_history = DeleteHistory()
+        """The result of `learn_history`. Only a dump uses it, and only while `_history` is unknown."""
         self._loss_count = 0
         """How often a partition has lost its entries during the start."""
         self._stage = Stage.STARTING
@@ -132,6 +134,21 @@ class Dumps:
         self._replication.partitions.expects_dumps = self.folder.path is not None
         self._loop_ran_at = self._clock.monotonic()
         self.folder.find()
+
+    async def learn_history(self) -> None:
+        """Request the cluster's delete history until a member knows it, or `open` begins.
+
+        A start can end in a dump before `open`. Without the history, that dump would claim the shortest one,
+        and the next start would remove older dumps that are still valid.
+        """
+        while (
+            self.folder.path is not None and self._stage is Stage.STARTING and self._start is None
+        ):
+            responses = await asyncio.gather(*map(self._fetch_progress, self._others()))
+            if history := _known_history(responses, self._clock.monotonic()):
+                self._early_history = history
+                return
+            await asyncio.sleep(PROGRESS_INTERVAL)
 
     async def load(self) -> int:
         """Load all dumps into the replicas of this member, which forms the cluster and owns nothing yet.
@@ -243,7 +260,7 @@ class Dumps:
         self._replication.set_awaiting_dumps(awaits=True)
         while self._is_paused():
             if not self._has_entries():
-                self._history = DeleteHistory()
+                self._history = self._early_history = DeleteHistory()
             self.folder.find()
             if self.folder.found and (now := self._clock.monotonic()) >= warn_at:
                 warn_at, standing = now + QUORUM_WARNING_INTERVAL, self._membership.standing()
@@ -433,10 +450,8 @@ class Dumps:
             one for one in await asyncio.gather(*map(self._query, others)) if one is not None
         ]
         if not self._history.is_known:
-            now = self._clock.monotonic()
-            if known := [response for response in responses if response.lived < math.inf]:
-                one = known[0]
-                self._history = DeleteHistory(now - one.lived, one.before, one.downtime, one.runs)
+            if history := _known_history(responses, self._clock.monotonic()):
+                self._history = history
             elif len(responses) == len(others) and (
                 is_late or knows_last_run([self._progress(), *responses])
             ):
@@ -583,4 +598,13 @@ class Dumps:
         if self._start is not None and not self._has_entries():
             self.folder.unlock()  # This member has never served, so a new dump would claim too much.
             return 0
-        return await self.writer.write(replicas, self._history, self._stage)
+        history = self._history if self._history.is_known else self._early_history
+        return await self.writer.write(replicas, history, self._stage)
+
+
+def _known_history(responses: Sequence[StartProgress | None], now: float) -> DeleteHistory | None:
+    """Return the delete history of the first member that knows it, or None if no member does."""
+    for one in responses:
+        if one is not None and one.lived < math.inf:
+            return DeleteHistory(now - one.lived, one.before, one.downtime, one.runs)
+    return None

@@ -1518,6 +1518,44 @@ async def test_a_start_that_fails_after_its_join_keeps_what_it_took_over(
         await old.close()
 
 
+async def test_the_dump_of_a_failed_start_leaves_an_older_dump_valid(
+    folder: Path, ports: list[int]
+) -> None:
+    """It is the cluster's latest dump, so its delete history decides at the next start."""
+    settings = {"partition_count": 8, "join_timeout": 1.0, "leave_timeout": 1.0}
+
+    def hosts(seconds: float) -> list[Node]:
+        environment = replace(system_environment(), clock=Later(seconds))
+        return [host(folder, ports[:2], index, environment, **settings) for index in range(2)]
+
+    async def has_moved() -> bool:
+        return len(early.partition_table().held_by(early.id)) == 4
+
+    async def announce(self: Presence) -> None:
+        await eventually(has_moved, within=10, what="the migration")
+        await early.close()
+        raise ConnectionError("the registry is down")
+
+    async def has_all_keys() -> bool:
+        return await after[0].map("shop").get_many(KEYS) == KEYS
+
+    early, late = await filled(hosts(0.0))
+    await eventually(has_moved, within=10, what="the migration")
+    await asyncio.gather(early.close(), late.close())
+    early, late = hosts(HOUR)
+    await early.start()
+    await early.map("other").set_many(KEYS)
+    with patch.object(Presence, "announce", announce), pytest.raises(ConnectionError):
+        await late.start()
+
+    after = hosts(HOUR + 10)
+    try:
+        await asyncio.gather(*(one.start() for one in after))
+        await eventually(has_all_keys, within=10, what="the entries of the older dump")
+    finally:
+        await asyncio.gather(*(one.abort() for one in after))
+
+
 @pytest.mark.parametrize("fails", [True, False])
 async def test_a_founder_keeps_what_another_cluster_moved_to_it_during_its_start(
     folder: Path, fails: bool
