@@ -84,6 +84,18 @@ class Worker(Closable, Protocol):
         ...
 
 
+class _Start:
+    """One start of the loop. If a signal handler interrupts it, the next call continues it.
+
+    A second loop would take the place of the first one, and the exit could not close the caches on that.
+    """
+
+    def __init__(self) -> None:
+        self.unclaimed = [_runner()]  # `pop` is atomic, so only one thread gets the runner.
+        self.ready: concurrent.futures.Future[threading.Thread] = concurrent.futures.Future()
+        """The thread that has got the runner, once its loop runs."""
+
+
 class LoopThread:
     """An event loop in a thread of its own."""
 
@@ -98,6 +110,7 @@ class LoopThread:
         self._callers: set[int] = set()
         """The threads that are inside `loop`."""
         self._is_starting = False
+        self._unfinished: _Start | None = None
         self.has_exited = False
         self._began_before_celery_exit = False
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -140,7 +153,7 @@ class LoopThread:
         try:
             self._callers.add(caller)
             with self._lock():
-                if self._loop is None or self._loop.is_closed():
+                if self._unfinished or self._loop is None or self._loop.is_closed():
                     self._start()
                 assert self._loop is not None, "the thread said that it was ready"
                 return self._loop
@@ -148,20 +161,25 @@ class LoopThread:
             self._callers.discard(caller)
 
     def _start(self) -> None:
-        runner = _runner()
-        ready: concurrent.futures.Future[None] = concurrent.futures.Future()
-        self._stopped = concurrent.futures.Future()
-        self._thread = threading.Thread(
-            target=self._run, args=(runner, ready), name="cache.loop", daemon=True
-        )
+        start = self._unfinished
+        if start is None or (start.ready.done() and start.ready.exception()):
+            self._stopped = concurrent.futures.Future()
+            start = self._unfinished = _Start()
         try:
             self._is_starting = True
-            self._thread.start()
-            ready.result()
+            if (
+                start.unclaimed
+            ):  # An interrupted `Thread.start` may or may not have started its thread.
+                self._thread = threading.Thread(
+                    target=self._run, args=[start], name="cache.loop", daemon=True
+                )
+                self._thread.start()
+            self._thread = start.ready.result()
         finally:
             self._is_starting = False
         self._began_before_celery_exit = not is_celery_child_exiting()
         call_at_child_exit(self.exit, finish=self._close_thread_users)
+        self._unfinished = None
 
     def loop_for_member(self) -> asyncio.AbstractEventLoop:
         """Return the loop for a member that is about to start, and arrange its leave in a child process.
@@ -211,12 +229,12 @@ class LoopThread:
         for cache in caches:
             cache._reopen()
 
-    def _run(
-        self,
-        opening: AbstractContextManager[asyncio.Runner],
-        ready: concurrent.futures.Future[None],
-    ) -> None:
-        stopped = self._stopped
+    def _run(self, start: _Start) -> None:
+        try:
+            opening = start.unclaimed.pop()
+        except IndexError:
+            return
+        ready, stopped = start.ready, self._stopped
         try:
             with opening as runner:
                 runner.run(self._serve(ready))
@@ -227,11 +245,11 @@ class LoopThread:
         finally:
             stopped.set_result(None)
 
-    async def _serve(self, ready: concurrent.futures.Future[None]) -> None:
+    async def _serve(self, ready: concurrent.futures.Future[threading.Thread]) -> None:
         self._loop = asyncio.get_running_loop()
         _pin_clock(self._loop)
         self._stopping = asyncio.Event()
-        ready.set_result(None)
+        ready.set_result(threading.current_thread())
         await self._stopping.wait()
         await _close_all(list(self._adopted))
         self._adopted.clear()
@@ -331,7 +349,7 @@ class LoopThread:
         delay_exit(functools.partial(self._stopped.exception, EXIT_TIMEOUT + STOP_MARGIN))
         thread.join(STOP_MARGIN)
         with self._lock():
-            self._loop = self._thread = self._stopping = None
+            self._loop = self._thread = self._stopping = self._unfinished = None
 
 
 def _check_import(frame: FrameType) -> None:

@@ -5,6 +5,9 @@ import errno
 import os
 import sys
 import threading
+from collections.abc import Iterator
+from concurrent.futures import Future
+from contextlib import contextmanager
 from types import SimpleNamespace
 from unittest.mock import Mock
 
@@ -205,3 +208,43 @@ def test_a_call_does_not_wait_for_the_start_of_the_app_that_it_interrupts(
     jobs.call(asyncio.to_thread, int)
     jobs.close()
     assert len(errors) == 1
+
+
+@pytest.mark.parametrize("has_thread", [True, False])
+def test_a_call_continues_an_interrupted_start(
+    has_thread: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The exit closes the caches on one loop, so a member on a second one would lose its entries."""
+    background, is_awaited = LoopThread(), threading.Event()
+    start, result = threading.Thread.start, Future.result
+    runners: list[asyncio.Runner] = []
+
+    @contextmanager
+    def slow_runner() -> Iterator[asyncio.Runner]:
+        is_awaited.wait(10)
+        with asyncio.Runner() as runner:
+            runners.append(runner)
+            yield runner
+
+    def interrupted_start(thread: threading.Thread) -> None:
+        if has_thread:
+            start(thread)
+        raise TimeoutError
+
+    def await_result(future: Future[object]) -> object:
+        is_awaited.set()
+        return result(future)
+
+    make_runner = Mock(side_effect=slow_runner)
+    monkeypatch.setattr("cache.background._runner", make_runner)
+    with monkeypatch.context() as patch:
+        patch.setattr(threading.Thread, "start", interrupted_start)
+        with pytest.raises(TimeoutError):
+            background.loop()
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Future, "result", await_result)
+        loop = background.loop()
+    background.stop()
+
+    assert (1, 1, True) == (make_runner.call_count, len(runners), loop.is_closed())
