@@ -156,6 +156,7 @@ class _SigtermHandler:
     def __init__(self, leave: Callable[[], None]) -> None:
         self._leave = leave
         self._is_leaving = self._has_left = self._is_watching = False
+        self._unclaimed = [True]  # `pop` is atomic, so only one thread runs `_leave_and_exit`.
         watch(self, _SigtermHandler._in_child, signals=[signal.SIGTERM])
 
     def watch_main_thread(self) -> None:
@@ -209,24 +210,36 @@ class _SigtermHandler:
             if _set_if_main_thread(signal.SIG_DFL):  # Otherwise `_leave_and_exit` ends the process.
                 signal.raise_signal(signal.SIGTERM)
         elif not self._is_leaving:
-            self._is_leaving = True
-            self._stop_watching()
-            # A handler of the application may have called this one, and must not run again.
-            _set_if_main_thread(self)
-            if thread_library() == "gevent":
-                from cache.greenlets import spawn_from_signal  # noqa: PLC0415  # It imports gevent.
-
-                spawn_from_signal(self._leave_and_exit)
-                return
-            thread = threading.Thread(target=self._leave_and_exit, name="cache.exit")
             try:
-                thread.start()
-            except RuntimeError:  # Python 3.12 starts no thread once the interpreter exits.
-                self._leave_and_exit()
-            else:
-                thread.join(HANDLER_TIMEOUT)
+                self._is_leaving = True
+                self._begin_leave()
+            except BaseException:
+                # Another handler has raised, and no later SIGTERM would begin the leave.
+                self._begin_leave()
+                raise
+
+    def _begin_leave(self) -> None:
+        self._stop_watching()
+        # A handler of the application may have called this one, and must not run again.
+        _set_if_main_thread(self)
+        if thread_library() == "gevent":
+            from cache.greenlets import spawn_from_signal  # noqa: PLC0415  # It imports gevent.
+
+            spawn_from_signal(self._leave_and_exit)
+            return
+        thread = threading.Thread(target=self._leave_and_exit, name="cache.exit")
+        try:
+            thread.start()
+        except RuntimeError:  # Python 3.12 starts no thread once the interpreter exits.
+            self._leave_and_exit()
+        else:
+            thread.join(HANDLER_TIMEOUT)
 
     def _leave_and_exit(self) -> None:
+        try:
+            self._unclaimed.pop()
+        except IndexError:
+            return
         try:
             self._leave()
             terminate_pools()
