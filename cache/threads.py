@@ -171,25 +171,32 @@ def _end_pipes() -> None:
     without an interpreter, and crash the process.
     """
     for number in _PIPED_SIGNALS:
-        faulthandler.unregister(number)
-        if (handler := signal.getsignal(number)) is not None:
-            # `unregister` has restored Python's handler even if the application has since set `SIG_IGN` or
-            # `SIG_DFL`. Python would not reset it in those cases.
-            with suppress(ValueError):  # Only the main thread can set a handler.
-                signal.signal(number, handler)
+        end_pipe_for_signal(number)
 
 
 def pipe_for_signal(number: int) -> int:
     """Return a pipe that becomes readable at a signal. The current handler still runs.
 
     A handler in Python does not run while the main thread waits in C code. `faulthandler` sets one in C,
-    which writes a traceback to the pipe. A forked child must call `faulthandler.unregister`.
+    which writes a traceback to the pipe. A forked child must call `end_pipe_for_signal`.
     """
     readable, writable = os.pipe()
     os.set_blocking(writable, False)
     faulthandler.register(number, writable, all_threads=False, chain=True)
     _PIPED_SIGNALS.add(number)
     return readable
+
+
+def end_pipe_for_signal(number: int) -> None:
+    """Remove the handler of `pipe_for_signal`, and keep a `SIG_IGN` or `SIG_DFL` that was set since.
+
+    `faulthandler` restores the handler that it once replaced, whichever one is current.
+    """
+    handler = signal.getsignal(number)
+    faulthandler.unregister(number)
+    if isinstance(handler, signal.Handlers):
+        with suppress(ValueError):  # Only the main thread can set a handler.
+            signal.signal(number, handler)
 
 
 def wait_readable(*pipes: int, timeout: float | None = None) -> bool:

@@ -6,7 +6,6 @@ The other workers have handed their entries to that worker by then, so all would
 
 from __future__ import annotations
 
-import faulthandler
 import functools
 import os
 import signal
@@ -18,7 +17,7 @@ from collections.abc import Hashable
 from typing import Any, Final, NoReturn, Protocol
 
 from cache.forks import watch
-from cache.threads import pipe_for_signal, thread_library, wait_readable
+from cache.threads import end_pipe_for_signal, pipe_for_signal, thread_library, wait_readable
 
 CHECK_INTERVAL: Final = 0.25
 """Seconds between checks whether a worker of gunicorn has been told to stop."""
@@ -140,13 +139,13 @@ def _wake_at_sigquit(worker: Any) -> None:  # Any: an object of gunicorn
 
     quitting = pipe_for_signal(signal.SIGQUIT)
     signal.siginterrupt(signal.SIGQUIT, True)  # `faulthandler` would restart system calls.
-    watch(handler, lambda _: faulthandler.unregister(signal.SIGQUIT), signals=[signal.SIGQUIT])
+    watch(handler, lambda _: end_pipe_for_signal(signal.SIGQUIT), signals=[signal.SIGQUIT])
     threading.Thread(target=wait_and_wake, name="cache.exit", daemon=True).start()
 
 
 def _in_child(worker: Any) -> None:  # Any: an object of gunicorn
     """Keep a signal to this forked child from counting as its parent's, and the reverse."""
-    faulthandler.unregister(signal.SIGTERM)
+    end_pipe_for_signal(signal.SIGTERM)
     setattr(worker, STOPPED_BEFORE_FORK, not worker.alive)
 
 

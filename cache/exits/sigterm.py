@@ -6,7 +6,6 @@ own shutdown, with the same effect. `gunicorn.py` and `uwsgi.py` handle the work
 
 from __future__ import annotations
 
-import faulthandler
 import os
 import signal
 import sys
@@ -23,6 +22,7 @@ from cache.exits.pools import terminate_pools
 from cache.exits.uwsgi import call_at_worker_stop, running_uwsgi
 from cache.forks import watch
 from cache.threads import (
+    end_pipe_for_signal,
     is_python_exiting,
     pipe_for_signal,
     thread_library,
@@ -196,9 +196,7 @@ class _SigtermHandler:
     def _stop_watching(self) -> None:
         if self._is_watching:
             self._is_watching = False
-            faulthandler.unregister(signal.SIGTERM)
-            # The application may have set its own handler meanwhile.
-            _set_if_main_thread(signal.getsignal(signal.SIGTERM))
+            end_pipe_for_signal(signal.SIGTERM)
 
     def _in_child(self) -> None:
         self._stop_watching()
