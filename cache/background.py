@@ -167,9 +167,8 @@ class LoopThread:
             start = self._unfinished = _Start()
         try:
             self._is_starting = True
-            if (
-                start.unclaimed
-            ):  # An interrupted `Thread.start` may or may not have started its thread.
+            # An interrupted `Thread.start` may or may not have started its thread.
+            if start.unclaimed:
                 self._thread = threading.Thread(
                     target=self._run, args=[start], name="cache.loop", daemon=True
                 )
