@@ -134,6 +134,7 @@ class BlockingCalls(Decisions[Future[Any]]):
             with self._lock:
                 self.plan.count_error(error)
             raise
+        run_at_once(self._remove_replaced(load, load.loaded))
         return load.loaded
 
     async def _get_or_set(self, call: Call, load: Load, min_ttl: float) -> Any:

@@ -132,6 +132,7 @@ class AsyncCalls(Decisions[FutureWaiters[Any]]):
         except Exception as error:
             self.plan.count_error(error)
             raise
+        await self._remove_replaced(load, load.loaded)
         return load.loaded
 
     async def _run_in_thread(self, key: Key, args: Args, kwargs: Kwargs) -> Any:

@@ -219,11 +219,13 @@ class Plan:
 class Load:
     """The load of one call's value. A cluster runs the function again if the key's owner changes."""
 
-    __slots__ = ("call", "loaded")
+    __slots__ = ("call", "is_reload", "loaded")
 
     def __init__(self, call: Call) -> None:
         call.copy_arguments()
         self.call = call
+        self.is_reload = False
+        """Whether the key may have an old value that the result replaces."""
         self.loaded: Loaded[Any] | None = None
         """The last result. Stays None if another caller's load provided the value."""
 
@@ -426,12 +428,16 @@ class Decisions(ABC, Generic[Refresh]):
 
     async def _reload(self, load: Load, min_ttl: float) -> Any:
         """Reload a value that has under `min_ttl` seconds left. The old one stays during the load."""
-        call = load.call
-        value = await self._fetch(call, load, min_ttl)
-        # A result that is not stored would leave the outdated value in place.
-        if load.loaded is not None and not load.loaded.store:
-            await self._request(self._timeout, self.cache.delete, call.key)
-        return value
+        load.is_reload = True
+        return await self._fetch(load.call, load, min_ttl)
+
+    async def _remove_replaced(self, load: Load, loaded: Loaded[Any]) -> None:
+        """Remove the old value if the result of a reload is not stored.
+
+        This is part of the shared load, because its first caller may leave, or return after the others.
+        """
+        if load.is_reload and not loaded.store:
+            await self._request(self._timeout, self.cache.delete, load.call.key)
 
     async def _try_reload(self, call: Call, min_ttl: float, expires_at: float = math.inf) -> Any:
         """Reload a value. On an error, pause reloads of its key and return `ABSENT`.

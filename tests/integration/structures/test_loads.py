@@ -446,6 +446,32 @@ async def test_a_cached_function_runs_again_if_its_error_cannot_be_rebuilt(
 
 
 @cluster_test("simulated", size=3, partition_count=8)
+async def test_a_shared_refresh_to_nothing_returns_after_the_old_value_is_gone(
+    cluster: TestCluster,
+) -> None:
+    _, _, (first, second) = await _placed(cluster)
+    loads = Loads(None, released=False)
+    await run_on(cluster, first, lambda: node_of(cluster, first).map("users").set(KEY, "old"))
+
+    async def refresh_and_read(index: int) -> object:
+        users = node_of(cluster, index).map("users")
+        await users.cached(key=lambda: KEY, skip_none=True)(loads.on(index)).refresh()
+        return await users.get(KEY)
+
+    calls = [asyncio.ensure_future(run_on(cluster, first, partial(refresh_and_read, first)))]
+    await _begun(cluster, loads)
+    calls.append(asyncio.ensure_future(run_on(cluster, second, partial(refresh_and_read, second))))
+    await cluster.sleep(0.1)
+    for other in {0, 1, 2} - {first}:
+        cluster.link(first, other, latency=0.05)
+    loads.released.set()
+
+    assert [None, None] == await asyncio.gather(*calls)
+    for other in {0, 1, 2} - {first}:
+        cluster.mend(first, other, may_be_idle=True)
+
+
+@cluster_test("simulated", size=3, partition_count=8)
 async def test_a_cancelled_loader_hands_over_at_once(cluster: TestCluster) -> None:
     """Its last caller left; a caller on another member goes on."""
     _, _, (first, second) = await _placed(cluster)

@@ -282,6 +282,24 @@ async def test_refresh_to_nothing_removes_the_old_value(here: World) -> None:
     assert await here.cache.size() == 0
 
 
+async def test_a_refresh_to_nothing_removes_the_old_value_after_its_first_caller_left(
+    here: World,
+) -> None:
+    read = reading(here, ttl="1h", skip_none=True)
+    await read()
+    here.source.answer = lambda name: None
+    here.source.open.clear()
+    first, second = (asyncio.ensure_future(read.refresh()) for _ in range(2))
+    await turns()
+
+    first.cancel()
+    await turns()
+    here.source.open.set()
+
+    assert await second is None
+    assert 0 == await here.cache.size()
+
+
 # -- sync functions -------------------------------------------------------------------------------
 
 
