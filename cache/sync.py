@@ -206,6 +206,9 @@ class SyncCache(Generic[V]):
         """Remove `key`; return whether it was present."""
         return self._run(self._cache.delete, key)
 
+    def _discard(self, key: Key) -> None:
+        self._run(self._cache._discard, key)
+
     @overload
     def pop(self, key: Key) -> V | None: ...
     @overload

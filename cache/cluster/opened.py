@@ -53,6 +53,7 @@ F = TypeVar("F", bound=Callable[..., object])
 BOUND: Final = (
     *sorted(Cache.__abstractmethods__ - {"close", "stats"}),
     "decr",
+    "_discard",
     "_peek",
     "_peek_again",
     "_peek_entry",
@@ -404,6 +405,7 @@ class OpenedCache(ConnectedCache[V], Generic[V, L]):
 
     # -- operations before the map is open -----------------------------------------------------------
 
+    _discard = _after_opening(Cache._discard)
     _peek = _after_opening(Cache._peek)
     _peek_again = _after_opening(Cache._peek_again)
     _peek_entry = _after_opening(Cache._peek_entry)

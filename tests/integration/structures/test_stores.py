@@ -1233,3 +1233,18 @@ def test_steady_writes_neither_prolong_a_drain_nor_miss_the_store(size: int) -> 
 
     config = StoreConfig(store=rows, write="behind")
     run_cluster(scene, size=size, partition_count=8, stores={"users": config})
+
+
+@cluster_test("simulated", **through())
+async def test_a_refresh_to_nothing_deletes_no_row(cluster: TestCluster) -> None:
+    """The row is written after the function has found nothing."""
+    _fresh(cluster)
+    users = node_of(cluster, 0).map("users")
+
+    @users.namespace("shop").cached(key=lambda: "ada", skip_none=True)
+    async def find() -> None:
+        await users.namespace("shop").set("ada", "new")
+
+    assert await run_on(cluster, 0, find.refresh) is None
+
+    assert "new" == await run_on(cluster, 0, lambda: users.namespace("shop").get("ada"))
