@@ -11,7 +11,7 @@ import asyncio
 import logging
 import math
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from types import TracebackType
 from typing import Final, Self
 
@@ -41,6 +41,9 @@ logger = logging.getLogger(__name__)
 
 RENEWALS: Final = 3
 """Renewals per lease, so that a failed one can be repeated."""
+
+RELEASE_PAUSE: Final = 1.0
+"""Seconds between the retries of a failed release. Some errors, such as a lost quorum, come at once."""
 
 
 class LockToken(int):
@@ -268,9 +271,11 @@ class DistributedLock:
     async def release(self) -> bool:
         """Release the lock; return False if it was lost or not held. Another holder is never affected.
 
+        A release that fails is retried in the background, until the lease expires or the cache closes.
+
         Raises:
-            UnavailableError: the owner was unreachable. The lock becomes free when its lease expires.
-            IndeterminateError: the owner did not respond. The lock may stay held until its lease expires.
+            UnavailableError: the owner was unreachable.
+            IndeterminateError: the owner did not respond.
         """
         hold, self._hold = self._hold, None
         if hold is None:
@@ -279,19 +284,34 @@ class DistributedLock:
         in_time = not hold.token.lost.is_set() and self._clock.monotonic() < hold.ends_at
         if not in_time:
             hold.token.lost.set()
-        timeout = self._router.config.operation_timeout
-        deadline = self._clock.monotonic() + timeout
         try:
-            reply, _ = await self._router.call_idempotent(
-                self._partition, lambda: self._release(hold.attempt), timeout, deadline
-            )
+            reply = await self._request_release(hold)
         except asyncio.CancelledError:
             self._send_release(hold.attempt)
             raise
-        assert isinstance(reply, LockTurn)
+        except CacheError:
+            self._router.site.scope.spawn_if_open(self._retry_release(hold), name="lock.release")
+            raise
         if reply.turn != LOCK_FREE:
             hold.token.lost.set()
         return in_time and reply.turn == LOCK_FREE
+
+    async def _request_release(self, hold: _Hold) -> LockTurn:
+        timeout = self._router.config.operation_timeout
+        deadline = self._clock.monotonic() + timeout
+        reply, _ = await self._router.call_idempotent(
+            self._partition, lambda: self._release(hold.attempt), timeout, deadline
+        )
+        assert isinstance(reply, LockTurn)
+        return reply
+
+    async def _retry_release(self, hold: _Hold) -> None:
+        """Retry a failed release while the lease lasts, because the lock survives even a full stop."""
+        while self._clock.monotonic() < hold.ends_at:
+            await asyncio.sleep(RELEASE_PAUSE)
+            with suppress(CacheError):
+                await self._request_release(hold)
+                return
 
     def _release(self, attempt: bytes) -> ReleaseLock:
         return ReleaseLock(self._access.name, self._partition, self._key, attempt)
@@ -343,7 +363,7 @@ class DistributedLock:
             released = await self.release()
         except CacheError as failure:
             logger.debug("lock.not_released lock=%s error=%s", self._name, failure)
-            released = not hold.token.lost.is_set()  # The lease's expiry frees the lock.
+            released = not hold.token.lost.is_set()  # The release continues in the background.
         if not released and error is None:
             raise LockLostError(
                 f"{self._name}: the lease expired while the body ran; another may have held the lock"

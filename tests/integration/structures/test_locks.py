@@ -475,6 +475,24 @@ async def test_a_call_whose_response_is_lost_is_not_called_rejected(cluster: Tes
     assert [True] * 3 == [isinstance(error, IndeterminateError) for error in errors]
 
 
+@cluster_test("simulated", size=1, partition_count=1)
+async def test_a_failed_release_is_retried_while_the_lease_lasts(cluster: TestCluster) -> None:
+    """The owner is unreachable for many operation timeouts. The lease would last for an hour."""
+
+    async def hold(client: ClusterClient) -> None:
+        async with client.map("jobs").lock(KEY, lease=3600):
+            cluster.cut(handle.index, 0)
+
+    handle = await cluster.client(operation_timeout=0.5)
+    await handle.run(hold)
+    await cluster.sleep(60)
+    assert await Caller(cluster, 0).locked()
+
+    cluster.heal()
+
+    assert await Caller(cluster, 0, wait=20).acquire() > 0
+
+
 @cluster_test("simulated", size=3, partition_count=8)
 async def test_a_cancelled_holder_releases_at_the_next_owner(cluster: TestCluster) -> None:
     """The first release goes to an owner that hangs. The lease would last for an hour."""
