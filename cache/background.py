@@ -88,12 +88,28 @@ class _Start:
     """One start of the loop. If a signal handler interrupts it, the next call continues it.
 
     A second loop would take the place of the first one, and the exit could not close the caches on that.
+    This is no `Future`, because an interrupted thread can keep a future's lock, which would block all others.
     """
 
     def __init__(self) -> None:
         self.unclaimed = [_runner()]  # `pop` is atomic, so only one thread gets the runner.
-        self.ready: concurrent.futures.Future[threading.Thread] = concurrent.futures.Future()
-        """The thread that has got the runner, once its loop runs."""
+        self.result: threading.Thread | Exception | None = None
+        """The thread that runs the loop, or the reason why none does. It is None until the start ends."""
+        self._end = threading.Lock()
+        self._end.acquire()
+
+    def end(self, result: threading.Thread | Exception) -> None:
+        """Store the result, and wake the waiting thread."""
+        self.result = result
+        self._end.release()
+
+    def wait(self) -> threading.Thread:
+        """Return the thread once its loop runs, or raise its error. One thread at a time may wait."""
+        while self.result is None:
+            self._end.acquire()
+        if isinstance(self.result, Exception):
+            raise self.result
+        return self.result
 
 
 class LoopThread:
@@ -162,7 +178,7 @@ class LoopThread:
 
     def _start(self) -> None:
         start = self._unfinished
-        if start is None or (start.ready.done() and start.ready.exception()):
+        if start is None or isinstance(start.result, Exception):
             self._stopped = concurrent.futures.Future()
             start = self._unfinished = _Start()
         try:
@@ -173,7 +189,7 @@ class LoopThread:
                     target=self._run, args=[start], name="cache.loop", daemon=True
                 )
                 self._thread.start()
-            self._thread = start.ready.result()
+            self._thread = start.wait()
         finally:
             self._is_starting = False
         self._began_before_celery_exit = not is_celery_child_exiting()
@@ -233,22 +249,22 @@ class LoopThread:
             opening = start.unclaimed.pop()
         except IndexError:
             return
-        ready, stopped = start.ready, self._stopped
+        stopped = self._stopped
         try:
             with opening as runner:
-                runner.run(self._serve(ready))
+                runner.run(self._serve(start))
         except Exception as error:
-            if ready.done():
+            if start.result is not None:
                 raise
-            ready.set_exception(error)
+            start.end(error)
         finally:
             stopped.set_result(None)
 
-    async def _serve(self, ready: concurrent.futures.Future[threading.Thread]) -> None:
+    async def _serve(self, start: _Start) -> None:
         self._loop = asyncio.get_running_loop()
         _pin_clock(self._loop)
         self._stopping = asyncio.Event()
-        ready.set_result(threading.current_thread())
+        start.end(threading.current_thread())
         await self._stopping.wait()
         await _close_all(list(self._adopted))
         self._adopted.clear()

@@ -2,19 +2,20 @@
 
 import asyncio
 import errno
+import itertools
 import os
 import sys
 import threading
+import traceback
 from collections.abc import Iterator
-from concurrent.futures import Future
 from contextlib import contextmanager
-from types import SimpleNamespace
+from types import FrameType, SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
 
 from cache import SyncCache
-from cache.background import LoopThread
+from cache.background import LoopThread, _Start
 from cache.durable import App, SyncApp
 from cache.errors import ConfigError, WrongLoopError
 
@@ -216,7 +217,7 @@ def test_a_call_continues_an_interrupted_start(
 ) -> None:
     """The exit closes the caches on one loop, so a member on a second one would lose its entries."""
     background, is_awaited = LoopThread(), threading.Event()
-    start, result = threading.Thread.start, Future.result
+    start, wait = threading.Thread.start, _Start.wait
     runners: list[asyncio.Runner] = []
 
     @contextmanager
@@ -231,9 +232,9 @@ def test_a_call_continues_an_interrupted_start(
             start(thread)
         raise TimeoutError
 
-    def await_result(future: Future[object]) -> object:
+    def await_result(unfinished: _Start) -> threading.Thread:
         is_awaited.set()
-        return result(future)
+        return wait(unfinished)
 
     make_runner = Mock(side_effect=slow_runner)
     monkeypatch.setattr("cache.background._runner", make_runner)
@@ -243,8 +244,46 @@ def test_a_call_continues_an_interrupted_start(
             background.loop()
 
     with monkeypatch.context() as patch:
-        patch.setattr(Future, "result", await_result)
+        patch.setattr(_Start, "wait", await_result)
         loop = background.loop()
     background.stop()
 
     assert (1, 1, True) == (make_runner.call_count, len(runners), loop.is_closed())
+
+
+def test_another_thread_continues_a_start_that_was_interrupted_anywhere() -> None:
+    """A signal handler runs when a function begins or a call into C returns, also while a lock is held."""
+
+    def is_interrupted(background: LoopThread, step: int) -> bool:
+        steps = itertools.count()
+
+        def interrupt(frame: FrameType, event: str, _: object) -> None:
+            # `Thread.start` has its own faults when it is interrupted.
+            callers = [one.f_code.co_qualname for one, _ in traceback.walk_stack(frame)]
+            is_step = event in ("call", "c_return") and "LoopThread._start" in callers
+            if is_step and "Thread.start" not in callers and next(steps) == step:
+                raise KeyboardInterrupt
+
+        sys.setprofile(interrupt)
+        try:
+            background.loop()
+        except KeyboardInterrupt:
+            return True
+        finally:
+            sys.setprofile(None)
+        return False
+
+    background, step = LoopThread(), 0
+    background.loop()  # The first start imports modules.
+    background.stop()
+
+    while is_interrupted(background, step):
+        other = threading.Thread(target=background.loop, daemon=True)
+        other.start()
+        other.join(5)
+        assert not other.is_alive(), f"the call hangs after step {step}"
+        background.stop()
+        step += 1
+    background.stop()
+
+    assert step > 0
