@@ -93,6 +93,8 @@ class _Start:
 
     def __init__(self) -> None:
         self.unclaimed = [_runner()]  # `pop` is atomic, so only one thread gets the runner.
+        self.claimed_by: int | None = None
+        """The identifier of the thread that has got the runner."""
         self.result: threading.Thread | Exception | None = None
         """The thread that runs the loop, or the reason why none does. It is None until the start ends."""
         self._end = threading.Lock()
@@ -160,8 +162,10 @@ class LoopThread:
             OSError: the process has no file descriptor left for a loop. A later call tries again.
             WrongLoopError: a finalizer or signal handler calls this, and has interrupted the start.
         """
-        caller = threading.get_ident()
-        if (self._is_starting and self.is_current) or caller in self._callers:
+        caller, start = threading.get_ident(), self._unfinished
+        # The new thread continues its start after a signal handler has interrupted `_start`.
+        is_own_start = start is not None and start.result is None and start.claimed_by == caller
+        if is_own_start or (self._is_starting and self.is_current) or caller in self._callers:
             raise WrongLoopError(
                 "a finalizer or signal handler has interrupted the start of the cache's event loop, and"
                 " its blocking call would wait for itself"
@@ -249,7 +253,7 @@ class LoopThread:
             opening = start.unclaimed.pop()
         except IndexError:
             return
-        stopped = self._stopped
+        start.claimed_by, stopped = threading.get_ident(), self._stopped
         try:
             with opening as runner:
                 runner.run(self._serve(start))

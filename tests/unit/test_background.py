@@ -287,3 +287,31 @@ def test_another_thread_continues_a_start_that_was_interrupted_anywhere() -> Non
     background.stop()
 
     assert step > 0
+
+
+def test_a_finalizer_does_not_wait_for_a_start_whose_caller_was_interrupted(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The new thread would wait for itself, and hold the lock that every later call needs."""
+    background, has_caller_left, is_refused = LoopThread(), threading.Event(), threading.Event()
+
+    @contextmanager
+    def runner_with_finalizer() -> Iterator[asyncio.Runner]:
+        has_caller_left.wait(10)
+        try:
+            background.loop()
+        except WrongLoopError:
+            is_refused.set()
+        with asyncio.Runner() as runner:
+            yield runner
+
+    monkeypatch.setattr("cache.background._runner", runner_with_finalizer)
+    with monkeypatch.context() as patch:
+        patch.setattr(_Start, "wait", Mock(side_effect=TimeoutError))
+        with pytest.raises(TimeoutError):
+            background.loop()
+    has_caller_left.set()
+
+    assert is_refused.wait(5)
+    assert background.loop().is_running()
+    background.stop()
