@@ -87,7 +87,7 @@ class Worker(Closable, Protocol):
 class _Start:
     """One start of the loop. If a signal handler interrupts it, the next call continues it.
 
-    A second loop would take the place of the first one, and the exit could not close the caches on that.
+    A second loop would replace the first one, and the exit would not close the caches on the first loop.
     This is no `Future`, because an interrupted thread can keep a future's lock, which would block all others.
     """
 
