@@ -226,7 +226,7 @@ class Cache(ABC, Generic[V]):
         """Like `get_entry`, but load nothing from a store."""
         return await self.get_entry(key)
 
-    async def _discard(self, key: Key) -> None:
+    async def _drop_cached(self, key: Key) -> None:
         """Remove the cached value of `key`. Unlike `delete`, this keeps its row in a map's store."""
         await self.delete(key)
 
@@ -362,8 +362,8 @@ class NamespacedCache(Cache[V]):
     async def _peek_entry(self, key: Key) -> CacheEntry[V] | None:
         return await self._cache._peek_entry(self._outer(key))
 
-    async def _discard(self, key: Key) -> None:
-        await self._cache._discard(self._outer(key))
+    async def _drop_cached(self, key: Key) -> None:
+        await self._cache._drop_cached(self._outer(key))
 
     def _or_own(self, ttl: Ttl) -> Ttl:
         return self._ttl if isinstance(ttl, Default) else ttl

@@ -206,8 +206,8 @@ class SyncCache(Generic[V]):
         """Remove `key`; return whether it was present."""
         return self._run(self._cache.delete, key)
 
-    def _discard(self, key: Key) -> None:
-        self._run(self._cache._discard, key)
+    def _drop_cached(self, key: Key) -> None:
+        self._run(self._cache._drop_cached, key)
 
     @overload
     def pop(self, key: Key) -> V | None: ...

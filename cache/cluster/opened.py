@@ -53,7 +53,7 @@ F = TypeVar("F", bound=Callable[..., object])
 BOUND: Final = (
     *sorted(Cache.__abstractmethods__ - {"close", "stats"}),
     "decr",
-    "_discard",
+    "_drop_cached",
     "_peek",
     "_peek_again",
     "_peek_entry",
@@ -405,7 +405,7 @@ class OpenedCache(ConnectedCache[V], Generic[V, L]):
 
     # -- operations before the map is open -----------------------------------------------------------
 
-    _discard = _after_opening(Cache._discard)
+    _drop_cached = _after_opening(Cache._drop_cached)
     _peek = _after_opening(Cache._peek)
     _peek_again = _after_opening(Cache._peek_again)
     _peek_entry = _after_opening(Cache._peek_entry)

@@ -437,8 +437,8 @@ class Decisions(ABC, Generic[Refresh]):
         This is part of the shared load, because its first caller may leave, or return after the others.
         """
         if load.is_reload and not loaded.store:
-            discard = getattr(self.cache, "_discard", self.cache.delete)
-            await self._request(self._timeout, discard, load.call.key)
+            drop = getattr(self.cache, "_drop_cached", self.cache.delete)
+            await self._request(self._timeout, drop, load.call.key)
 
     async def _try_reload(self, call: Call, min_ttl: float, expires_at: float = math.inf) -> Any:
         """Reload a value. On an error, pause reloads of its key and return `ABSENT`.

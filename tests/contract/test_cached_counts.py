@@ -1,4 +1,4 @@
-"""The counts that `cached` leaves in the statistics of every cache. Source: docs/decorator.md."""
+"""The counts and values that `cached` leaves in every cache. Source: docs/decorator.md."""
 
 from __future__ import annotations
 
@@ -40,3 +40,14 @@ async def test_a_cached_call_counts_as_one_hit_or_one_miss(
     await every.advance(11)
     await asyncio.gather(*(call(echo) for _ in range(5)))
     assert sum(counts()) == 7
+
+
+async def test_a_refresh_that_stores_nothing_leaves_no_value(every: Subject) -> None:
+    cache = every.cache
+    target: Any = cache.sync if isinstance(cache, Awaited) else cache  # Any: of either kind
+    find: Any = cached(target, key="user", skip_none=True)(lambda: None)  # Any: as above
+    await cache.set("user", "old")
+
+    await (find.refresh() if target is cache else asyncio.to_thread(find.refresh))
+
+    assert not await cache.exists("user")

@@ -259,7 +259,7 @@ class KeyOperations(OwnedReads[V]):
         self._counts.deletes += removed
         return removed
 
-    async def _discard(self, key: Key) -> None:
+    async def _drop_cached(self, key: Key) -> None:
         # An expiry never reaches the store, and the shortest time to live is over at once.
         await self.touch(key, math.ulp(0.0))
 

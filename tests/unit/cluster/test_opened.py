@@ -72,7 +72,7 @@ async def test_open_it_costs_nothing() -> None:
     assert cache.get.__func__ is ClusterCache.get  # type: ignore[attr-defined]  # a method has it
     awaited = {name for name in dir(Cache) if not name.startswith("_")}
     assert awaited - {"cached", "namespace", "stats", "close"} | {
-        "_discard",
+        "_drop_cached",
         "_peek",
         "_peek_again",
         "_peek_entry",
