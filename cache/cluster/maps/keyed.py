@@ -260,6 +260,8 @@ class KeyOperations(OwnedReads[V]):
         return removed
 
     async def _drop_cached(self, key: Key) -> None:
+        if self._access.is_loaded and await self.ttl(key) is None:
+            return  # `touch` would query the store for an absent key.
         # An expiry never reaches the store, and the shortest time to live is over at once.
         await self.touch(key, math.ulp(0.0))
 

@@ -1248,3 +1248,17 @@ async def test_a_refresh_to_nothing_deletes_no_row(cluster: TestCluster) -> None
     assert await run_on(cluster, 0, find.refresh) is None
 
     assert "new" == await run_on(cluster, 0, lambda: users.namespace("shop").get("ada"))
+
+
+@cluster_test("simulated", **through())
+async def test_a_refresh_to_nothing_outlasts_its_timeout_in_a_slow_store(
+    cluster: TestCluster,
+) -> None:
+    """`timeout` never limits the query of a map's store. Source: docs/decorator.md."""
+    _fresh(cluster).before = 0.5
+
+    @node_of(cluster, 0).map("users").cached(key=lambda: "ada", skip_none=True, timeout=0.2)
+    async def find() -> None:
+        return None
+
+    assert await run_on(cluster, 0, find.refresh) is None
