@@ -103,7 +103,7 @@ class Dumps:
         self._clock = folder.clock
         self._history = DeleteHistory()
         self._early_history = DeleteHistory()
-        """The result of `learn_history`. Only a dump uses it, and only while `_history` is unknown."""
+        """The result of `learn_history`. Only a dump uses it, because it may be outdated by `open`."""
         self._loss_count = 0
         """How often a partition has lost its entries during the start."""
         self._stage = Stage.STARTING
@@ -138,8 +138,8 @@ class Dumps:
     async def learn_history(self) -> None:
         """Request the cluster's delete history until a member knows it, or `open` begins.
 
-        A start can end in a dump before `open`. Without the history, that dump would claim the shortest one,
-        and the next start would remove older dumps that are still valid.
+        A start can end in a dump before `open`. Without the history, that dump would claim only
+        `tombstone_lifetime` of it, and the next start would remove older dumps that are still valid.
         """
         while (
             self.folder.path is not None and self._stage is Stage.STARTING and self._start is None
