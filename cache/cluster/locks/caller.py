@@ -306,7 +306,7 @@ class DistributedLock:
         return reply
 
     async def _retry_release(self, hold: _Hold) -> None:
-        """Retry a failed release until the lease expires, because the lock stays held even after a full stop."""
+        """Retry a failed release until the lease expires, because even a full stop keeps the lock held."""
         while self._clock.monotonic() < hold.ends_at:
             await asyncio.sleep(RELEASE_PAUSE)
             with suppress(CacheError):
