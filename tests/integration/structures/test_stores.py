@@ -19,6 +19,7 @@ from cache.codec import encode_key
 from cache.errors import BatchError, CacheError, IndeterminateError, RejectedError, StoreError
 from cache.flights import Loaded
 from cache.keys import Key
+from cache.sync import SyncCache
 from cache.testing import RecordingStore, TestCluster, cluster_test, run_cluster
 from cache.testing.sim.world import ProcessKilledError
 from tests.integration.inside import node_of, run_on
@@ -1262,3 +1263,18 @@ async def test_a_refresh_to_nothing_outlasts_its_timeout_in_a_slow_store(
         return None
 
     assert await run_on(cluster, 0, find.refresh) is None
+
+
+def test_a_blocking_refresh_to_nothing_removes_the_cached_value_and_keeps_the_row() -> None:
+    rows = RecordingStore()
+    stores = {"users": StoreConfig(store=rows)}
+    with SyncCache[str].open("cluster://127.0.0.1:0/users?partitions=1", stores=stores) as users:
+
+        @users.cached(key=lambda: "ada", skip_none=True)
+        def find() -> None:
+            users.set("ada", "new")
+
+        assert find.refresh() is None
+
+        assert users.ttl("ada") is None
+        assert "new" == users.get("ada")
