@@ -79,7 +79,8 @@ class Unusable:
     def log_not_stored(self, reason: CacheError | str) -> None:
         """Log why a loaded value was not stored. Unlike the other warnings, this one appears each time."""
         last = getattr(reason, "__cause__", None) or reason  # The error of the last retry.
-        logger.warning("cache.loaded_not_stored cache=%s error=%s", self._name, last)
+        text = str(last) or str(reason)  # The `TimeoutError` of asyncio has no message.
+        logger.warning("cache.loaded_not_stored cache=%s error=%s", self._name, text)
 
     def read(
         self, decode: Decode, raw: bytes | None, default: object = ABSENT

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -99,6 +100,22 @@ async def test_a_hung_owner_delays_a_result_by_the_timeout(cluster: TestCluster)
 
     assert list(calls.result()) == ["ada", "ada"]
     assert (1, 1) == (source.load_count, read.cache_info().failures)
+    await cluster.resume(owner)
+
+
+@cluster_test("simulated", size=3, partition_count=8)
+async def test_the_warning_about_a_late_result_names_the_timeout(cluster: TestCluster) -> None:
+    owner, caller = await _members(cluster)
+    source = Source()
+    call = _start(cluster, caller, source.cached_on(cluster, caller))
+    await cluster.sleep(LATENCY)
+    await cluster.pause(owner)
+
+    with patch("cache.unusable_values.logger") as logger:
+        source.released.set()
+        await call
+
+    assert "no response from the cache within 0.1 s" == str(logger.warning.call_args.args[-1])
     await cluster.resume(owner)
 
 
