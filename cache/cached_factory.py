@@ -15,11 +15,18 @@ T = TypeVar("T")
 class RequestLimit(Protocol):
     """Awaits one request, and raises `UnavailableError` if the response takes too long."""
 
-    def __call__(self, request: Coroutine[Any, Any, T], poll_seconds: float = 0.0) -> Awaitable[T]:
-        """Allow `poll_seconds` more, for which a healthy owner may hold back its response."""
+    def __call__(
+        self, request: Coroutine[Any, Any, T], poll_seconds: float = 0.0, *, is_write: bool = False
+    ) -> Awaitable[T]:
+        """Allow `poll_seconds` more, for which a healthy owner may hold back its response.
+
+        A late write raises `OperationTimeoutError` instead, because it may have been applied.
+        """
 
 
-def unlimited(request: Coroutine[Any, Any, T], poll_seconds: float = 0.0) -> Awaitable[T]:
+def unlimited(
+    request: Coroutine[Any, Any, T], poll_seconds: float = 0.0, *, is_write: bool = False
+) -> Awaitable[T]:
     """Leave a request to the cache's own timeouts."""
     return request
 

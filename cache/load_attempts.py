@@ -86,7 +86,7 @@ class Attempt(ABC):
         if result.raw is not None:
             sending = self._send(Loaded(result.raw, ttl, tags, loaded.store))
             try:
-                self.is_stored = await self._limit(sending)
+                self.is_stored = await self._limit(sending, is_write=True)
             except CacheError as error:
                 result.fault = error
                 unusable.log_not_stored(error)

@@ -156,12 +156,17 @@ class AsyncCalls(Decisions[FutureWaiters[Any]]):
         return value
 
     async def _limited(
-        self, call: Call, request: Coroutine[Any, Any, T], poll_seconds: float = 0.0
+        self,
+        call: Call,
+        request: Coroutine[Any, Any, T],
+        poll_seconds: float = 0.0,
+        *,
+        is_write: bool = False,
     ) -> T:
         """Await a request of `get_or_set`; see `RequestLimit`."""
         seconds = None if self._timeout is None else self._timeout + poll_seconds
         try:
-            return await within(request, seconds)
+            return await within(request, seconds, is_write=is_write)
         except FAULTS as error:
             call.fault = error
             raise

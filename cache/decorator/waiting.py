@@ -12,7 +12,7 @@ from types import coroutine
 from typing import Any, TypeVar
 
 from cache.asyncio_cleanup import time_limit
-from cache.errors import UnavailableError
+from cache.errors import OperationTimeoutError, UnavailableError
 
 T = TypeVar("T")
 
@@ -21,11 +21,14 @@ async def within(
     work: Coroutine[Any, Any, T],
     seconds: float | None,
     before_wait: Callable[[], None] = lambda: None,
+    *,
+    is_write: bool = False,
 ) -> T:
     """Await `work` and return its result. If it suspends, call `before_wait` before any other task runs.
 
     Raises:
         UnavailableError: `work` took longer than `seconds` (None for no limit) and was cancelled.
+        OperationTimeoutError: the same with `is_write`, because the write may have been applied.
     """
     try:
         paused_on = work.send(None)
@@ -41,7 +44,8 @@ async def within(
     except TimeoutError as error:
         if not timeout.expired():
             raise
-        raise UnavailableError(f"no response from the cache within {seconds:g} s") from error
+        late = OperationTimeoutError if is_write else UnavailableError
+        raise late(f"no response from the cache within {seconds:g} s") from error
 
 
 @coroutine

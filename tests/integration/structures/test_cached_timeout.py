@@ -10,7 +10,7 @@ from unittest.mock import patch
 import pytest
 
 from cache.cluster.loads.owner import WAIT_SECONDS
-from cache.errors import CodecError, NoQuorumError, UnavailableError
+from cache.errors import CodecError, NoQuorumError, OperationTimeoutError, UnavailableError
 from cache.local import LocalCache
 from cache.testing import TestCluster, cluster_test
 from tests.integration.inside import node_of, run_on
@@ -165,9 +165,28 @@ async def test_each_refresh_that_shares_an_unstored_load_raises(cluster: TestClu
     source.released.set()
     await cluster.sleep(TIMEOUT + LATENCY)
 
-    assert [UnavailableError] * 2 == [type(refresh.exception()) for refresh in refreshes]
+    assert [OperationTimeoutError] * 2 == [type(refresh.exception()) for refresh in refreshes]
     assert ("ada", 1) == (call.result(), source.load_count)
     await cluster.resume(owner)
+
+
+@cluster_test("simulated", size=3, partition_count=8, replica_count=3)
+async def test_a_refresh_whose_write_is_confirmed_late_reports_an_unknown_outcome(
+    cluster: TestCluster,
+) -> None:
+    """The owner has stored the value and waits for a backup, so a `RejectedError` would be wrong."""
+    owner, backup = await _members(cluster)
+    source = Source()
+    refresh = _start(cluster, owner, source.cached_on(cluster, owner).refresh)
+    await cluster.sleep(LATENCY)
+    await cluster.pause(backup)
+
+    source.released.set()
+    await cluster.sleep(TIMEOUT + LATENCY)
+    await cluster.resume(backup)
+
+    assert "ada" == await cluster.member(owner).map("users").get(KEY)
+    assert isinstance(refresh.exception(), OperationTimeoutError)
 
 
 @cluster_test("simulated", size=1, partition_count=8)
