@@ -143,7 +143,11 @@ class BlockingCalls(Decisions[Future[Any]]):
         return self.cache.get_or_set(call.key, factory, ttl=ttl, tags=tags, min_ttl=min_ttl)
 
     async def _request(
-        self, seconds: float | None, method: Callable[..., Any], *args: object
+        self,
+        seconds: float | None,
+        method: Callable[..., Any],
+        *args: object,
+        is_write: bool = False,
     ) -> Any:
         return method(*args)
 

@@ -172,9 +172,13 @@ class AsyncCalls(Decisions[FutureWaiters[Any]]):
             raise
 
     async def _request(
-        self, seconds: float | None, method: Callable[..., Any], *args: object
+        self,
+        seconds: float | None,
+        method: Callable[..., Any],
+        *args: object,
+        is_write: bool = False,
     ) -> Any:
-        return await within(method(*args), seconds)
+        return await within(method(*args), seconds, is_write=is_write)
 
     async def _call_without_cache(self, call: Call) -> Any:
         """Call the function once for all callers in this process that wait for the key."""

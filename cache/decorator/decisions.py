@@ -438,7 +438,7 @@ class Decisions(ABC, Generic[Refresh]):
         """
         if load.is_reload and not loaded.store:
             drop = getattr(self.cache, "_drop_cached", self.cache.delete)
-            await self._request(self._timeout, drop, load.call.key)
+            await self._request(self._timeout, drop, load.call.key, is_write=True)
 
     async def _try_reload(self, call: Call, min_ttl: float, expires_at: float = math.inf) -> Any:
         """Reload a value. On an error, pause reloads of its key and return `ABSENT`.
@@ -472,9 +472,13 @@ class Decisions(ABC, Generic[Refresh]):
 
     @abstractmethod
     async def _request(
-        self, seconds: float | None, method: Callable[..., Any], *args: object
+        self,
+        seconds: float | None,
+        method: Callable[..., Any],
+        *args: object,
+        is_write: bool = False,
     ) -> Any:
-        """Call a method of the cache. An async cache has `seconds` to respond; None sets no limit."""
+        """Call a method of the cache. An async cache has `seconds` to respond; see `within`."""
 
     @abstractmethod
     async def _call_without_cache(self, call: Call) -> Any:

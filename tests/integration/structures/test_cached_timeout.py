@@ -45,7 +45,7 @@ async def _members(cluster: TestCluster) -> tuple[int, int]:
 
 
 def _start(
-    cluster: TestCluster, index: int, function: Callable[[str], Awaitable[str]]
+    cluster: TestCluster, index: int, function: Callable[[str], Awaitable[object]]
 ) -> asyncio.Future[Any]:
     return asyncio.ensure_future(run_on(cluster, index, lambda: function("ada")))
 
@@ -186,6 +186,29 @@ async def test_a_refresh_whose_write_is_confirmed_late_reports_an_unknown_outcom
     await cluster.resume(backup)
 
     assert "ada" == await cluster.member(owner).map("users").get(KEY)
+    assert isinstance(refresh.exception(), OperationTimeoutError)
+
+
+@cluster_test("simulated", size=3, partition_count=8, replica_count=3)
+async def test_a_refresh_whose_removal_is_confirmed_late_reports_an_unknown_outcome(
+    cluster: TestCluster,
+) -> None:
+    owner, backup = await _members(cluster)
+    users, released = node_of(cluster, owner).map("users"), asyncio.Event()
+    await cluster.member(owner).map("users").set(KEY, "old")
+
+    @users.cached(key="user:{name}", timeout=TIMEOUT, skip_none=True)
+    async def find(name: str) -> None:
+        await released.wait()
+
+    refresh = _start(cluster, owner, find.refresh)
+    await cluster.sleep(LATENCY)
+    await cluster.pause(backup)
+    released.set()
+    await cluster.sleep(TIMEOUT + LATENCY)
+    await cluster.resume(backup)
+
+    assert await cluster.member(owner).map("users").get(KEY) is None
     assert isinstance(refresh.exception(), OperationTimeoutError)
 
 
