@@ -32,6 +32,7 @@ from cache.adapters.routing import Call, Router
 from cache.adapters.scripts import (
     DELETE,
     DISCARD_LOADS,
+    DROP,
     ENTRY,
     INCREMENT,
     INVALIDATE,
@@ -372,6 +373,11 @@ class RedisCache(ConnectedCache[V]):
         removed: int = await self._run(key, DELETE)
         self._deletes += removed
         return bool(removed)
+
+    async def _drop_cached(self, key: Key) -> None:
+        # `delete` would revoke the lease of the calling load, and each waiting process would load again.
+        removed: int = await self._run(key, DROP)
+        self._deletes += removed
 
     @overload
     async def pop(self, key: Key) -> V | None: ...

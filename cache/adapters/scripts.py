@@ -120,6 +120,11 @@ end
 return removed
 """)
 
+DROP: Final = _script(r"""
+-- KEYS: data  ARGV: base
+return remove(KEYS[1])
+""")
+
 POP: Final = _script(r"""
 -- KEYS: data, lease  ARGV: base
 redis.call('DEL', KEYS[2])
@@ -308,6 +313,7 @@ TEXTS: Final[Mapping[str, str]] = {
     for script in (
         STORE,
         DELETE,
+        DROP,
         POP,
         READ,
         ENTRY,

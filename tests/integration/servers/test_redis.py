@@ -574,6 +574,28 @@ async def test_one_load_serves_all_processes(
     assert await other.get_or_set("k", second) in {"value", "second"}
 
 
+async def test_one_refresh_to_nothing_serves_all_processes(
+    two: tuple[RedisCache[Any], RedisCache[Any]],
+) -> None:
+    """The removal of the old value keeps the load's lease. Source: docs/decorator.md, "One load"."""
+    one, other = two
+    slow = Slow(None)
+    await one.set("k", "old")
+
+    async def find() -> Any:  # Any: as in `Slow`
+        return await slow()
+
+    first = asyncio.ensure_future(one.cached(key="k", skip_none=True)(find).refresh())
+    await slow.started.wait()
+    later = asyncio.ensure_future(other.cached(key="k", skip_none=True)(find).refresh())
+    await has_waiter(one, "k")
+
+    slow.released.set()
+    await asyncio.gather(first, later)
+
+    assert (1, False) == (slow.count, await other.exists("k"))
+
+
 async def has_waiter(cache: RedisCache[Any], key: str) -> None:
     """Wait until somebody waits for the load of a key."""
     assert cache._state is not None
