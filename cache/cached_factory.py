@@ -20,7 +20,7 @@ class RequestLimit(Protocol):
     ) -> Awaitable[T]:
         """Allow `poll_seconds` more, for which a healthy owner may hold back its response.
 
-        A late write raises `OperationTimeoutError` instead, because it may have been applied.
+        A write that times out raises `OperationTimeoutError` instead, because it may have been applied.
         """
 
 

@@ -227,7 +227,10 @@ class Cache(ABC, Generic[V]):
         return await self.get_entry(key)
 
     async def _drop_cached(self, key: Key) -> None:
-        """Remove the cached value of `key`. Unlike `delete`, this keeps its row in a map's store."""
+        """Remove the cached value of `key`. Unlike `delete`, this keeps its row in a map's store.
+
+        A load of `key` calls this while it runs. An override should keep that load's lease.
+        """
         await self.delete(key)
 
     def _as_read(self, value: object) -> object:

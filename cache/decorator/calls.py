@@ -54,7 +54,7 @@ class AsyncCache(Protocol):
         tags: Iterable[str],
         min_ttl: float = 0.0,
     ) -> Any:
-        """Return the value of `key`. If it is absent, call `factory` and store the result."""
+        """Return the value of `key`. If it is absent, store the result of `factory`, which may delete it."""
 
 
 class AsyncCalls(Decisions[FutureWaiters[Any]]):
