@@ -27,6 +27,7 @@ from cache.cluster.owner.operations import wire_ttl
 from cache.cluster.routing.access import MapAccess
 from cache.cluster.routing.router import ATTEMPT_MIN, READ_TIMEOUT
 from cache.cluster.routing.state import MapState
+from cache.cluster.transport.link import LinkFullError
 from cache.cluster.wire.messages import NEVER, Done
 from cache.entries import ABSENT
 from cache.errors import NO_RESPONSE, CacheError, LoaderError
@@ -39,6 +40,9 @@ from cache.waits import current_waits
 
 UNRESPONSIVE_OWNER_TIMEOUT: Final = WAIT_SECONDS + READ_TIMEOUT
 """Seconds that an owner has to respond, including its long poll while another caller loads."""
+
+UNRESPONSIVE_OWNER_ERRORS: Final = (*NO_RESPONSE, LinkFullError)
+"""Errors after which the caller loads without a lease. Requests to a hung owner can fill its link."""
 
 LOADS_MAX: Final = 5
 """Maximum number of times that one call runs its factory, if it loses its lease during each load."""
@@ -64,7 +68,7 @@ class Loader:
             read = self._access.peek if tags or ttl != NEVER else self._access.read
             try:
                 raw = await _limit_before_lease(self._access, factory)(read(key, until))
-            except NO_RESPONSE:
+            except UNRESPONSIVE_OWNER_ERRORS:
                 until = self._access.now()
             else:
                 if (
@@ -113,7 +117,7 @@ class Loader:
                 try:
                     raw = await attempt.acquire(needed_ttl)
                 except CacheError as error:
-                    if result is None and not isinstance(error, NO_RESPONSE):
+                    if result is None and not isinstance(error, UNRESPONSIVE_OWNER_ERRORS):
                         raise
                     reason = error
                     break

@@ -66,6 +66,10 @@ class ReroutedError(ConnectionLostError):
     """The route of a link was lost or replaced. This is no evidence against the peer."""
 
 
+class LinkFullError(OverloadedError):
+    """A message was not sent, because too many earlier ones still wait for the peer."""
+
+
 class UnresponsivePeerError(UnavailableError):
     """A process listens at the address, but did not complete the handshake in time."""
 
@@ -243,7 +247,7 @@ class Link(Connection):
         limit = self._in_flight_max
         if waiting >= limit and not fits_reserve(message, waiting, limit):
             self.context.overloads.add()
-            raise OverloadedError(
+            raise LinkFullError(
                 f"{self.address}: {waiting} messages are pending (limits.in_flight_max)"
             )
         buffered = self.buffered_bytes() if self.congested else self.batch_bytes
@@ -251,7 +255,7 @@ class Link(Connection):
         # A half-empty buffer takes any message, because a large value could otherwise never be replicated.
         if buffered + size > self._buffer_bytes_max and 2 * buffered > self._buffer_bytes_max:
             self.context.overloads.add()
-            raise OverloadedError(
+            raise LinkFullError(
                 f"{self.address}: {buffered} bytes wait to be written "
                 "(limits.send_buffer_bytes_max)"
             )

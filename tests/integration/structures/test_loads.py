@@ -13,7 +13,7 @@ from unittest.mock import patch
 
 import pytest
 
-from cache.cluster import MutableEntry, NearCache
+from cache.cluster import LimitsConfig, MutableEntry, NearCache
 from cache.cluster.loads.caller import UNRESPONSIVE_OWNER_TIMEOUT
 from cache.cluster.maps.messages import Execute
 from cache.cluster.replication.entries import Entry
@@ -283,6 +283,24 @@ async def test_a_silent_owner_holds_up_no_load_for_long(cluster: TestCluster) ->
     assert ["loaded"] * 11 == await asyncio.gather(reader, *callers)
     assert cluster.now() - began_at <= UNRESPONSIVE_OWNER_TIMEOUT + 0.01
     assert 2 == len(loads.started)
+    await cluster.resume(owner)
+
+
+@cluster_test("simulated", size=3, partition_count=8, limits=LimitsConfig(in_flight_max=16))
+async def test_loads_run_although_a_silent_owner_has_filled_its_link(cluster: TestCluster) -> None:
+    """A request that finds no room on the link counts like one that gets no response."""
+    _, owner, (first, _) = await _placed(cluster)
+    users = node_of(cluster, first).map("users")
+    keys = [key for key in range(200) if users.owner_of(key) == cluster.member(owner).id]
+    load = Loads().on(first)
+    await cluster.pause(owner)
+
+    values = await run_on(
+        cluster, first, lambda: asyncio.gather(*(users.get_or_set(key, load) for key in keys))
+    )
+
+    assert len(keys) > 16
+    assert ["loaded"] * len(keys) == values
     await cluster.resume(owner)
 
 
