@@ -294,6 +294,7 @@ async def test_loads_run_although_a_silent_owner_has_filled_its_link(cluster: Te
     keys = [key for key in range(200) if users.owner_of(key) == cluster.member(owner).id]
     load = Loads().on(first)
     await cluster.pause(owner)
+    began_at = cluster.now()
 
     values = await run_on(
         cluster, first, lambda: asyncio.gather(*(users.get_or_set(key, load) for key in keys))
@@ -301,6 +302,7 @@ async def test_loads_run_although_a_silent_owner_has_filled_its_link(cluster: Te
 
     assert len(keys) > 16
     assert ["loaded"] * len(keys) == values
+    assert cluster.now() - began_at <= UNRESPONSIVE_OWNER_TIMEOUT + 0.01
     await cluster.resume(owner)
 
 
