@@ -117,7 +117,9 @@ class Loader:
                 try:
                     raw = await attempt.acquire(needed_ttl)
                 except CacheError as error:
-                    if result is None and not isinstance(error, UNRESPONSIVE_OWNER_ERRORS):
+                    if result is None and (
+                        attempt.has_loader_error or not isinstance(error, UNRESPONSIVE_OWNER_ERRORS)
+                    ):
                         raise
                     reason = error
                     break
@@ -172,6 +174,8 @@ class OwnerAttempt(Attempt):
         """Version of the value that the key had then."""
         self.must_reload = False
         """Whether the value was not stored, although the key may still have an older one."""
+        self.has_loader_error = False
+        """Whether `acquire` raised the error of another caller's factory, which can have any class."""
 
     async def _request(self, min_ttl: float) -> bytes | None:
         limit = _limit_before_lease(self._access, self._factory)
@@ -184,6 +188,7 @@ class OwnerAttempt(Attempt):
             reply = await limit(call, WAIT_SECONDS if polls else 0.0)
             assert isinstance(reply, LoadTurn)
             if reply.turn == LOAD_FAILED:
+                self.has_loader_error = True
                 raise unpack_error(reply.value, LoaderError, "the loader on another member")
             if reply.turn == LOAD_PRESENT:
                 return reply.value

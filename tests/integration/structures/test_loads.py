@@ -21,7 +21,7 @@ from cache.cluster.routing.access import MapAccess
 from cache.cluster.transport.rpc import Peer
 from cache.cluster.wire.messages import NEVER
 from cache.codec import encode_key, encode_value
-from cache.errors import CacheError, LoaderError
+from cache.errors import CacheError, LoaderError, UnavailableError
 from cache.flights import Loaded
 from cache.load_attempts import LEASE_SECONDS, RENEW_SECONDS
 from cache.testing import TestCluster, cluster_test, run_cluster
@@ -416,6 +416,22 @@ async def test_an_error_reaches_the_callers_of_all_members(cluster: TestCluster)
     assert [(LookupError, ("gone", 7))] * 9 == [(type(r), r.args) for r in results]
     assert 1 == len(failing.started)
     assert "fine" == await _get(cluster, second, Loads("fine"))
+
+
+@cluster_test("simulated", size=3, partition_count=8)
+async def test_a_loader_error_is_not_taken_for_a_silent_owner(cluster: TestCluster) -> None:
+    """A factory that uses another cache can raise the same errors as a request to the owner."""
+    _, owner, (first, second) = await _placed(cluster)
+    failing = Loads(UnavailableError("another cache is down"), released=False)
+    callers = [_get(cluster, index, failing) for index in (first, second, owner)]
+    await _begun(cluster, failing)
+    await cluster.sleep(0.1)
+    failing.released.set()
+
+    results = await asyncio.gather(*callers, return_exceptions=True)
+
+    assert [UnavailableError] * 3 == list(map(type, results))
+    assert 1 == len(failing.started)
 
 
 class ForeignError(Exception):
