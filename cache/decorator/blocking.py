@@ -59,7 +59,10 @@ class BlockingCache(Protocol):
         tags: Iterable[str] = (),
         min_ttl: float = 0.0,
     ) -> Any:
-        """Return the value of `key`. If it is absent, store the result of `factory`, which may delete it."""
+        """Return the value of `key`. If it is absent, store the result of `factory`.
+
+        `factory` may call `delete` for `key`.
+        """
         ...
 
 

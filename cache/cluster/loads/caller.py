@@ -27,7 +27,7 @@ from cache.cluster.owner.operations import wire_ttl
 from cache.cluster.routing.access import MapAccess
 from cache.cluster.routing.router import ATTEMPT_MIN, READ_TIMEOUT
 from cache.cluster.routing.state import MapState
-from cache.cluster.transport.link import LinkFullError
+from cache.cluster.transport.link import StalledLinkError
 from cache.cluster.wire.messages import NEVER, Done
 from cache.entries import ABSENT
 from cache.errors import NO_RESPONSE, CacheError, LoaderError
@@ -41,8 +41,8 @@ from cache.waits import current_waits
 UNRESPONSIVE_OWNER_TIMEOUT: Final = WAIT_SECONDS + READ_TIMEOUT
 """Seconds that an owner has to respond, including its long poll while another caller loads."""
 
-UNRESPONSIVE_OWNER_ERRORS: Final = (*NO_RESPONSE, LinkFullError)
-"""Errors after which the caller loads without a lease. Requests to a hung owner can fill its link."""
+UNRESPONSIVE_OWNER_ERRORS: Final = (*NO_RESPONSE, StalledLinkError)
+"""Errors after which the caller loads without a lease. A full link to a healthy owner is not one."""
 
 LOADS_MAX: Final = 5
 """Maximum number of times that one call runs its factory, if it loses its lease during each load."""

@@ -66,8 +66,8 @@ class ReroutedError(ConnectionLostError):
     """The route of a link was lost or replaced. This is no evidence against the peer."""
 
 
-class LinkFullError(OverloadedError):
-    """A message was not sent, because too many earlier ones still wait for the peer."""
+class StalledLinkError(OverloadedError):
+    """A message was not sent, because the link is full and its peer does not respond."""
 
 
 class UnresponsivePeerError(UnavailableError):
@@ -236,6 +236,12 @@ class Link(Connection):
         self.abandon()
         raise self._error(UnavailableError, ELSEWHERE)
 
+    def _overload(self, reason: str) -> OverloadedError:
+        """Count a message for which this link has no room, and return its error."""
+        self.context.overloads.add()
+        kind = StalledLinkError if self.is_unresponsive else OverloadedError
+        return kind(f"{self.address}: {reason}")
+
     def _admit(self, message: Request | OneWayMessage, size: int, waiting: int, now: float) -> None:
         """Check a message against the limits. On an idle link, start to measure the peer's silence."""
         if self.ended:
@@ -246,18 +252,13 @@ class Link(Connection):
             )
         limit = self._in_flight_max
         if waiting >= limit and not fits_reserve(message, waiting, limit):
-            self.context.overloads.add()
-            raise LinkFullError(
-                f"{self.address}: {waiting} messages are pending (limits.in_flight_max)"
-            )
+            raise self._overload(f"{waiting} messages are pending (limits.in_flight_max)")
         buffered = self.buffered_bytes() if self.congested else self.batch_bytes
         buffered += self._unsent_bytes
         # A half-empty buffer takes any message, because a large value could otherwise never be replicated.
         if buffered + size > self._buffer_bytes_max and 2 * buffered > self._buffer_bytes_max:
-            self.context.overloads.add()
-            raise LinkFullError(
-                f"{self.address}: {buffered} bytes wait to be written "
-                "(limits.send_buffer_bytes_max)"
+            raise self._overload(
+                f"{buffered} bytes wait to be written (limits.send_buffer_bytes_max)"
             )
         if not self._pending and not self._overdue and self._arrived_count == self._one_way_count:
             self._last_contact_at = now

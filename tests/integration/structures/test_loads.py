@@ -21,7 +21,7 @@ from cache.cluster.routing.access import MapAccess
 from cache.cluster.transport.rpc import Peer
 from cache.cluster.wire.messages import NEVER
 from cache.codec import encode_key, encode_value
-from cache.errors import CacheError, LoaderError, UnavailableError
+from cache.errors import CacheError, LoaderError, OverloadedError, UnavailableError
 from cache.flights import Loaded
 from cache.load_attempts import LEASE_SECONDS, RENEW_SECONDS
 from cache.testing import TestCluster, cluster_test, run_cluster
@@ -304,6 +304,31 @@ async def test_loads_run_although_a_silent_owner_has_filled_its_link(cluster: Te
     assert ["loaded"] * len(keys) == values
     assert cluster.now() - began_at <= UNRESPONSIVE_OWNER_TIMEOUT + 0.01
     await cluster.resume(owner)
+
+
+@cluster_test("simulated", size=3, partition_count=8, limits=LimitsConfig(in_flight_max=16))
+async def test_a_full_link_to_a_healthy_owner_starts_no_second_load(cluster: TestCluster) -> None:
+    """Calls that wait for the loads of another member fill the link, too."""
+    _, owner, (second, _) = await _placed(cluster)
+    users = node_of(cluster, second).map("users")
+    keys = [key for key in range(200) if users.owner_of(key) == cluster.member(owner).id]
+    loads = Loads(released=False)
+
+    def get_all(index: int) -> asyncio.Future[list[object]]:
+        get = partial(node_of(cluster, index).map("users").get_or_set, factory=loads.on(index))
+        return asyncio.ensure_future(
+            run_on(cluster, index, lambda: asyncio.gather(*map(get, keys), return_exceptions=True))
+        )
+
+    loading = get_all(owner)
+    await cluster.sleep(0.1)
+    waiting = get_all(second)
+    await cluster.sleep(2 * UNRESPONSIVE_OWNER_TIMEOUT)
+    loads.released.set()
+    await loading
+
+    assert {str, OverloadedError} == set(map(type, await waiting))
+    assert len(keys) == len(loads.started)
 
 
 @pytest.mark.parametrize("has_lease", [True, False])

@@ -17,13 +17,13 @@ from cache.cluster.maps.messages import Get, GetMany, Many, Set, SetMany, Value
 from cache.cluster.raft.messages import RaftEnvelope
 from cache.cluster.transport.connection import LOOKED_AT, Connection, write_apart
 from cache.cluster.transport.handshake import Side
-from cache.cluster.transport.link import Link, LinkFullError
+from cache.cluster.transport.link import Link
 from cache.cluster.wire import frames
 from cache.cluster.wire.encoding import encode_message
 from cache.cluster.wire.frames import HEADER_BYTES, encode_frame, encode_header
 from cache.cluster.wire.messages import Done
 from cache.cluster.wire.out_of_band import OUT_OF_BAND_BYTES, OUT_OF_BAND_BYTES_MIN
-from cache.errors import CodecError, ConnectionLostError
+from cache.errors import CodecError, ConnectionLostError, OverloadedError
 from tests.unit.cluster.transport.support import GET, Endpoint, Endpoints, RawPeer, eventually
 from tests.unit.cluster.transport.test_link import RawServer
 
@@ -446,7 +446,7 @@ async def test_detached_values_count_for_the_send_buffer(endpoints: Endpoints) -
     calls = [caller.rpc.call(server.address, SET, timeout=10) for _ in range(4)]
     outcomes = await asyncio.gather(*calls, return_exceptions=True)
 
-    assert [type(one) for one in outcomes] == [Done, Done, Done, LinkFullError]
+    assert [type(one) for one in outcomes] == [Done, Done, Done, OverloadedError]
     assert len(kept.values) == 4
 
 
