@@ -17,6 +17,7 @@ from cache.cluster.ids import MemberId
 from cache.cluster.replication.budget import Placed
 from cache.cluster.replication.digest import seed_of
 from cache.cluster.replication.entries import Entry
+from cache.cluster.replication.lag import LagLimit
 from cache.cluster.replication.messages import KeyVersion, OperationRecord
 from cache.cluster.replication.operations import in_chunks, key_written_by, size_of
 from cache.cluster.replication.ownership import (
@@ -69,6 +70,7 @@ class Commits:
         quorum = replication.config.write_quorum
         self._needed = None if quorum is None else quorum - 1
         """Confirmations that a write needs from other replicas; None means all."""
+        self._lag = LagLimit(replication.config.limits.send_buffer_bytes_max)
         self._has_limit = self._budget.usage.limit is not None
         self._may_batch = quorum is None and not self._has_limit
         self._writes = metrics.counter("replication.writes")
@@ -140,6 +142,8 @@ class Commits:
         )
         if unsent:
             pending.carried = unsent
+        if not pending.waits_for_all:
+            pending.waits_for_all = not self._lag.admit(pending)
         is_plain = len(changes) == 1 and not operations and not evicted and not merging
         replication.unconfirmed_count += 1
         replication.unconfirmed[pending] = ownership.pending[pending] = None
@@ -334,6 +338,7 @@ class Commits:
 
     def end_overdue(self, now: float) -> None:
         """Fail writes that are past their deadline, so that no caller waits longer than promised."""
+        self._lag.trim()
         overdue: list[PendingWrite] = []
         for one in [
             one for one in self._replication.unconfirmed if now >= one.deadline + OVERDUE_SECONDS

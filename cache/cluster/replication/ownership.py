@@ -9,7 +9,7 @@
 * A migration may drop the only backup that has a write. From the moment a new replica is complete until the
   old one is dropped, writes therefore wait for all holders, whatever the quorum. The same holds from the
   moment a backup retires until it is gone, and while the partition has more replicas than the lowest
-  `replica_count` of the members allows.
+  `replica_count` of the members allows. `lag.py` also makes writes wait while a holder is far behind.
 * Plain writes of one message with the same holders form one `PendingBatch`. Before anything but a
   confirmation happens to one of them, the batch is split, because each write has its own outcome.
 """

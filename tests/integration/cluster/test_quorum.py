@@ -1245,3 +1245,30 @@ def test_a_promoted_backup_repeats_a_missed_eviction_of_a_key_that_was_loaded_ag
         maps={"users": MapPolicy(max_entries=2)},
         stores={"users": StoreConfig(store=RecordingStore())},
     )
+
+
+SMALL_BUFFER = LimitsConfig(
+    send_buffer_bytes_max=4 << 20, frame_bytes_max=2 << 20, value_bytes_max=1 << 20
+)
+
+
+@cluster_test("simulated", size=2, partition_count=1, write_quorum=1, limits=SMALL_BUFFER)
+async def test_writes_wait_for_a_backup_that_lags_by_the_send_buffer(cluster: TestCluster) -> None:
+    """The owner keeps the acknowledged writes that the backup lacks, so its memory would grow."""
+    owner = await cluster.owner_of(0)
+    users, acknowledged = node_of(cluster, owner).map("users"), []
+
+    async def write(keys: range) -> None:
+        for key in keys:
+            await users.set(key, bytes(1 << 19))
+            acknowledged.append(key)
+
+    for keys in (range(20), range(20, 40)):  # The second round shows that the lag has ended.
+        await cluster.pause(1 - owner)
+        writing = asyncio.ensure_future(run_on(cluster, owner, partial(write, keys)))
+        await cluster.sleep(0.2)
+        assert keys.start + 8 == len(acknowledged)
+
+        await cluster.resume(1 - owner)
+        await writing
+        await cluster.sleep(0.2)
