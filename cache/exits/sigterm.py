@@ -207,6 +207,8 @@ class _SigtermHandler:
         if self._has_left:
             if _set_if_main_thread(signal.SIG_DFL):  # Otherwise `_leave_and_exit` ends the process.
                 signal.raise_signal(signal.SIGTERM)
+                # The first process of a container ignores the signal, and would continue without its locks.
+                os._exit(128 + signal.SIGTERM)
         elif not self._is_leaving:
             try:
                 self._is_leaving = True
@@ -244,7 +246,7 @@ class _SigtermHandler:
         finally:
             self._has_left = True
             os.kill(os.getpid(), signal.SIGTERM)
-            # The main thread may be stuck in C code, and the first process of a container ignores the signal.
+            # The main thread may be stuck in C code.
             time.sleep(HANDLER_TIMEOUT)
             os._exit(128 + signal.SIGTERM)
 

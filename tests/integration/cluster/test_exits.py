@@ -35,6 +35,18 @@ os.kill(os.getpid(), signal.SIGTERM)
 threading.Event().wait()
 """
 
+AS_FIRST_PROCESS: Final = """
+import cache.exits.sigterm
+
+cache.exits.sigterm.HANDLER_TIMEOUT = 5
+shop = open_shop()
+shop.incr("n")
+signal.SIG_DFL = signal.SIG_IGN  # The kernel treats the first process of a container like this.
+with shop.consistent_lock("report"):
+    signal.raise_signal(signal.SIGTERM)
+    print("continued without the lock", flush=True)
+"""
+
 IN_ANOTHER_THREAD: Final = """
 import cache.exits.sigterm, ctypes
 
@@ -1334,6 +1346,13 @@ def test_sigterm_ends_a_script_whose_main_thread_does_not_wake(run: Run) -> None
     assert (128 + signal.SIGTERM, "") == run(IN_ANOTHER_THREAD)
 
     assert (0, "2") == run("print(open_shop().incr('n'))")
+
+
+def test_sigterm_ends_the_first_process_of_a_container_right_after_the_leave(run: Run) -> None:
+    """The leave releases the locks, so the interrupted code must not continue."""
+    assert (128 + signal.SIGTERM, "") == run(AS_FIRST_PROCESS)
+
+    assert (0, "1") == run('print(open_shop().get("n"))')
 
 
 def test_sigterm_to_a_new_child_does_not_count_as_the_stop_of_gunicorns_worker(run: Run) -> None:
