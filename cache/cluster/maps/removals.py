@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from typing import Final, NamedTuple
 
 from cache.cluster.entry_events.owner import EventOwner
@@ -74,60 +75,89 @@ class Removals:
         fitting = limits.frame_bytes_max // (2 * limits.key_bytes_max + 1280)
         self._batch = min(BATCH, max(2, fitting - fitting % 2))
         """Changes per write. With the longest keys and map names, they fill approximately half a frame."""
+        self._attempts: dict[int, list[int]] = {}
+        """For each running operation: the list of rejected partitions that identifies its latest attempt."""
 
     async def clear(self, message: ClearEntries, peer: Peer | None) -> Reply:
         """Delete the entries of a map, or of one of its namespaces."""
-        count, looked, rejected, deadline = 0, 0, list[int](), self._stores.deadline()
+        count, looked, deadline = 0, 0, self._stores.deadline()
         starts = key_starts(message.prefix)
         confirmations: Confirmations = []
-        for ownership in self._admitted(message.partitions, rejected):
-            self._stores.queue_intents(message.map, ownership)
-            self._leases.outdate_map(ownership.partition, message.map, starts)
-            if message.map in self._stores.through:
-                try:
-                    count += await self._remove_through(ownership, message, confirmations, deadline)
-                except RejectedError:
-                    if not count:
-                        raise
-                    # The caller must still receive the count of the earlier partitions.
-                    rejected.append(ownership.partition)
-            else:
-                keys = ownership.replica.keys(message.map, self._clock.monotonic())
-                keys = [key for key in keys if key.startswith(starts)]
-                count += self._remove(ownership, message, keys, confirmations)
-            looked += ownership.replica.entry_count
-            if looked > SLICE_KEYS:
-                looked = 0
-                await asyncio.sleep(0)
+        with self._attempt(message.operation) as rejected:
+            for ownership in self._admitted(message, rejected):
+                self._stores.queue_intents(message.map, ownership)
+                self._leases.outdate_map(ownership.partition, message.map, starts)
+                if message.map in self._stores.through:
+                    try:
+                        count += await self._remove_through(
+                            ownership, message, confirmations, deadline
+                        )
+                    except RejectedError:
+                        if not count:
+                            raise
+                        # The caller must still receive the count of the earlier partitions.
+                        rejected.append(ownership.partition)
+                else:
+                    keys = ownership.replica.keys(message.map, self._clock.monotonic())
+                    keys = [key for key in keys if key.startswith(starts)]
+                    count += self._remove(ownership, message, keys, confirmations)
+                looked += ownership.replica.entry_count
+                if looked > SLICE_KEYS:
+                    looked = 0
+                    await asyncio.sleep(0)
         await asyncio.gather(*confirmations)
         return Counted(count=count, rejected=rejected)
 
     async def invalidate(self, message: InvalidateTags, peer: Peer | None) -> Reply:
         """Delete the entries of a map that have one of the tags."""
-        count, looked, rejected = 0, 0, list[int]()
+        count, looked = 0, 0
         tags = frozenset(message.tags)
         confirmations: Confirmations = []
-        for ownership in self._admitted(message.partitions, rejected):
-            self._stores.queue_intents(message.map, ownership)
-            self._leases.invalidate(ownership.partition, message.map, message.tags)
-            keys = ownership.replica.tagged(message.map, tags, self._clock.monotonic())
-            with self._events.invalidating():
-                count += self._remove(ownership, message, keys, confirmations)
-            looked += ownership.replica.entry_count
-            if looked > SLICE_KEYS:
-                looked = 0
-                await asyncio.sleep(0)
+        with self._attempt(message.operation) as rejected:
+            for ownership in self._admitted(message, rejected):
+                self._stores.queue_intents(message.map, ownership)
+                self._leases.invalidate(ownership.partition, message.map, message.tags)
+                keys = ownership.replica.tagged(message.map, tags, self._clock.monotonic())
+                with self._events.invalidating():
+                    count += self._remove(ownership, message, keys, confirmations)
+                looked += ownership.replica.entry_count
+                if looked > SLICE_KEYS:
+                    looked = 0
+                    await asyncio.sleep(0)
         await asyncio.gather(*confirmations)
         return Counted(count=count, rejected=rejected)
 
-    def _admitted(self, partitions: Sequence[int], rejected: list[int]) -> Iterator[Ownership]:
-        """Yield the `partitions` that accept writes here, and add the others to `rejected`.
+    @contextmanager
+    def _attempt(self, operation: int) -> Iterator[list[int]]:
+        """Register an attempt as the latest of its operation, and yield its list of rejected partitions.
+
+        Earlier attempts then begin no further partition, because an empty one keeps no record. Otherwise:
+
+        1. The first attempt waits for a store or a backup. The retry passes an empty partition and returns.
+        2. The caller writes a key of that partition.
+        3. The first attempt reaches the partition and removes the key.
+        """
+        rejected: list[int] = []
+        self._attempts[operation] = rejected
+        try:
+            yield rejected
+        finally:
+            if self._attempts.get(operation) is rejected:
+                del self._attempts[operation]
+
+    def _admitted(
+        self, message: ClearEntries | InvalidateTags, rejected: list[int]
+    ) -> Iterator[Ownership]:
+        """Yield the partitions of `message` that this attempt may change, and add the others to `rejected`.
 
         Raises:
             RejectedError: this member rejects writes; no key was removed.
         """
         is_any = False
-        for partition in partitions:
+        for partition in message.partitions:
+            if self._attempts.get(message.operation) is not rejected:
+                rejected.append(partition)
+                continue
             try:
                 ownership = self._replication.admit(partition, frees=True)
             except RejectedError as error:
