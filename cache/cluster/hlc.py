@@ -49,9 +49,11 @@ def made_at(hlc: int, origin: int) -> float:
     return wall_of(creation_timestamp(hlc, origin))
 
 
-def is_before(hlc: int, origin: int, timestamp: int) -> bool:
-    """Return whether a version was written before `timestamp`, or loaded no later than its millisecond."""
-    return hlc < timestamp and (origin < LOADED or _loaded_at(origin) <= timestamp >> COUNTER_BITS)
+def is_before(hlc: int, origin: int, timestamp: int, loaded_until: int) -> bool:
+    """Return whether a version precedes `timestamp`. A load must also be no later than `loaded_until`."""
+    return hlc < timestamp and (
+        origin < LOADED or _loaded_at(origin) <= loaded_until >> COUNTER_BITS
+    )
 
 
 def _loaded_at(origin: int) -> int:

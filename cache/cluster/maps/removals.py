@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from typing import Final, NamedTuple
 
 from cache.cluster.entry_events.owner import EventOwner
-from cache.cluster.hlc import is_before
+from cache.cluster.hlc import creation_timestamp, is_before
 from cache.cluster.loads.leases import Leases
 from cache.cluster.maps.messages import ClearEntries, Counted, InvalidateTags
 from cache.cluster.owner.replies import outcomes
@@ -183,10 +183,17 @@ class Removals:
         )
         done = self._replication.find(ownership, number, message.finished_below)
         if done is None:
-            done = OperationRecord(number, name, b"", b"%d %d" % (len(keys), timestamp))
+            # Each reload or `touch` of a key adds a millisecond, so its version may be ahead of the clock.
+            loadable = keys if name in self._replication.config.stores else ()
+            created = (creation_timestamp(*replica.version(name, key)) for key in loadable)
+            result = b"%d %d %d" % (len(keys), timestamp, max(created, default=0))
+            done = OperationRecord(number, name, b"", result)
             return _Removal(done, len(keys), list(keys), [])
-        count, timestamp = map(int, (done.result or b"0 0").split())
-        left = [key for key in keys if is_before(*replica.version(name, key), timestamp)]
+        count, timestamp, *latest = map(int, (done.result or b"0 0").split())
+        loaded_until = max([timestamp, *latest])
+        left = [
+            key for key in keys if is_before(*replica.version(name, key), timestamp, loaded_until)
+        ]
         removed = [
             (*place, held)
             for key, entry in replica.entries(name).items()

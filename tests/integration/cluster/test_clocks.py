@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from pathlib import Path
 from unittest.mock import patch
@@ -10,8 +11,9 @@ import pytest
 
 from cache.cluster import StoreConfig
 from cache.cluster.membership.messages import CompareClocks
+from cache.codec import encode_key
 from cache.testing import RecordingStore, TestCluster, cluster_test, run_cluster
-from tests.integration.inside import node_of
+from tests.integration.inside import forbid_tunnels, node_of, replicas_of_first
 
 DAY = 86_400.0
 KEYS = range(200)
@@ -155,3 +157,35 @@ def test_versions_rise_across_restarts_after_the_clocks_were_set_back(
 
     stores = {"users": StoreConfig(store=store)}
     run_cluster(scenario, size=size, dump_dir=str(tmp_path), tombstone_lifetime=30, stores=stores)
+
+
+def test_a_retried_clear_removes_touched_keys_after_the_agreed_time_has_moved_back() -> None:
+    """Timestamps stay in one millisecond then, and each `touch` moves its key's version past it."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        cluster.clock(0, jump=DAY)
+        await cluster.sleep(COMPARED)
+        await cluster.member(0).map("users").set(0, "ahead")
+        await cluster.add_member()
+        await cluster.add_member()
+        await cluster.wait_for_convergence(3)
+        await cluster.sleep(COMPARED)
+        owner, backup = replicas_of_first(cluster)
+        users = cluster.member(3 - owner - backup).map("users")
+        await users.set_many(dict.fromkeys(range(600), "old"))
+        await users.touch(599, DAY)
+        await users.touch(599, DAY)
+        await cluster.sleep(COMPARED)
+        forbid_tunnels(cluster)
+        cluster.link(owner, backup, bandwidth=20_000)
+        replica = node_of(cluster, backup)._services.replication.replicas[0]
+        clearing = asyncio.ensure_future(users.clear())
+        while (entry := replica.entry("users", encode_key(0))) and entry.value is not None:
+            await cluster.sleep(0.005)
+
+        await cluster.kill(owner)
+
+        assert (600, None) == (await clearing, await users.get(599))
+
+    stores = {"users": StoreConfig(store=RecordingStore(), write="behind")}
+    run_cluster(scenario, size=1, partition_count=1, stores=stores)
