@@ -206,6 +206,22 @@ async def _nightly(names: Names) -> None:
         await asyncio.gather(*map(run_if_due, hours))
         await run_if_due(datetime(2000, 1, 3, 3, tzinfo=UTC))
     assert [day for day in made if day < "2001"] == ["2000-01-02", "2000-01-03"]
+    await _nightly_job_releases_its_lock_at_a_stop(names)
+
+
+async def _nightly_job_releases_its_lock_at_a_stop(names: Names) -> None:
+    app, shop, holding = names["app"], names["shop"], asyncio.Event()
+
+    async def hold_lock(now: datetime) -> None:
+        async with (await shop.open()).lock("report", lease="1h"):
+            holding.set()
+            await asyncio.Event().wait()
+
+    names["run_if_due"] = hold_lock
+    async with app.router.lifespan_context(app):
+        await holding.wait()
+    async with shop:
+        assert not await (await shop.open()).lock("report").locked()
 
 
 BEFORE: Final[Mapping[str, Callable[[Names], None]]] = {
