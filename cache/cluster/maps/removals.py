@@ -20,7 +20,7 @@ from cache.cluster.maps.messages import ClearEntries, Counted, InvalidateTags
 from cache.cluster.owner.replies import outcomes
 from cache.cluster.replication.commits import Commits
 from cache.cluster.replication.messages import OperationRecord
-from cache.cluster.replication.ownership import Change, Ownership
+from cache.cluster.replication.ownership import Change, Ownership, not_repaired
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.stores.stores import Stores
 from cache.cluster.stores.through import Decided, WriteThrough
@@ -211,6 +211,8 @@ class Removals:
         confirmations: Confirmations,
     ) -> int:
         """Delete keys of one partition; return how many the operation has deleted in all."""
+        if ownership.has_timed_out(message.map):
+            confirmations.append(not_repaired())
         if not keys and ownership.pending:
             confirmations += _unconfirmed(ownership, message.map)
         if not keys and not ownership.replica.operations:  # Nothing to remove, and no retry.
@@ -270,6 +272,8 @@ class Removals:
             present = [
                 key for key in keys if key in live and replica.version(name, key)[0] < timestamp
             ]
+            if ownership.has_timed_out(name):
+                confirmations.append(not_repaired())
             if not present:
                 confirmations += _unconfirmed(ownership, name)
             removal = self._begin(ownership, message, present, timestamp)

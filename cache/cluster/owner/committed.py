@@ -6,6 +6,7 @@ existed. This applies to reads, and to conditional writes that change nothing, s
 
 A write that finds its key absent also waits for the key's eviction or idle expiry. A backup would otherwise
 keep the value after an acknowledged delete. Reads do not wait for these, because that value is not outdated.
+If the key's last write has timed out, a write that changes nothing fails until the backups are repaired.
 
 The check must directly follow the read, because a write may be rolled back during an await. A handler that
 returns a coroutine therefore calls `once_committed` itself.
@@ -20,7 +21,7 @@ from cache.cluster.loads.messages import BeginLoad
 from cache.cluster.maps.messages import Execute, Get, GetEntry, GetMany, Modify, TimeToLive
 from cache.cluster.owner.replies import Handler, ReplyOrAwaitable, ReplyOrFuture
 from cache.cluster.replication.owned_reads import KeyPlace
-from cache.cluster.replication.ownership import Unconfirmed, after
+from cache.cluster.replication.ownership import Unconfirmed, after, not_repaired
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.transport.rpc import Peer
 from cache.cluster.wire.registry import Reply
@@ -45,7 +46,8 @@ def read_committed(
             except WrongTypeError:
                 check_committed(replication, request)
                 raise
-            if not replication.unconfirmed or isinstance(response, Awaitable):
+            is_confirmed = not (replication.unconfirmed or replication.needs_repair)
+            if is_confirmed or isinstance(response, Awaitable):
                 return response
             return once_committed(replication, request, response)
 
@@ -58,6 +60,8 @@ def once_committed(
     replication: ReplicationService, request: Reading, reply: Reply
 ) -> ReplyOrFuture:
     """Return `reply`, or a future of it if a key of `request` has an unconfirmed write."""
+    if replication.needs_repair and _follows_timeout(replication, request):
+        return not_repaired()
     writes = _unconfirmed(replication, request)
     return after(reply, *writes) if writes else reply
 
@@ -75,6 +79,14 @@ def places_of(request: Reading) -> list[KeyPlace]:
     if isinstance(request, Execute):
         return [(request.partition, key) for key in (request.key, *request.others)]
     return [(request.partition, request.key)]
+
+
+def _follows_timeout(replication: ReplicationService, request: Reading) -> bool:
+    return isinstance(request, Writing) and any(
+        ownership.has_timed_out(request.map, key)
+        for partition, key in places_of(request)
+        if (ownership := replication.owned.get(partition)) is not None
+    )
 
 
 def _unconfirmed(replication: ReplicationService, request: Reading) -> list[Unconfirmed]:

@@ -346,4 +346,5 @@ class Commits:
             overdue += one.take_apart() if isinstance(one, PendingBatch) else (one,)
         for pending in overdue:
             self._overdue.add()
-            pending.fail(IndeterminateError("the replicas did not confirm the write in time"))
+            pending.give_up(IndeterminateError("the replicas did not confirm the write in time"))
+            self._replication.request_repair(pending.ownership.partition)

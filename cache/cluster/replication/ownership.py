@@ -19,7 +19,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Callable, Container, Sequence
-from typing import Final, TypeVar, Union
+from typing import Any, Final, TypeVar, Union
 
 from cache.cluster.ids import MemberId
 from cache.cluster.partitions.table import Row
@@ -215,6 +215,13 @@ class PendingWrite:
         elif not self.waiting:
             self.fail(IndeterminateError("fewer replicas than write_quorum were left to confirm"))
 
+    def give_up(self, error: CacheError) -> None:
+        """Fail a write that stays applied on the owner. The caller must request a repair of the partition."""
+        if not self.is_over:
+            for map_name, key, _ in self.changes:
+                self.ownership.timed_out.setdefault(map_name, set()).add(key)
+        self.fail(error)
+
     def fail(self, error: CacheError) -> None:
         """Stop waiting for confirmations, and fail with `error` unless the outcome is already known."""
         self.waiting.clear()
@@ -402,6 +409,14 @@ def after(result: T, *writes: Unconfirmed) -> asyncio.Future[T]:
     return response
 
 
+def not_repaired() -> asyncio.Future[Any]:  # Any: the future never has a result.
+    """Return the failed response to a write that depends on one in `Ownership.timed_out`. Callers retry."""
+    response: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
+    response.set_exception(IndeterminateError("the replicas have not confirmed an earlier write"))
+    response.exception()  # Mark it as retrieved, because the caller may have left.
+    return response
+
+
 class Ownership:
     """State of one partition on its owner."""
 
@@ -424,6 +439,7 @@ class Ownership:
         "skipped",
         "store_calls",
         "stores_resume_at",
+        "timed_out",
     )
 
     def __init__(self, partition: int, row: Row, replica: PartitionReplica) -> None:
@@ -451,6 +467,8 @@ class Ownership:
         self.pending: dict[Unconfirmed, None] = {}
         """Unconfirmed writes, in the order in which they were applied."""
         replica.pending = self.pending
+        self.timed_out: dict[str, set[bytes]] = {}
+        """For each map: the keys of failed writes that stay applied here, until the replicas are compared."""
         self.store_calls = 0
         """Running writes to stores. A handover waits for them, because the next owner could overtake them."""
         self.stores_resume_at = 0.0
@@ -595,6 +613,11 @@ class Ownership:
             if isinstance(write, PendingWrite) and write.discards(map_name, key):
                 return None if write.is_over else write
         return None
+
+    def has_timed_out(self, map_name: str, key: bytes | None = None) -> bool:
+        """Return whether a backup may lack a failed write of `key`, by default of any key of the map."""
+        keys = self.timed_out.get(map_name)
+        return keys is not None and bool(self.holders) and (key is None or key in keys)
 
     def unconfirmed(self, map_name: str) -> dict[bytes, asyncio.Future[None]]:
         """Return, for each key of a map, the latest write that `abandon` could still roll back."""

@@ -591,6 +591,8 @@ class Repair:
         for partition, since in earlier.items():
             if partition not in failed and requests.get(partition) == since:
                 del requests[partition]
+                if (repaired := self._replication.owned.get(partition)) is not None:
+                    repaired.timed_out.clear()
 
     async def _compare_with(self, holder: MemberId, batch: Sequence[Ownership]) -> bool:
         address = self._replication.address_of(holder)

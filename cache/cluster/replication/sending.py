@@ -412,7 +412,7 @@ class Sender:
         if isinstance(error, UNSENDABLE) or self._clock.monotonic() >= pending.deadline:
             ownership.pending.pop(pending, None)
             why = f": {error}" if isinstance(error, UNSENDABLE) else " in time"
-            pending.fail(IndeterminateError(f"the replica on {holder} did not confirm{why}"))
+            pending.give_up(IndeterminateError(f"the replica on {holder} did not confirm{why}"))
             self._replication.request_repair(ownership.partition)
             return
         if not isinstance(error, (OverloadedError, ReroutedError)):

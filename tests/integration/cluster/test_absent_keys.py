@@ -10,6 +10,7 @@ import pytest
 
 from cache.cluster import DistributedMap, LimitsConfig, MapPolicy, MutableEntry, StoreConfig
 from cache.codec import encode_key
+from cache.errors import IndeterminateError
 from cache.testing import RecordingStore, TestCluster, run_cluster
 from tests.integration.inside import node_of, run_on
 
@@ -139,3 +140,31 @@ def test_a_clear_that_writes_through_waits_for_an_earlier_removal(first: str) ->
         await removing
 
     run_cluster(scenario, size=2, partition_count=1, stores=stores(is_through=True))
+
+
+@pytest.mark.parametrize(("name", "is_through"), CASES)
+def test_a_removal_that_follows_a_timeout_waits_for_the_backup(name: str, is_through: bool) -> None:
+    """The first call removes the key on the owner only, so the second one finds nothing there."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        owner, users = await stored(cluster)
+        cluster.cut(owner, 1 - owner)
+        for _ in range(2):
+            with pytest.raises(IndeterminateError):
+                await run_on(cluster, owner, lambda: REMOVALS[name](users))
+            await cluster.sleep(LATENCY)
+        assert value_on(cluster, 1 - owner)
+
+        cluster.heal()
+        await cluster.sleep(2.0)
+
+        await run_on(cluster, owner, lambda: REMOVALS[name](users))
+        assert None is value_on(cluster, 1 - owner)
+
+    run_cluster(
+        scenario,
+        size=2,
+        partition_count=1,
+        operation_timeout=0.25,
+        stores=stores(is_through=is_through),
+    )
