@@ -236,10 +236,13 @@ class Link(Connection):
         self.abandon()
         raise self._error(UnavailableError, ELSEWHERE)
 
-    def _overload(self, reason: str) -> OverloadedError:
+    def _overload(self, reason: str, now: float) -> OverloadedError:
         """Count a message for which this link has no room, and return its error."""
         self.context.overloads.add()
-        kind = StalledLinkError if self.is_unresponsive else OverloadedError
+        # A healthy peer that holds long polls gets pings, too, and needs a round trip to respond.
+        allowed = self.round_trip + SILENCE_BEFORE_SEARCH
+        is_ping_recent = self._pinged_at is not None and now - self._pinged_at < allowed
+        kind = StalledLinkError if self.is_unresponsive and not is_ping_recent else OverloadedError
         return kind(f"{self.address}: {reason}")
 
     def _admit(self, message: Request | OneWayMessage, size: int, waiting: int, now: float) -> None:
@@ -252,13 +255,13 @@ class Link(Connection):
             )
         limit = self._in_flight_max
         if waiting >= limit and not fits_reserve(message, waiting, limit):
-            raise self._overload(f"{waiting} messages are pending (limits.in_flight_max)")
+            raise self._overload(f"{waiting} messages are pending (limits.in_flight_max)", now)
         buffered = self.buffered_bytes() if self.congested else self.batch_bytes
         buffered += self._unsent_bytes
         # A half-empty buffer takes any message, because a large value could otherwise never be replicated.
         if buffered + size > self._buffer_bytes_max and 2 * buffered > self._buffer_bytes_max:
             raise self._overload(
-                f"{buffered} bytes wait to be written (limits.send_buffer_bytes_max)"
+                f"{buffered} bytes wait to be written (limits.send_buffer_bytes_max)", now
             )
         if not self._pending and not self._overdue and self._arrived_count == self._one_way_count:
             self._last_contact_at = now

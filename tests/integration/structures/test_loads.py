@@ -331,6 +331,29 @@ async def test_a_full_link_to_a_healthy_owner_starts_no_second_load(cluster: Tes
     assert len(keys) == len(loads.started)
 
 
+@cluster_test("simulated", size=3, partition_count=8, limits=LimitsConfig(in_flight_max=16))
+async def test_a_ping_on_its_way_to_a_healthy_owner_starts_no_second_load(
+    cluster: TestCluster,
+) -> None:
+    """A link that is full of long polls is silent, so it pings. Some calls give up before the response."""
+    _, owner, (second, _) = await _placed(cluster)
+    users = node_of(cluster, second).map("users")
+    keys = [key for key in range(500) if users.owner_of(key) == cluster.member(owner).id][:80]
+    loads, calls = Loads(released=False), []
+    cluster.link(second, owner, latency=0.04)
+
+    for index in (owner, second):
+        get = partial(node_of(cluster, index).map("users").get_or_set, factory=loads.on(index))
+        for key in keys:
+            calls.append(asyncio.ensure_future(run_on(cluster, index, partial(get, key))))
+            await cluster.sleep(0.002 if key in keys[:16] else 0.02)
+    await cluster.sleep(UNRESPONSIVE_OWNER_TIMEOUT)
+    loads.released.set()
+    await asyncio.gather(*calls, return_exceptions=True)
+
+    assert [owner] * len(keys) == loads.started
+
+
 @pytest.mark.parametrize("has_lease", [True, False])
 def test_a_call_joins_no_load_that_was_outdated_a_renewal_ago(has_lease: bool) -> None:
     """The owner grants no lease while it is paused. Later deletes must still reach the loading member."""
