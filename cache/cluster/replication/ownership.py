@@ -631,11 +631,21 @@ class Ownership:
     def abandon(self, error: CacheError) -> None:
         """Roll back and fail all unconfirmed writes, because the partition has moved or its epoch is over.
 
-        This also discards the unsent operation records.
+        This also discards the unsent operation records. A write is not rolled back if a later write of its
+        key stays. Otherwise it could take effect twice under a lower write quorum:
+
+        1. An increment waits for all holders, because a backup lags.
+        2. The lag shrinks. A second increment is acknowledged at once, and its value includes the first.
+        3. The rollback discards the record of the first increment, so its retry runs it again.
         """
         self.replica.operations.discard_unsent()
+        staying: set[Key] = set()
         for pending in reversed(self.writes()):
-            if not pending.is_over:
+            keys = [(name, key) for name, key, _ in pending.changes]
+            is_acknowledged = pending.is_over and pending.error is None
+            if is_acknowledged or not staying.isdisjoint(keys):
+                staying.update(keys)
+            elif not pending.is_over:
                 self._undo(pending)
             pending.fail(error)
         self.pending.clear()
