@@ -179,7 +179,9 @@ class OwnerAttempt(Attempt):
 
     async def _request(self, min_ttl: float) -> bytes | None:
         limit = _limit_before_lease(self._access, self._factory)
-        polls = limit is unlimited  # A limit could not distinguish a long poll from a hung owner.
+        # A limit or a short timeout could not distinguish a long poll from a hung owner.
+        is_short = self._router.config.operation_timeout < UNRESPONSIVE_OWNER_TIMEOUT
+        polls = limit is unlimited and not is_short
         # A local owner responds at once, even if the caller has spent its time on another flight.
         until = max(self._until, self._router.clock.monotonic() + ATTEMPT_MIN)
         while True:

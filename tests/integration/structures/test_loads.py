@@ -354,6 +354,19 @@ async def test_a_ping_on_its_way_to_a_healthy_owner_starts_no_second_load(
     assert [owner] * len(keys) == loads.started
 
 
+@cluster_test("simulated", size=3, partition_count=8, operation_timeout=1.0)
+async def test_a_short_operation_timeout_starts_no_second_load(cluster: TestCluster) -> None:
+    """The owner holds a long poll for as long as this timeout."""
+    loads = Loads(released=False)
+    callers = [_get(cluster, index, loads) for index in range(3)]
+
+    await cluster.sleep(2 * UNRESPONSIVE_OWNER_TIMEOUT)
+    loads.released.set()
+
+    assert ["loaded"] * 3 == await asyncio.gather(*callers)
+    assert 1 == len(loads.started)
+
+
 @pytest.mark.parametrize("has_lease", [True, False])
 def test_a_call_joins_no_load_that_was_outdated_a_renewal_ago(has_lease: bool) -> None:
     """The owner grants no lease while it is paused. Later deletes must still reach the loading member."""
