@@ -143,7 +143,7 @@ class Commits:
         if unsent:
             pending.carried = unsent
         if not pending.waits_for_all:
-            pending.waits_for_all = not self._lag.admit(pending)
+            pending.waits_for_all = not self._lag.try_count(pending)
         is_plain = len(changes) == 1 and not operations and not evicted and not merging
         replication.unconfirmed_count += 1
         replication.unconfirmed[pending] = ownership.pending[pending] = None

@@ -24,7 +24,7 @@ class LagLimit:
         """Each write with its size in bytes, oldest first."""
         self._size_bytes = 0
 
-    def admit(self, write: PendingWrite) -> bool:
+    def try_count(self, write: PendingWrite) -> bool:
         """Count a new write and return True. At the limit, return False: it must wait for all holders."""
         self.trim()
         if self._size_bytes >= self._bytes_max:
@@ -39,7 +39,7 @@ class LagLimit:
         return True
 
     def trim(self) -> None:
-        """Forget the oldest writes, as far as no holder lacks them."""
+        """Discard the oldest writes that every holder has."""
         writes = self._writes
         while writes and not writes[0][0].waiting:
             self._size_bytes -= writes.popleft()[1]

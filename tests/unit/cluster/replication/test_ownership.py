@@ -481,6 +481,17 @@ async def test_an_acknowledged_write_is_not_undone() -> None:
     assert OPERATION == ownership.replica.operations.get(1)
 
 
+async def test_a_write_that_an_acknowledged_one_includes_is_not_undone() -> None:
+    """The later value includes the first increment, so the retry of that increment must find its record."""
+    ownership = owning(B, C)
+    waiting = write(ownership, operations=(OPERATION,))
+    write(ownership, ("m", b"k", Entry(b"2", 6, 1, math.inf)), needed=1).confirm(B)
+
+    ownership.abandon(ERROR)
+
+    assert (ERROR, OPERATION) == (waiting.error, ownership.replica.operations.get(1))
+
+
 async def test_what_the_new_owner_wrote_meanwhile_is_not_undone() -> None:
     """Only this owner's own write is put back."""
     ownership = owning(B)
