@@ -6,7 +6,7 @@ existed. This applies to reads, and to conditional writes that change nothing, s
 
 A write that finds its key absent also waits for the key's eviction or idle expiry. A backup would otherwise
 keep the value after an acknowledged delete. Reads do not wait for these, because that value is not outdated.
-If the key's last write has timed out, a write that changes nothing fails until the backups are repaired.
+If the key's last write or eviction has timed out, a write that changes nothing fails until the next repair.
 
 The check must directly follow the read, because a write may be rolled back during an await. A handler that
 returns a coroutine therefore calls `once_committed` itself.

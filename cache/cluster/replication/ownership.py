@@ -218,7 +218,9 @@ class PendingWrite:
     def give_up(self, error: CacheError) -> None:
         """Fail a write that stays applied on the owner. The caller must request a repair of the partition."""
         if not self.is_over:
-            for map_name, key, _ in self.changes:
+            changed = [(map_name, key) for map_name, key, _ in self.changes]
+            evicted = [(victim.map, victim.key) for victim in self.evicted]
+            for map_name, key in changed + evicted:
                 self.ownership.timed_out.setdefault(map_name, set()).add(key)
         self.fail(error)
 
@@ -468,7 +470,7 @@ class Ownership:
         """Unconfirmed writes, in the order in which they were applied."""
         replica.pending = self.pending
         self.timed_out: dict[str, set[bytes]] = {}
-        """For each map: the keys of failed writes that stay applied here, until the replicas are compared."""
+        """For each map: the keys that failed writes have changed or evicted, until the next repair."""
         self.store_calls = 0
         """Running writes to stores. A handover waits for them, because the next owner could overtake them."""
         self.stores_resume_at = 0.0

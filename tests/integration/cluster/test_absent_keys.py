@@ -168,3 +168,35 @@ def test_a_removal_that_follows_a_timeout_waits_for_the_backup(name: str, is_thr
         operation_timeout=0.25,
         stores=stores(is_through=is_through),
     )
+
+
+@pytest.mark.parametrize(("name", "is_through"), CASES)
+def test_the_removal_of_a_key_whose_eviction_timed_out_waits_for_the_backup(
+    name: str, is_through: bool
+) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        owner, users = await stored(cluster)
+        files = node_of(cluster, owner).map("files")
+        cluster.cut(owner, 1 - owner)
+        with pytest.raises(IndeterminateError):
+            await run_on(cluster, owner, lambda: files.set("large", bytes(LIMIT_BYTES)))
+        await cluster.sleep(LATENCY)
+        assert not value_on(cluster, owner)
+
+        with pytest.raises(IndeterminateError):
+            await run_on(cluster, owner, lambda: REMOVALS[name](users))
+        assert value_on(cluster, 1 - owner)
+        cluster.heal()
+        await cluster.sleep(2.0)
+
+        await run_on(cluster, owner, lambda: REMOVALS[name](users))
+        assert None is value_on(cluster, 1 - owner)
+
+    run_cluster(
+        scenario,
+        size=2,
+        partition_count=1,
+        operation_timeout=0.25,
+        limits=LimitsConfig(memory_bytes_max=LIMIT_BYTES),
+        stores=stores(is_through=is_through),
+    )
