@@ -213,7 +213,7 @@ class Removals:
         """Delete keys of one partition; return how many the operation has deleted in all."""
         if ownership.has_timed_out(message.map):
             confirmations.append(not_repaired())
-        if not keys and ownership.pending:
+        if ownership.pending:
             confirmations += _unconfirmed(ownership, message.map)
         if not keys and not ownership.replica.operations:  # Nothing to remove, and no retry.
             return 0
@@ -274,8 +274,7 @@ class Removals:
             ]
             if ownership.has_timed_out(name):
                 confirmations.append(not_repaired())
-            if not present:
-                confirmations += _unconfirmed(ownership, name)
+            confirmations += _unconfirmed(ownership, name)
             removal = self._begin(ownership, message, present, timestamp)
             stamper, done = self._replication.stamper(name), [removal.done]
             deletes = [
@@ -294,7 +293,8 @@ class Removals:
 def _unconfirmed(ownership: Ownership, map_name: str) -> Confirmations:
     """Return the confirmations of the pending writes that may have removed keys of a map.
 
-    A removal that finds no key waits for them, because a backup may still have those keys.
+    A removal waits for them, because a backup may still have those keys. The confirmation of its own deletes
+    is not enough, because an earlier write that times out is not resent.
     """
     confirmations = list(ownership.unconfirmed(map_name).values())
     if discard := ownership.last_discard(map_name):

@@ -60,15 +60,15 @@ def once_committed(
     replication: ReplicationService, request: Reading, reply: Reply
 ) -> ReplyOrFuture:
     """Return `reply`, or a future of it if a key of `request` has an unconfirmed write."""
-    if replication.needs_repair and _follows_timeout(replication, request):
+    if replication.needs_repair and follows_timeout(replication, request):
         return not_repaired()
-    writes = _unconfirmed(replication, request)
+    writes = unconfirmed_writes(replication, request)
     return after(reply, *writes) if writes else reply
 
 
 def check_committed(replication: ReplicationService, request: Reading) -> None:
     """Raise `UnavailableError`, which callers retry, if a key of `request` has an unconfirmed write."""
-    if _unconfirmed(replication, request):
+    if unconfirmed_writes(replication, request):
         raise UnavailableError("the last write of the key is not confirmed yet")
 
 
@@ -81,7 +81,8 @@ def places_of(request: Reading) -> list[KeyPlace]:
     return [(request.partition, request.key)]
 
 
-def _follows_timeout(replication: ReplicationService, request: Reading) -> bool:
+def follows_timeout(replication: ReplicationService, request: Reading) -> bool:
+    """Return whether `request` writes a key whose earlier write has timed out and awaits repair."""
     return isinstance(request, Writing) and any(
         ownership.has_timed_out(request.map, key)
         for partition, key in places_of(request)
@@ -89,7 +90,8 @@ def _follows_timeout(replication: ReplicationService, request: Reading) -> bool:
     )
 
 
-def _unconfirmed(replication: ReplicationService, request: Reading) -> list[Unconfirmed]:
+def unconfirmed_writes(replication: ReplicationService, request: Reading) -> list[Unconfirmed]:
+    """Return the unconfirmed writes on which the response to `request` depends."""
     writes: list[Unconfirmed] = []
     for partition, key in places_of(request):
         ownership = replication.owned.get(partition)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import Final
 
 import pytest
@@ -12,7 +13,7 @@ from cache.cluster import DistributedMap, LimitsConfig, MapPolicy, MutableEntry,
 from cache.codec import encode_key
 from cache.errors import IndeterminateError
 from cache.testing import RecordingStore, TestCluster, run_cluster
-from tests.integration.inside import node_of, run_on
+from tests.integration.inside import node_of, replicas_of_first, run_on
 
 KEY: Final = "ada"
 IDLE: Final = 2.0
@@ -198,5 +199,48 @@ def test_the_removal_of_a_key_whose_eviction_timed_out_waits_for_the_backup(
         partition_count=1,
         operation_timeout=0.25,
         limits=LimitsConfig(memory_bytes_max=LIMIT_BYTES),
+        stores=stores(is_through=is_through),
+    )
+
+
+@pytest.mark.parametrize("is_late", [False, True])
+@pytest.mark.parametrize(
+    ("name", "is_through"),
+    [("clear", False), ("clear", True), ("invalidate_tags", False), ("transaction", False)],
+)
+def test_a_removal_of_other_keys_does_not_pass_a_lost_delete(
+    name: str, is_through: bool, is_late: bool
+) -> None:
+    """The delete times out in a broken link. A tunnel then delivers only the removal."""
+    timeout = 0.75
+
+    def delete_all(*entries: MutableEntry) -> None:
+        for entry in entries:
+            delete_present(entry)
+
+    async def scenario(cluster: TestCluster) -> None:
+        owner, backup = replicas_of_first(cluster)
+        node_of(cluster, owner).register_processor("delete_last", delete_all)
+        users: Users = node_of(cluster, owner).map("users")
+        await run_on(cluster, owner, lambda: users.set(KEY, "old", tags=["admins"]))
+        await run_on(cluster, owner, lambda: users.set("other", "old", tags=["admins"]))
+        await cluster.sleep(1.0)
+        cluster.cut(owner, backup)
+        deleting = asyncio.ensure_future(run_on(cluster, owner, lambda: users.delete(KEY)))
+        await cluster.sleep(timeout + (LATENCY if is_late else -LATENCY))
+
+        with suppress(IndeterminateError):
+            await run_on(cluster, owner, lambda: REMOVALS[name](users))
+            assert None is value_on(cluster, backup)
+
+        with pytest.raises(IndeterminateError):
+            await deleting
+
+    run_cluster(
+        scenario,
+        size=3,
+        seed=1,
+        partition_count=1,
+        operation_timeout=timeout,
         stores=stores(is_through=is_through),
     )
