@@ -41,6 +41,9 @@ from cache.waits import current_waits
 UNRESPONSIVE_OWNER_TIMEOUT: Final = WAIT_SECONDS + READ_TIMEOUT
 """Seconds that an owner has to respond, including its long poll while another caller loads."""
 
+POLL_TIMEOUT_MIN: Final = WAIT_SECONDS + READ_TIMEOUT / 2
+"""Seconds that must be left for a first request to be a long poll. A slow read may have used them up."""
+
 UNRESPONSIVE_OWNER_ERRORS: Final = (*NO_RESPONSE, StalledLinkError)
 """Errors after which the caller loads without a lease. A full link to a healthy owner is not one."""
 
@@ -179,11 +182,11 @@ class OwnerAttempt(Attempt):
 
     async def _request(self, min_ttl: float) -> bytes | None:
         limit = _limit_before_lease(self._access, self._factory)
-        # A limit or a short timeout could not distinguish a long poll from a hung owner.
-        is_short = self._router.config.operation_timeout < UNRESPONSIVE_OWNER_TIMEOUT
-        polls = limit is unlimited and not is_short
+        now = self._router.clock.monotonic()
+        # A limit or an early deadline could not distinguish a long poll from a hung owner.
+        polls = limit is unlimited and self._until - now >= POLL_TIMEOUT_MIN
         # A local owner responds at once, even if the caller has spent its time on another flight.
-        until = max(self._until, self._router.clock.monotonic() + ATTEMPT_MIN)
+        until = max(self._until, now + ATTEMPT_MIN)
         while True:
             request = BeginLoad(*self._lease, min_ttl, list(self._tags), self._ttl, polls)
             call = self._router.call_owner(self._partition, request, until)

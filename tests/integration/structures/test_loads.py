@@ -367,6 +367,25 @@ async def test_a_short_operation_timeout_starts_no_second_load(cluster: TestClus
     assert 1 == len(loads.started)
 
 
+@cluster_test("simulated", size=3, partition_count=8)
+async def test_a_slow_first_read_starts_no_second_load(cluster: TestCluster) -> None:
+    """The read leaves less time for the owner's next response than a long poll takes."""
+    _, owner, (second, _) = await _placed(cluster)
+    loads = Loads(released=False)
+    callers = [_get(cluster, owner, loads)]
+    await cluster.sleep(0.1)
+
+    cluster.link(second, owner, latency=0.6)
+    callers.append(_get(cluster, second, loads))
+    await cluster.sleep(0.9)
+    cluster.link(second, owner, latency=0.001)
+    await cluster.sleep(2 * UNRESPONSIVE_OWNER_TIMEOUT)
+    loads.released.set()
+    await asyncio.gather(*callers, return_exceptions=True)
+
+    assert [owner] == loads.started
+
+
 @pytest.mark.parametrize("has_lease", [True, False])
 def test_a_call_joins_no_load_that_was_outdated_a_renewal_ago(has_lease: bool) -> None:
     """The owner grants no lease while it is paused. Later deletes must still reach the loading member."""
