@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Callable, Collection
 from random import Random
 from typing import Final
@@ -27,7 +28,10 @@ HEAD_START: Final = 0.1
 """Seconds by which the current route starts before the others."""
 
 RELAYS_AT_ONCE: Final = 3
-"""Relays that one search tries. Gossip uses as many for an indirect probe."""
+"""Relays that one search chooses at random. Gossip uses as many for an indirect probe."""
+
+PING_INTERVAL: Final = 0.5
+"""Minimum seconds between two rounds of pings to the relays, because many searches may start at once."""
 
 TUNNEL_ROUND_TRIPS: Final = 6
 """Round trips that a search adds to `CONNECT_TIMEOUT`, because a tunnel needs two handshakes."""
@@ -57,6 +61,7 @@ class Detours:
         self._dial = dial
         self._rng = rng
         self._searching: dict[Address, None] = {}
+        self._pinged_at = -math.inf
 
     def search(self, link: Link) -> None:
         """Begin to look for another route to the peer of `link`, unless a search is running."""
@@ -70,6 +75,7 @@ class Detours:
         try:
             if link.is_open:
                 rivals.append(self._dial(to, link.relay))
+            self._ping_relays(to)
             winner = await _first_open(rivals, HEAD_START)
             if winner is None and self._needs_route(to) and (relays := self._relays(to)):
                 routes = [route for route in (None, *relays) if route != link.relay]
@@ -128,8 +134,25 @@ class Detours:
         link = self._links.get(to)
         return (link is None or link.is_unresponsive) and to in self.members()
 
+    def _ping_relays(self, to: Address) -> None:
+        """Ping the relays, unless a search tries them all. An idle link looks healthy even if it is cut."""
+        now = self._context.clock.monotonic()
+        others = [member for member in self.members() if member != to]
+        if len(others) > RELAYS_AT_ONCE and now - self._pinged_at >= PING_INTERVAL:
+            self._pinged_at = now
+            for link in self._direct_links(others):
+                link.ping()
+
+    def _direct_links(self, addresses: list[Address]) -> list[Link]:
+        """Return the open links to `addresses` that are not tunnels."""
+        links = (self._links[address] for address in addresses if address in self._links)
+        return [link for link in links if link.relay is None and link.is_open]
+
     def _relays(self, to: Address) -> list[Address]:
-        """Choose relays at random. Prefer those that respond directly, and spread them over hosts."""
+        """Choose relays at random. Prefer those that respond directly, and spread them over hosts.
+
+        The choice includes the relay that responded last, because the caller may reach no other.
+        """
         members = self.members()
         if to not in members:
             return []
@@ -142,7 +165,11 @@ class Detours:
             is_doubtful = link is not None and (link.is_unresponsive or link.relay is not None)
             return is_doubtful, one_per_host[parse_address(relay)[0]] != relay
 
-        return sorted(others, key=rank)[:RELAYS_AT_ONCE]
+        chosen = sorted(others, key=rank)[:RELAYS_AT_ONCE]
+        latest = max(self._direct_links(others), key=lambda link: link.confirmed_at, default=None)
+        if latest is not None and latest.address not in chosen:
+            chosen.append(latest.address)
+        return chosen
 
 
 async def _first_open(links: list[Link], timeout: float) -> Link | None:

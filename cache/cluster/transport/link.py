@@ -101,6 +101,8 @@ class Link(Connection):
         """Seconds that the stream and the handshakes took."""
         self.round_trip = 0.0
         """Estimated seconds of a round trip to the peer or the relay; 0 until the stream is open."""
+        self.confirmed_at = -math.inf
+        """When the peer last completed the handshake or responded to a ping."""
         self._started_at = context.clock.monotonic()
         self._search_at = self._started_at + SILENCE_BEFORE_SEARCH
         self.address = address
@@ -278,7 +280,7 @@ class Link(Connection):
         self._open = True
         self._is_elsewhere = bool(peer.member) and peer.address != self.address
         self.context.links_opened.add()
-        self._last_contact_at = self.context.clock.monotonic()
+        self._last_contact_at = self.confirmed_at = self.context.clock.monotonic()
         self.opening_time = self._last_contact_at - self._started_at
         # A lost packet may have delayed the stream, and a stalled peer the handshake.
         self.round_trip = min(self.round_trip, self.opening_time - self.round_trip)
@@ -327,6 +329,7 @@ class Link(Connection):
     def _receive_rare(self, kind: int, request_id: int, body: bytes) -> None:
         if kind == frames.PONG and request_id <= self._one_way_count:
             self._arrived_count = max(self._arrived_count, request_id)
+            self.confirmed_at = self.context.clock.monotonic()
         elif kind == frames.ECHO and self._echoes_allowed + self._last_id > 0:
             self._echoes_allowed -= 1
             self.send(frames.ECHO, 0, b"")

@@ -69,6 +69,24 @@ async def test_a_client_that_cannot_reach_one_member_uses_its_keys(cluster: Test
     assert client.stats().readings["rpc.tunnels"]
 
 
+@pytest.mark.parametrize("has_links", [False, True])
+def test_a_client_finds_the_only_member_that_it_reaches(has_links: bool) -> None:
+    """Neither a missing link nor an idle one shows that a relay is out of reach."""
+
+    async def scene(cluster: TestCluster) -> None:
+        for _ in range(6):
+            client = await cluster.client(seeds=[cluster.member(0).address], operation_timeout=2.0)
+            counts = client.map(f"counts{client.index}")
+            if has_links:
+                await counts.size()
+            cluster.partition([client.index], range(1, 8))
+
+            assert [1, 1, 1] == [await counts.incr(key) for key in KEYS[:3]]
+            await client.close()
+
+    run_cluster(scene, size=8, partition_count=16)
+
+
 @pytest.mark.parametrize("pause", [0.0, 25.0])
 def test_a_relayed_write_that_was_repeated_elsewhere_takes_no_effect_later(pause: float) -> None:
     """The relay is paused while it holds the write, and resumes after others have written."""
