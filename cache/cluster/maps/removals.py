@@ -293,10 +293,10 @@ class Removals:
 def _unconfirmed(ownership: Ownership, map_name: str) -> Confirmations:
     """Return the confirmations of the pending writes that may have removed keys of a map.
 
-    A removal waits for them, because a backup may still have those keys. The confirmation of its own deletes
-    is not enough, because an earlier write that times out is not resent.
+    A removal waits for all of them, because a backup may still have those keys. The confirmation of a later
+    write is not enough, because an earlier write that times out is not resent.
     """
-    confirmations = list(ownership.unconfirmed(map_name).values())
-    if discard := ownership.last_discard(map_name):
-        confirmations.append(discard.future)
-    return confirmations
+    discards = [
+        one for one in ownership.writes() if not one.is_over and one.discards(map_name, None)
+    ]
+    return [*ownership.unconfirmed(map_name).values(), *(one.future for one in discards)]

@@ -609,8 +609,8 @@ class Ownership:
                 return None if write.is_over else write
         return None
 
-    def last_discard(self, map_name: str, key: bytes | None = None) -> PendingWrite | None:
-        """Return the last unconfirmed write that evicts or expires `key`, by default any key of the map."""
+    def last_discard(self, map_name: str, key: bytes) -> PendingWrite | None:
+        """Return the last unconfirmed write that evicts or expires `key`."""
         for write in reversed(self.pending):
             if isinstance(write, PendingWrite) and write.discards(map_name, key):
                 return None if write.is_over else write

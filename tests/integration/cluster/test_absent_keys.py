@@ -244,3 +244,43 @@ def test_a_removal_of_other_keys_does_not_pass_a_lost_delete(
         operation_timeout=timeout,
         stores=stores(is_through=is_through),
     )
+
+
+@pytest.mark.parametrize("name", ["clear", "invalidate_tags"])
+def test_a_removal_waits_for_every_pending_eviction(name: str) -> None:
+    """The first eviction times out in a broken link. A tunnel then delivers only the second."""
+    timeout = 0.75
+
+    async def scenario(cluster: TestCluster) -> None:
+        owner, backup = replicas_of_first(cluster)
+        users: Users = node_of(cluster, owner).map("users")
+        files = node_of(cluster, owner).map("files")
+        await run_on(cluster, owner, lambda: users.set(KEY, "old", tags=["admins"]))
+        await cluster.sleep(1.0)
+        cluster.cut(owner, backup)
+        writes: list[asyncio.Future[object]] = []
+
+        async def start(write: Callable[[], Awaitable[object]], pause: float) -> None:
+            writes.append(asyncio.ensure_future(run_on(cluster, owner, write)))
+            await cluster.sleep(pause)
+
+        await start(lambda: files.set("first", bytes(LIMIT_BYTES)), timeout - 3 * LATENCY)
+        await start(lambda: users.set("other", "old"), LATENCY)
+        await start(lambda: files.set("second", bytes(LIMIT_BYTES)), LATENCY)
+        assert not value_on(cluster, owner)
+
+        with suppress(IndeterminateError):
+            await run_on(cluster, owner, lambda: REMOVALS[name](users))
+            assert None is value_on(cluster, backup)
+
+        first, *_ = await asyncio.gather(*writes, return_exceptions=True)
+        assert isinstance(first, IndeterminateError)
+
+    run_cluster(
+        scenario,
+        size=3,
+        seed=1,
+        partition_count=1,
+        operation_timeout=timeout,
+        limits=LimitsConfig(memory_bytes_max=LIMIT_BYTES),
+    )
