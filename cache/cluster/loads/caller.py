@@ -42,7 +42,7 @@ UNRESPONSIVE_OWNER_TIMEOUT: Final = WAIT_SECONDS + READ_TIMEOUT
 """Seconds that an owner has to respond, including its long poll while another caller loads."""
 
 POLL_TIMEOUT_MIN: Final = WAIT_SECONDS + READ_TIMEOUT / 2
-"""Seconds that must be left for a first request to be a long poll. A slow read may have used them up."""
+"""The first request is a long poll only if this many seconds remain after the read."""
 
 UNRESPONSIVE_OWNER_ERRORS: Final = (*NO_RESPONSE, StalledLinkError)
 """Errors after which the caller loads without a lease. A full link to a healthy owner is not one."""

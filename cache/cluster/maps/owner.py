@@ -38,12 +38,7 @@ from cache.cluster.maps.messages import (
 )
 from cache.cluster.near.owner import NearOwner
 from cache.cluster.owner.changes import ChangeFeed
-from cache.cluster.owner.committed import (
-    follows_timeout,
-    once_committed,
-    read_committed,
-    unconfirmed_writes,
-)
+from cache.cluster.owner.committed import once_committed, read_committed
 from cache.cluster.owner.operations import Outcome, modify, pack_reply, unpack_reply
 from cache.cluster.owner.processors import ExecutionError, MutableEntry, Processors
 from cache.cluster.owner.quorum import QuorumReads
@@ -60,7 +55,7 @@ from cache.cluster.partitions.table import Table
 from cache.cluster.replication.commits import Commits
 from cache.cluster.replication.entries import Entry, Stamper, expiry_of, is_loaded
 from cache.cluster.replication.messages import OperationRecord
-from cache.cluster.replication.ownership import Ownership, after, not_repaired
+from cache.cluster.replication.ownership import Ownership, after
 from cache.cluster.replication.repair import Repair
 from cache.cluster.replication.replica import PartitionReplica, read_values
 from cache.cluster.replication.service import ReplicationService
@@ -344,17 +339,12 @@ class MapOwner:
         return self._write(message, partial(self._decide, self._execution))
 
     def _execute_together(self, message: Execute) -> ReplyOrFuture:
-        """Run a processor on several keys. One commit carries all changes, so a replica has all or none.
-
-        The commit omits the keys that stay unchanged, so the response also waits for earlier writes.
-        """
+        """Run a processor on several keys. One commit carries all changes, so a replica has all or none."""
         name, keys = message.map, (message.key, *message.others)
         if name in self._config.stores:
             raise RemoteProtocolError(f"the store of map {name!r} cannot change keys together")
         self._replication.check_size(max(keys, key=len), b"")
         ownership = self._replication.admit(message.partition)
-        if follows_timeout(self._replication, message):
-            return not_repaired()
         if (response := self._repeated(message, ownership)) is not None:
             return response
         replica, stamper = ownership.replica, self._replication.stamper(name)
@@ -378,11 +368,10 @@ class MapOwner:
         if not changes:
             return reply
         record = OperationRecord(message.operation, name, b"", pack_reply(reply))
-        earlier = unconfirmed_writes(self._replication, message)
         pending = self._commits.commit(ownership, changes, [record])
         for _, key, _ in changes:
             self._leases.outdate((message.partition, name, key))
-        return reply if pending is None else after(reply, pending, *earlier)
+        return reply if pending is None else after(reply, pending)
 
     def _execution(self, message: Execute, replica: PartitionReplica, stamper: Stamper) -> Outcome:
         held = replica.use(message.map, message.key, stamper.now)

@@ -20,7 +20,7 @@ from cache.cluster.maps.messages import ClearEntries, Counted, InvalidateTags
 from cache.cluster.owner.replies import outcomes
 from cache.cluster.replication.commits import Commits
 from cache.cluster.replication.messages import OperationRecord
-from cache.cluster.replication.ownership import Change, Ownership, not_repaired
+from cache.cluster.replication.ownership import Change, Ownership
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.stores.stores import Stores
 from cache.cluster.stores.through import Decided, WriteThrough
@@ -211,9 +211,7 @@ class Removals:
         confirmations: Confirmations,
     ) -> int:
         """Delete keys of one partition; return how many the operation has deleted in all."""
-        if ownership.has_timed_out(message.map):
-            confirmations.append(not_repaired())
-        if ownership.pending:
+        if not keys and ownership.pending:
             confirmations += _unconfirmed(ownership, message.map)
         if not keys and not ownership.replica.operations:  # Nothing to remove, and no retry.
             return 0
@@ -272,9 +270,8 @@ class Removals:
             present = [
                 key for key in keys if key in live and replica.version(name, key)[0] < timestamp
             ]
-            if ownership.has_timed_out(name):
-                confirmations.append(not_repaired())
-            confirmations += _unconfirmed(ownership, name)
+            if not present:
+                confirmations += _unconfirmed(ownership, name)
             removal = self._begin(ownership, message, present, timestamp)
             stamper, done = self._replication.stamper(name), [removal.done]
             deletes = [
@@ -293,10 +290,9 @@ class Removals:
 def _unconfirmed(ownership: Ownership, map_name: str) -> Confirmations:
     """Return the confirmations of the pending writes that may have removed keys of a map.
 
-    A removal waits for all of them, because a backup may still have those keys. The confirmation of a later
-    write is not enough, because an earlier write that times out is not resent.
+    A removal that finds no key waits for them, because a backup may still have those keys.
     """
-    discards = [
-        one for one in ownership.writes() if not one.is_over and one.discards(map_name, None)
-    ]
-    return [*ownership.unconfirmed(map_name).values(), *(one.future for one in discards)]
+    confirmations = list(ownership.unconfirmed(map_name).values())
+    if discard := ownership.last_discard(map_name):
+        confirmations.append(discard.future)
+    return confirmations

@@ -6,7 +6,6 @@ existed. This applies to reads, and to conditional writes that change nothing, s
 
 A write that finds its key absent also waits for the key's eviction or idle expiry. A backup would otherwise
 keep the value after an acknowledged delete. Reads do not wait for these, because that value is not outdated.
-If the key's last write or eviction has timed out, a write that changes nothing fails until the next repair.
 
 The check must directly follow the read, because a write may be rolled back during an await. A handler that
 returns a coroutine therefore calls `once_committed` itself.
@@ -21,7 +20,7 @@ from cache.cluster.loads.messages import BeginLoad
 from cache.cluster.maps.messages import Execute, Get, GetEntry, GetMany, Modify, TimeToLive
 from cache.cluster.owner.replies import Handler, ReplyOrAwaitable, ReplyOrFuture
 from cache.cluster.replication.owned_reads import KeyPlace
-from cache.cluster.replication.ownership import Unconfirmed, after, not_repaired
+from cache.cluster.replication.ownership import Unconfirmed, after
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.transport.rpc import Peer
 from cache.cluster.wire.registry import Reply
@@ -46,8 +45,7 @@ def read_committed(
             except WrongTypeError:
                 check_committed(replication, request)
                 raise
-            is_confirmed = not (replication.unconfirmed or replication.needs_repair)
-            if is_confirmed or isinstance(response, Awaitable):
+            if not replication.unconfirmed or isinstance(response, Awaitable):
                 return response
             return once_committed(replication, request, response)
 
@@ -60,15 +58,13 @@ def once_committed(
     replication: ReplicationService, request: Reading, reply: Reply
 ) -> ReplyOrFuture:
     """Return `reply`, or a future of it if a key of `request` has an unconfirmed write."""
-    if replication.needs_repair and follows_timeout(replication, request):
-        return not_repaired()
-    writes = unconfirmed_writes(replication, request)
+    writes = _unconfirmed(replication, request)
     return after(reply, *writes) if writes else reply
 
 
 def check_committed(replication: ReplicationService, request: Reading) -> None:
     """Raise `UnavailableError`, which callers retry, if a key of `request` has an unconfirmed write."""
-    if unconfirmed_writes(replication, request):
+    if _unconfirmed(replication, request):
         raise UnavailableError("the last write of the key is not confirmed yet")
 
 
@@ -81,17 +77,7 @@ def places_of(request: Reading) -> list[KeyPlace]:
     return [(request.partition, request.key)]
 
 
-def follows_timeout(replication: ReplicationService, request: Reading) -> bool:
-    """Return whether `request` writes a key whose earlier write has timed out and awaits repair."""
-    return isinstance(request, Writing) and any(
-        ownership.has_timed_out(request.map, key)
-        for partition, key in places_of(request)
-        if (ownership := replication.owned.get(partition)) is not None
-    )
-
-
-def unconfirmed_writes(replication: ReplicationService, request: Reading) -> list[Unconfirmed]:
-    """Return the unconfirmed writes on which the response to `request` depends."""
+def _unconfirmed(replication: ReplicationService, request: Reading) -> list[Unconfirmed]:
     writes: list[Unconfirmed] = []
     for partition, key in places_of(request):
         ownership = replication.owned.get(partition)

@@ -346,5 +346,5 @@ class Commits:
             overdue += one.take_apart() if isinstance(one, PendingBatch) else (one,)
         for pending in overdue:
             self._overdue.add()
-            pending.give_up(IndeterminateError("the replicas did not confirm the write in time"))
-            self._replication.request_repair(pending.ownership.partition)
+            error = IndeterminateError("the replicas did not confirm the write in time")
+            self._replication.time_out(pending, error)

@@ -10,6 +10,7 @@
   old one is dropped, writes therefore wait for all holders, whatever the quorum. The same holds from the
   moment a backup retires until it is gone, and while the partition has more replicas than the lowest
   `replica_count` of the members allows. `lag.py` also makes writes wait while a holder is far behind.
+* After a write has timed out, the partition rejects writes until a repair has compared its replicas.
 * Plain writes of one message with the same holders form one `PendingBatch`. Before anything but a
   confirmation happens to one of them, the batch is split, because each write has its own outcome.
 """
@@ -19,7 +20,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Callable, Container, Sequence
-from typing import Any, Final, TypeVar, Union
+from typing import Final, TypeVar, Union
 
 from cache.cluster.ids import MemberId
 from cache.cluster.partitions.table import Row
@@ -215,15 +216,6 @@ class PendingWrite:
         elif not self.waiting:
             self.fail(IndeterminateError("fewer replicas than write_quorum were left to confirm"))
 
-    def give_up(self, error: CacheError) -> None:
-        """Fail a write that stays applied on the owner. The caller must request a repair of the partition."""
-        if not self.is_over:
-            changed = [(map_name, key) for map_name, key, _ in self.changes]
-            evicted = [(victim.map, victim.key) for victim in self.evicted]
-            for map_name, key in changed + evicted:
-                self.ownership.timed_out.setdefault(map_name, set()).add(key)
-        self.fail(error)
-
     def fail(self, error: CacheError) -> None:
         """Stop waiting for confirmations, and fail with `error` unless the outcome is already known."""
         self.waiting.clear()
@@ -411,14 +403,6 @@ def after(result: T, *writes: Unconfirmed) -> asyncio.Future[T]:
     return response
 
 
-def not_repaired() -> asyncio.Future[Any]:  # Any: the future never has a result.
-    """Return the failed response to a write that depends on one in `Ownership.timed_out`. Callers retry."""
-    response: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
-    response.set_exception(IndeterminateError("the replicas have not confirmed an earlier write"))
-    response.exception()  # Mark it as retrieved, because the caller may have left.
-    return response
-
-
 class Ownership:
     """State of one partition on its owner."""
 
@@ -427,6 +411,7 @@ class Ownership:
         "fence",
         "former_owner",
         "frozen",
+        "has_gap",
         "held_by",
         "holders",
         "joined",
@@ -441,7 +426,6 @@ class Ownership:
         "skipped",
         "store_calls",
         "stores_resume_at",
-        "timed_out",
     )
 
     def __init__(self, partition: int, row: Row, replica: PartitionReplica) -> None:
@@ -469,8 +453,8 @@ class Ownership:
         self.pending: dict[Unconfirmed, None] = {}
         """Unconfirmed writes, in the order in which they were applied."""
         replica.pending = self.pending
-        self.timed_out: dict[str, set[bytes]] = {}
-        """For each map: the keys that failed writes have changed or evicted, until the next repair."""
+        self.has_gap = False
+        """Whether a backup may lack a write that has timed out. A repair resets this, see `give_up`."""
         self.store_calls = 0
         """Running writes to stores. A handover waits for them, because the next owner could overtake them."""
         self.stores_resume_at = 0.0
@@ -609,17 +593,12 @@ class Ownership:
                 return None if write.is_over else write
         return None
 
-    def last_discard(self, map_name: str, key: bytes) -> PendingWrite | None:
-        """Return the last unconfirmed write that evicts or expires `key`."""
+    def last_discard(self, map_name: str, key: bytes | None = None) -> PendingWrite | None:
+        """Return the last unconfirmed write that evicts or expires `key`, by default any key of the map."""
         for write in reversed(self.pending):
             if isinstance(write, PendingWrite) and write.discards(map_name, key):
                 return None if write.is_over else write
         return None
-
-    def has_timed_out(self, map_name: str, key: bytes | None = None) -> bool:
-        """Return whether a backup may lack a failed write of `key`, by default of any key of the map."""
-        keys = self.timed_out.get(map_name)
-        return keys is not None and bool(self.holders) and (key is None or key in keys)
 
     def unconfirmed(self, map_name: str) -> dict[bytes, asyncio.Future[None]]:
         """Return, for each key of a map, the latest write that `abandon` could still roll back."""
@@ -629,6 +608,21 @@ class Ownership:
             if keys and not pending.is_over:
                 latest |= dict.fromkeys(keys, pending.future)
         return latest
+
+    def give_up(self, error: CacheError) -> None:
+        """Fail all unacknowledged writes, because one has timed out. They stay applied on the owner.
+
+        A confirmation must imply that the backup has all earlier writes, so no write may pass the gap:
+
+        1. A delete times out, and is no longer resent.
+        2. A `clear` finds the key absent, and the backup confirms the deletes of the other keys.
+        3. The owner dies, and the deleted key returns.
+        """
+        self.has_gap = True
+        for pending in self.writes():
+            if not pending.is_over:
+                self.pending.pop(pending, None)
+                pending.fail(error)
 
     def abandon(self, error: CacheError) -> None:
         """Roll back and fail all unconfirmed writes, because the partition has moved or its epoch is over.

@@ -592,7 +592,7 @@ class Repair:
             if partition not in failed and requests.get(partition) == since:
                 del requests[partition]
                 if (repaired := self._replication.owned.get(partition)) is not None:
-                    repaired.timed_out.clear()
+                    repaired.has_gap = False
 
     async def _compare_with(self, holder: MemberId, batch: Sequence[Ownership]) -> bool:
         address = self._replication.address_of(holder)

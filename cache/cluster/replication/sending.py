@@ -409,11 +409,16 @@ class Sender:
         ownership.deactivate(holder)
         if holder not in pending.waiting:
             return  # The ownership keeps the write until no other holder is awaited.
-        if isinstance(error, UNSENDABLE) or self._clock.monotonic() >= pending.deadline:
+        if isinstance(
+            error, UNSENDABLE
+        ):  # It blocks no other write, because no repair may succeed.
             ownership.pending.pop(pending, None)
-            why = f": {error}" if isinstance(error, UNSENDABLE) else " in time"
-            pending.give_up(IndeterminateError(f"the replica on {holder} did not confirm{why}"))
+            pending.fail(IndeterminateError(f"the replica on {holder} did not confirm: {error}"))
             self._replication.request_repair(ownership.partition)
+            return
+        if self._clock.monotonic() >= pending.deadline:
+            late = IndeterminateError(f"the replica on {holder} did not confirm in time")
+            self._replication.time_out(pending, late)
             return
         if not isinstance(error, (OverloadedError, ReroutedError)):
             self._report_unreachable(holder)

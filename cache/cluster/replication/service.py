@@ -28,6 +28,7 @@ from cache.cluster.replication.operations import DROPPED, SPAN_BITS, Callers, Un
 from cache.cluster.replication.owned_reads import Validity
 from cache.cluster.replication.ownership import (
     Ownership,
+    PendingWrite,
     ServingHook,
     Unconfirmed,
 )
@@ -38,6 +39,7 @@ from cache.cluster.replication.usage import RESULT_BYTES_MIN, MapUsage
 from cache.cluster.scope import Scope
 from cache.cluster.transport.rpc import RpcEndpoint
 from cache.errors import (
+    CacheError,
     IndeterminateError,
     NoQuorumError,
     NotOwnerError,
@@ -300,10 +302,15 @@ class ReplicationService:
             NotOwnerError: this member does not serve the partition.
             NoQuorumError: too few members or replicas are left.
             OverloadedError: too much memory is held, or too many writes are unconfirmed.
+            UnavailableError: a write has timed out, and the replicas are not repaired yet.
         """
         ownership = self.serve(partition)
         if self.config.write_quorum is not None:
             self.check_write_quorum(ownership)
+        if ownership.has_gap and ownership.holders:
+            raise UnavailableError(
+                f"a backup of partition {partition} has yet to confirm a write that timed out"
+            )
         self.check_capacity(frees=frees)
         return ownership
 
@@ -311,6 +318,7 @@ class ReplicationService:
         """Apply the rules of `admit` that concern the whole member, once for a batch of writes.
 
         `Commits.put_each` applies the other two to each key: `serving`, and `check_write_quorum`.
+        A gap does not stop a batch, because its writes replace their keys whatever these held.
 
         Raises:
             RejectedError: this member accepts no writes at the moment.
@@ -338,6 +346,15 @@ class ReplicationService:
                 f"{self.unconfirmed_count} writes of {self.member} wait for other replicas "
                 "(limits.pending_writes_max)"
             )
+
+    def time_out(self, write: PendingWrite, error: CacheError) -> None:
+        """Stop resending a write that stays applied here, and request a repair of its partition."""
+        ownership = write.ownership
+        if not write.is_over:
+            ownership.give_up(error)
+        ownership.pending.pop(write, None)
+        write.fail(error)
+        self.request_repair(ownership.partition)
 
     def request_repair(self, partition: int) -> None:
         """Compare the replicas of an owned partition soon, because some may lack a write."""

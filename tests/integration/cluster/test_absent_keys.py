@@ -11,7 +11,7 @@ import pytest
 
 from cache.cluster import DistributedMap, LimitsConfig, MapPolicy, MutableEntry, StoreConfig
 from cache.codec import encode_key
-from cache.errors import IndeterminateError
+from cache.errors import IndeterminateError, UnavailableError
 from cache.testing import RecordingStore, TestCluster, run_cluster
 from tests.integration.inside import node_of, replicas_of_first, run_on
 
@@ -150,8 +150,8 @@ def test_a_removal_that_follows_a_timeout_waits_for_the_backup(name: str, is_thr
     async def scenario(cluster: TestCluster) -> None:
         owner, users = await stored(cluster)
         cluster.cut(owner, 1 - owner)
-        for _ in range(2):
-            with pytest.raises(IndeterminateError):
+        for error in (IndeterminateError, UnavailableError):
+            with pytest.raises(error):
                 await run_on(cluster, owner, lambda: REMOVALS[name](users))
             await cluster.sleep(LATENCY)
         assert value_on(cluster, 1 - owner)
@@ -184,7 +184,7 @@ def test_the_removal_of_a_key_whose_eviction_timed_out_waits_for_the_backup(
         await cluster.sleep(LATENCY)
         assert not value_on(cluster, owner)
 
-        with pytest.raises(IndeterminateError):
+        with pytest.raises(UnavailableError):
             await run_on(cluster, owner, lambda: REMOVALS[name](users))
         assert value_on(cluster, 1 - owner)
         cluster.heal()
@@ -229,7 +229,7 @@ def test_a_removal_of_other_keys_does_not_pass_a_lost_delete(
         deleting = asyncio.ensure_future(run_on(cluster, owner, lambda: users.delete(KEY)))
         await cluster.sleep(timeout + (LATENCY if is_late else -LATENCY))
 
-        with suppress(IndeterminateError):
+        with suppress(IndeterminateError, UnavailableError):
             await run_on(cluster, owner, lambda: REMOVALS[name](users))
             assert None is value_on(cluster, backup)
 
@@ -269,7 +269,7 @@ def test_a_removal_waits_for_every_pending_eviction(name: str) -> None:
         await start(lambda: files.set("second", bytes(LIMIT_BYTES)), LATENCY)
         assert not value_on(cluster, owner)
 
-        with suppress(IndeterminateError):
+        with suppress(IndeterminateError, UnavailableError):
             await run_on(cluster, owner, lambda: REMOVALS[name](users))
             assert None is value_on(cluster, backup)
 

@@ -30,9 +30,9 @@ from cache.cluster.replication.upkeep import SWEEP_INTERVAL
 from cache.cluster.transport.rpc import Peer
 from cache.cluster.wire.messages import NEVER
 from cache.codec import encode_key, encode_value
-from cache.errors import BatchError, IndeterminateError, WrongTypeError
+from cache.errors import BatchError, CacheError, IndeterminateError, WrongTypeError
 from cache.testing import RecordingStore, TestCluster, cluster_test, run_cluster
-from tests.integration.inside import forbid_tunnels, node_of, run_on
+from tests.integration.inside import forbid_tunnels, node_of, replicas_of_first, run_on
 
 KEY = "ada"
 STRANGER = Peer(None, None)
@@ -688,3 +688,30 @@ async def test_a_small_result_of_a_long_key_stays_when_memory_is_short(
     await send(cluster, Modify("users", 0, encode_key(KEY), 8, Modification.POP, b"", NEVER, 0))
 
     assert first == await send(cluster, increment)
+
+
+@pytest.mark.parametrize("delay", [0.68, 0.9], ids=["pending", "later"])
+def test_no_increment_passes_one_that_has_timed_out_on_the_owner(delay: float) -> None:
+    """A tunnel would deliver the second one, which includes the first but not its record."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        owner, backup = replicas_of_first(cluster)
+        client = await cluster.client(operation_timeout=20)
+        await client.map("m").get("n")
+        await cluster.sleep(1.0)
+        cluster.cut(owner, backup)
+        first = asyncio.ensure_future(client.map("m").incr("n"))
+        await cluster.sleep(0.01)
+        cluster.cut(owner, client.index)
+        for member in range(3):
+            cluster.cut(client.index, member)
+        await cluster.sleep(delay)
+        with suppress(CacheError):
+            await cluster.member(owner).map("m").incr("n")
+
+        await cluster.kill(owner)
+        cluster.set_cuts([])
+
+        assert 1 == await first
+
+    run_cluster(scenario, size=3, seed=1, partition_count=1, operation_timeout=0.75)
