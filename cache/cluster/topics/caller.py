@@ -158,6 +158,7 @@ class ReliableSubscription:
 
     The subscription buffers only the owner's latest response, so a reader may be slow. Messages evicted
     before it fetches them are reported as missed. While no member serves the topic, reading waits.
+    If several tasks read one subscription, one of them receives each message.
     """
 
     def __init__(
@@ -171,6 +172,8 @@ class ReliableSubscription:
         """How far the application has read."""
         self._queue: deque[tuple[Place, bytes, int]] = deque()
         self._missed = 0
+        self._filling = asyncio.Lock()
+        """Guards the cursor during a poll, because two polls from one cursor return the same messages."""
         self._state = "new"
 
     def __repr__(self) -> str:
@@ -207,7 +210,9 @@ class ReliableSubscription:
                 raise ClosedError(f"{self!r}: enter it first, `async with topic.subscribe() as …`")
             if self._queue:
                 return self._next()
-            await self._fill()
+            async with self._filling:
+                if self._state == "open" and not self._queue:
+                    await self._fill()
 
     def _next(self) -> ReliableMessage:
         place, value, missed = self._queue.popleft()

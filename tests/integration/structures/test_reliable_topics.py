@@ -399,3 +399,21 @@ async def test_a_topic_that_was_only_read_is_forgotten(cluster: TestCluster) -> 
     await cluster.sleep(WAIT_MAX)
 
     assert node_of(cluster, 0)._services.replication.on_serving is None
+
+
+@cluster_test("simulated", size=2)
+async def test_tasks_that_share_a_subscription_receive_each_message_once(
+    cluster: TestCluster,
+) -> None:
+    """Three reads poll at once, and a later read finds no duplicate."""
+
+    async def read(node: Node) -> list[int]:
+        async with from_beginning(node) as messages:
+            received = await asyncio.gather(*(anext(messages) for _ in range(3)))
+            await topic_of(node).publish(4)
+            return [message.value for message in (*received, await anext(messages))]
+
+    await publish(cluster, 0, 1, 2, 3)
+    remote = cluster.member(1 - await owner_of(cluster))
+
+    assert [1, 2, 3, 4] == sorted(await remote.run(read))
