@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import weakref
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
@@ -113,6 +114,8 @@ class ClusterEvents:
     def __init__(self, queue_max: int = COUNT_MAX) -> None:
         self._feed: Feed[ClusterEvent] = Feed(queue_max, BYTES_MAX)
         self._next: ClusterEvent | None = None
+        self._reading = asyncio.Lock()
+        """Guards `_next`, so that no reader overtakes the event that follows a gap."""
 
     async def __aenter__(self) -> Self:
         return self
@@ -124,14 +127,15 @@ class ClusterEvents:
         return self
 
     async def __anext__(self) -> ClusterEvent:
-        if self._next is not None:
-            event, self._next = self._next, None
+        async with self._reading:
+            if self._next is not None:
+                event, self._next = self._next, None
+                return event
+            event, missed = await self._feed.next()
+            if missed:
+                self._next = event
+                return EventsMissed(missed)
             return event
-        event, missed = await self._feed.next()
-        if missed:
-            self._next = event
-            return EventsMissed(missed)
-        return event
 
     def push(self, event: ClusterEvent) -> None:
         """Queue an event."""

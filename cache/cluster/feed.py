@@ -1,4 +1,4 @@
-"""A bounded queue with one reader. A full queue discards its oldest item and notifies the reader.
+"""A bounded queue that discards its oldest item when it is full, and notifies the next reader.
 
 Writers never wait and never fail, so a slow reader affects only itself.
 """
@@ -19,7 +19,7 @@ BYTES_MAX: Final = 16 * 1024 * 1024
 
 
 class Feed(Generic[T]):
-    """A bounded queue of items for one reader.
+    """A bounded queue of items. If several tasks read it, one of them receives each item.
 
     Args:
         count_max: the maximum number of items.
@@ -40,7 +40,7 @@ class Feed(Generic[T]):
         self._items: deque[tuple[T, int]] = deque()
         self._bytes = 0
         self._missed_now = 0
-        self._waiter: asyncio.Future[None] | None = None
+        self._changed = asyncio.Event()
         self._closed = False
         self._error: CacheError | None = None
 
@@ -59,7 +59,7 @@ class Feed(Generic[T]):
             self._bytes -= self._items.popleft()[1]
             self._missed_now += 1
             self.missed += 1
-        self._wake()
+        self._changed.set()
 
     async def next(self) -> tuple[T, int]:
         """Return the next item and the number of items discarded just before it.
@@ -73,12 +73,8 @@ class Feed(Generic[T]):
                 raise self._error
             if self._closed:
                 raise StopAsyncIteration
-            assert self._waiter is None, "a feed has one reader"
-            self._waiter = asyncio.get_running_loop().create_future()
-            try:
-                await self._waiter
-            finally:
-                self._waiter = None
+            self._changed.clear()
+            await self._changed.wait()
         item, size = self._items.popleft()
         self._bytes -= size
         missed, self._missed_now = self._missed_now, 0
@@ -93,8 +89,4 @@ class Feed(Generic[T]):
         if error is None:
             self._items.clear()
             self._bytes = 0
-        self._wake()
-
-    def _wake(self) -> None:
-        if self._waiter is not None and not self._waiter.done():
-            self._waiter.set_result(None)
+        self._changed.set()

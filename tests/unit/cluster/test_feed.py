@@ -6,6 +6,8 @@ import asyncio
 
 import pytest
 
+from cache.cluster import EventsMissed
+from cache.cluster.cluster_events import ClusterEvents
 from cache.cluster.feed import Feed
 from cache.errors import ClosedError, ConfigError
 
@@ -89,3 +91,34 @@ def test_a_limit_below_one_is_refused(limit: int) -> None:
         Feed(count_max=limit)
     with pytest.raises(ConfigError, match="queue_bytes_max="):
         Feed(bytes_max=limit)
+
+
+async def test_readers_that_wait_together_share_the_items() -> None:
+    """One reader receives each item, and closing ends the reader that got none."""
+    feed: Feed[int] = Feed()
+
+    async def write() -> None:
+        feed.push(1)
+        feed.push(2)
+        feed.close(ClosedError("closed"))
+
+    first, second, third, _ = await asyncio.gather(
+        feed.next(), feed.next(), feed.next(), write(), return_exceptions=True
+    )
+
+    assert [(1, 0), (2, 0)] == [first, second]
+    assert isinstance(third, ClosedError)
+
+
+async def test_a_second_reader_of_cluster_events_gets_the_event_after_a_gap() -> None:
+    """The first reader receives the report of the gap."""
+    events = ClusterEvents(queue_max=1)
+
+    async def write() -> None:
+        events.push(EventsMissed(7))
+        events.push(EventsMissed(8))
+
+    async with asyncio.timeout(5):
+        first, second, _ = await asyncio.gather(anext(events), anext(events), write())
+
+    assert [EventsMissed(1), EventsMissed(8)] == [first, second]
