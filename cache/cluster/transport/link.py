@@ -134,7 +134,10 @@ class Link(Connection):
         self._pinged_at: float | None = None
         self._unwritten_bytes = 0
         self._overdue = False
-        """Whether nothing has arrived since a call timed out. New calls then keep `_last_contact_at`."""
+        """Whether nothing has arrived since a call timed out or was cancelled.
+
+        New calls then keep `_last_contact_at`, so the silence adds up over calls that give up early.
+        """
 
     def start(self, transport: Transport) -> None:
         """Begin to connect.
@@ -352,7 +355,7 @@ class Link(Connection):
         for request_id in over:
             self._time_out(request_id)
         is_one_way_pending = self._arrived_count < self._one_way_count
-        if self._open and (self._pending or is_one_way_pending):
+        if self._open and (self._pending or over or is_one_way_pending):
             self._watch_silence(now)
         return min(soonest, now + SILENCE_BEFORE_PING) if is_one_way_pending else soonest
 
@@ -362,11 +365,12 @@ class Link(Connection):
         if unsent is not None:
             body, out_of_band, _ = unsent
             self._unsent_bytes -= len(body) + bytes_of(out_of_band)
+        else:
+            self._overdue = True
         if future.done():  # cancelled by its caller
             return
         self.context.timeouts.add()
         if unsent is None:
-            self._overdue = True
             future.set_exception(OperationTimeoutError(f"{self.address}: no response in time"))
         else:
             future.set_exception(self._error(self._timeout_error, "not connected in time"))

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+from contextlib import suppress
 from typing import Any
 from unittest.mock import patch
 
 import pytest
 
-from cache.cluster import DistributedMap
+from cache.cluster import ClusterClient, DistributedMap
 from cache.cluster.ids import Address
 from cache.cluster.transport.base import ProtocolFactory
 from cache.cluster.transport.detours import DIRECT_INTERVAL
@@ -85,6 +86,33 @@ def test_a_client_finds_the_only_member_that_it_reaches(has_links: bool) -> None
             await client.close()
 
     run_cluster(scene, size=8, partition_count=16)
+
+
+@pytest.mark.parametrize("timeout", [0.02, 0.3])
+def test_a_caller_that_cancels_each_slow_call_gets_a_tunnel(timeout: float) -> None:
+    """No single call waits long enough for a ping, and no long poll uses the link."""
+
+    async def scene(cluster: TestCluster) -> None:
+        client = await cluster.client()
+        await client.map("shop").size()
+        await cluster.sleep(1.0)
+        followed = client._backend.client._site._followed
+        owner = next(member for member in cluster.members if member.address not in followed)
+        key = next(key for key in KEYS if owner.node.map("shop").owner_of(key) == owner.id)
+        cluster.partition([client.index], [owner.index])
+
+        async def write(caller: ClusterClient) -> None:
+            for _ in range(9):
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(timeout):
+                        await caller.map("shop").incr(key)
+                await cluster.sleep(0.4 - timeout)
+
+        await client.run(write)
+
+        assert await owner.map("shop").exists(key)
+
+    run_cluster(scene, size=3, partition_count=16)
 
 
 @pytest.mark.parametrize("pause", [0.0, 25.0])
