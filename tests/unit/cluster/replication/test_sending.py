@@ -20,6 +20,7 @@ from cache.cluster.replication.operations import Callers
 from cache.cluster.replication.ownership import BATCH_MAX, Ownership, PendingBatch, PendingWrite
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.sending import LATE_SECONDS, Sender
+from cache.cluster.replication.service import ReplicationService
 from cache.cluster.replication.transit import DelayedTtls, RoundTrips
 from cache.cluster.transport.failures import exception_to_failure
 from cache.cluster.wire.messages import NEVER
@@ -68,6 +69,7 @@ class Scene:
             delayed_ttls=self.late,
             round_trips=RoundTrips(),
             request_repair=self.doubtful.setdefault,
+            time_out=lambda write, error: ReplicationService.time_out(replication, write, error),
             callers=Callers(),
             origin=1,
             hlc=hlc,
