@@ -258,7 +258,7 @@ class TestCluster:
         self._links[source, target] = None
 
     def clock(self, index: int, **shifts: float) -> None:
-        """Set `skew`, `drift` or `jump` of a member's clocks."""
+        """Set `skew`, `drift` or `jump` of a member's or a client's clocks."""
         with _skipping():
             self._world.clock(index, **shifts)
 

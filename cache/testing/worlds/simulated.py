@@ -153,8 +153,8 @@ class SimulatedWorld:
         self._members[index].process.loop.lane.slowness = seconds
 
     def clock(self, index: int, **shifts: float) -> None:
-        """Change a member's clocks: `skew` or `jump` (seconds of wall time), or `drift` (a fraction)."""
-        process = self._members[index].process
+        """Change a process's clocks: `skew` or `jump` (seconds of wall time), or `drift` (a fraction)."""
+        process = self._clients.get(index) or self._members[index].process
         process.clock.skew = shifts.get("skew", process.clock.skew) + shifts.get("jump", 0.0)
         if "drift" in shifts:
             process.loop.set_drift(shifts["drift"])

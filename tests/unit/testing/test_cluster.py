@@ -17,7 +17,7 @@ from cache.cluster.config import ClusterConfig
 from cache.errors import CacheError
 from cache.testing.cluster import TestCluster
 from cache.testing.running import cluster_test, default_seed, run_cluster
-from cache.testing.sim.world import ProcessKilledError
+from cache.testing.sim.world import EPOCH, ProcessKilledError
 from cache.testing.worlds.sockets import SocketsWorld
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -416,3 +416,15 @@ async def test_the_handle_of_a_client_scans_like_that_of_a_member(cluster: TestC
     await users.set("ada", 1)
 
     assert ["ada"] == await users.scan()
+
+
+@cluster_test("simulated", size=1, partition_count=4)
+async def test_the_clock_of_a_client_can_be_set(cluster: TestCluster) -> None:
+    """The client converts `expire_at` with its own clock, so a jump shortens the time to live."""
+    client = await cluster.client()
+    expire_at = EPOCH + cluster.now() + 100
+
+    cluster.clock(client.index, jump=60)
+    await client.map("users").set("ada", 1, expire_at=expire_at)
+
+    assert pytest.approx(40, abs=1) == await client.map("users").ttl("ada")
