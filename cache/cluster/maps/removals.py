@@ -211,7 +211,7 @@ class Removals:
         confirmations: Confirmations,
     ) -> int:
         """Delete keys of one partition; return how many the operation has deleted in all."""
-        if not keys and ownership.pending:
+        if ownership.pending:
             confirmations += _unconfirmed(ownership, message.map)
         if not keys and not ownership.replica.operations:  # Nothing to remove, and no retry.
             return 0
@@ -270,8 +270,7 @@ class Removals:
             present = [
                 key for key in keys if key in live and replica.version(name, key)[0] < timestamp
             ]
-            if not present:
-                confirmations += _unconfirmed(ownership, name)
+            confirmations += _unconfirmed(ownership, name)
             removal = self._begin(ownership, message, present, timestamp)
             stamper, done = self._replication.stamper(name), [removal.done]
             deletes = [
@@ -290,7 +289,8 @@ class Removals:
 def _unconfirmed(ownership: Ownership, map_name: str) -> Confirmations:
     """Return the confirmations of the pending writes that may have removed keys of a map.
 
-    A removal that finds no key waits for them, because a backup may still have those keys.
+    A removal waits for them, because a backup may still have those keys. It waits even if it finds keys,
+    because a retry spares later writes and may then commit nothing.
     """
     confirmations = list(ownership.unconfirmed(map_name).values())
     if discard := ownership.last_discard(map_name):

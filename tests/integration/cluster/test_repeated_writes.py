@@ -434,6 +434,32 @@ def test_a_repeated_removal_spares_later_writes(
     run_cluster(scenario, size=3, partition_count=8)
 
 
+@pytest.mark.parametrize("make", [clear_of, invalidate_of])
+def test_a_repeated_removal_with_nothing_left_waits_for_the_backup(
+    make: Callable[[TestCluster], Any],
+) -> None:
+    """A later write has replaced the key on the owner. The backup has neither the delete nor that write."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        owner, backup = replicas_of_first(cluster)
+        users = node_of(cluster, owner).map("users")
+        await run_on(cluster, owner, lambda: users.set(KEY, "old", tags=["t"]))
+        cluster.link(owner, backup, latency=0.1)
+        first = asyncio.ensure_future(send(cluster, make(cluster)))
+        await cluster.sleep(0.01)
+        later = asyncio.ensure_future(
+            run_on(cluster, owner, lambda: users.set(KEY, "new", tags=["t"]))
+        )
+        await cluster.sleep(0.01)
+
+        assert Counted(1, []) == await send(cluster, make(cluster))
+
+        assert first.done()
+        await later
+
+    run_cluster(scenario, size=2, partition_count=1)
+
+
 def neighbour_of(cluster: TestCluster) -> str:
     """Return another key of the partition."""
     users = node_of(cluster, 0).map("users")
