@@ -11,6 +11,7 @@
   moment a backup retires until it is gone, and while the partition has more replicas than the lowest
   `replica_count` of the members allows. `lag.py` also makes writes wait while a holder is far behind.
 * After a write has timed out, the partition rejects writes until a repair has compared its replicas.
+  `set_many` and commits that skip `admit`, such as evictions and running writes to a store, continue.
 * Plain writes of one message with the same holders form one `PendingBatch`. Before anything but a
   confirmation happens to one of them, the batch is split, because each write has its own outcome.
 """
@@ -454,7 +455,7 @@ class Ownership:
         """Unconfirmed writes, in the order in which they were applied."""
         replica.pending = self.pending
         self.has_gap = False
-        """Whether a backup may lack a write that has timed out. A repair resets this, see `give_up`."""
+        """Whether a backup may lack a write that has timed out. `give_up` sets this; a repair resets it."""
         self.store_calls = 0
         """Running writes to stores. A handover waits for them, because the next owner could overtake them."""
         self.stores_resume_at = 0.0

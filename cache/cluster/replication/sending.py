@@ -409,9 +409,8 @@ class Sender:
         ownership.deactivate(holder)
         if holder not in pending.waiting:
             return  # The ownership keeps the write until no other holder is awaited.
-        if isinstance(
-            error, UNSENDABLE
-        ):  # It blocks no other write, because no repair may succeed.
+        if isinstance(error, UNSENDABLE):
+            # The partition keeps accepting writes, because the repair might never succeed.
             ownership.pending.pop(pending, None)
             pending.fail(IndeterminateError(f"the replica on {holder} did not confirm: {error}"))
             self._replication.request_repair(ownership.partition)
