@@ -569,6 +569,9 @@ class Repair:
     async def _anti_entropy(self) -> None:
         while True:
             self._anti_entropy_due.clear()
+            # These partitions reject writes, so no slow or failed repair of another one may delay them.
+            gaps = [one.partition for one in self._replication.owned.values() if one.has_gap]
+            await asyncio.gather(*(self._compare_with_replicas([one]) for one in gaps))
             await self._compare_with_replicas(range(self._config.partition_count))
             pause = self._config.anti_entropy_interval * self._rng.uniform(0.75, 1.25)
             if self._replication.needs_repair:

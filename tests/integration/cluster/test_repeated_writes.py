@@ -741,3 +741,20 @@ def test_no_increment_passes_one_that_has_timed_out_on_the_owner(delay: float) -
         assert 1 == await first
 
     run_cluster(scenario, size=3, seed=1, partition_count=1, operation_timeout=0.75)
+
+
+@cluster_test("simulated", size=3, partition_count=16, operation_timeout=0.5)
+async def test_another_hung_member_delays_no_write_after_a_timeout(cluster: TestCluster) -> None:
+    """The partition accepts writes as soon as its own backup is repaired."""
+    owner, backup = replicas_of_first(cluster)
+    users = node_of(cluster, owner).map("users")
+    key = next(key for key in range(1000) if users.partition_of(key) == 0)
+    await cluster.pause(3 - owner - backup)
+    await cluster.pause(backup)
+    with pytest.raises(IndeterminateError):
+        await run_on(cluster, owner, lambda: users.incr(key))
+
+    await cluster.resume(backup)
+
+    assert 2 == await run_on(cluster, owner, lambda: users.incr(key))
+    await cluster.resume(3 - owner - backup)
