@@ -79,6 +79,7 @@ class PendingWrite:
         "deadline",
         "error",
         "evicted",
+        "follows_gap",
         "is_over",
         "merging",
         "needed",
@@ -118,6 +119,8 @@ class PendingWrite:
         self.repeats = 0
         self.evicted = evicted
         self.merging = merging
+        self.follows_gap = False
+        """Whether the write fails even if it is confirmed, see `Ownership.open_gap`."""
         self.is_over = False
         """Whether the outcome is known. Holders beyond the quorum may still be in `waiting`."""
         self.error: CacheError | None = None
@@ -210,9 +213,11 @@ class PendingWrite:
         """Complete the write if it has enough confirmations; fail it if it can no longer get them."""
         if self.is_over:
             return
-        if self.waiting and self.waits_for_all:
+        if self.waiting and (self.waits_for_all or self.follows_gap):
             return
-        if self.needed is None or self.needed <= 0:
+        if self.follows_gap:
+            self._end(IndeterminateError("the replicas have not confirmed an earlier write"))
+        elif self.needed is None or self.needed <= 0:
             self._end(None)
         elif not self.waiting:
             self.fail(IndeterminateError("fewer replicas than write_quorum were left to confirm"))
@@ -455,7 +460,7 @@ class Ownership:
         """Unconfirmed writes, in the order in which they were applied."""
         replica.pending = self.pending
         self.has_gap = False
-        """Whether a backup may lack a write that has timed out. `give_up` sets this; a repair resets it."""
+        """Whether a backup may lack a write that has timed out. `open_gap` sets this; a repair resets it."""
         self.store_calls = 0
         """Running writes to stores. A handover waits for them, because the next owner could overtake them."""
         self.stores_resume_at = 0.0
@@ -610,20 +615,21 @@ class Ownership:
                 latest |= dict.fromkeys(keys, pending.future)
         return latest
 
-    def give_up(self, error: CacheError) -> None:
-        """Fail all unacknowledged writes, because one has timed out. They stay applied on the owner.
+    def open_gap(self) -> None:
+        """Keep all pending writes from being acknowledged, because one has timed out.
 
         A confirmation must imply that the backup has all earlier writes, so no write may pass the gap:
 
         1. A delete times out, and is no longer resent.
         2. A `clear` finds the key absent, and the backup confirms the deletes of the other keys.
         3. The owner dies, and the deleted key returns.
+
+        The writes are still resent until their own deadlines. Their callers have time to retry, so the
+        backups need their records before any later entry.
         """
         self.has_gap = True
         for pending in self.writes():
-            if not pending.is_over:
-                self.pending.pop(pending, None)
-                pending.fail(error)
+            pending.follows_gap = True
 
     def abandon(self, error: CacheError) -> None:
         """Roll back and fail all unconfirmed writes, because the partition has moved or its epoch is over.

@@ -355,7 +355,7 @@ class ReplicationService:
         """
         ownership = write.ownership
         if not write.is_over:
-            ownership.give_up(error)
+            ownership.open_gap()
         ownership.pending.pop(write, None)
         write.fail(error)
         self.request_repair(ownership.partition)

@@ -716,8 +716,7 @@ async def test_a_small_result_of_a_long_key_stays_when_memory_is_short(
     assert first == await send(cluster, increment)
 
 
-@pytest.mark.parametrize("delay", [0.68, 0.9], ids=["pending", "later"])
-def test_no_increment_passes_one_that_has_timed_out_on_the_owner(delay: float) -> None:
+def test_no_new_increment_passes_one_that_has_timed_out_on_the_owner() -> None:
     """A tunnel would deliver the second one, which includes the first but not its record."""
 
     async def scenario(cluster: TestCluster) -> None:
@@ -731,7 +730,7 @@ def test_no_increment_passes_one_that_has_timed_out_on_the_owner(delay: float) -
         cluster.cut(owner, client.index)
         for member in range(3):
             cluster.cut(client.index, member)
-        await cluster.sleep(delay)
+        await cluster.sleep(0.9)
         with suppress(CacheError):
             await cluster.member(owner).map("m").incr("n")
 
@@ -758,3 +757,37 @@ async def test_another_hung_member_delays_no_write_after_a_timeout(cluster: Test
 
     assert 2 == await run_on(cluster, owner, lambda: users.incr(key))
     await cluster.resume(3 - owner - backup)
+
+
+@pytest.mark.parametrize(("timeout", "is_overwritten"), [(0.75, True), (0.9, False)])
+def test_a_write_behind_one_that_times_out_takes_effect_once(
+    timeout: float, is_overwritten: bool
+) -> None:
+    """Neither a batch nor a repair may reach the backup before the record of the increment."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        owner, backup = replicas_of_first(cluster)
+        local = cluster.member(owner).map("m")
+        remote = (await cluster.client(operation_timeout=timeout)).map("m")
+        await remote.set("other", 0)
+        replica = node_of(cluster, backup)._services.replication.replicas[0]
+        await cluster.sleep(1.0)
+        cluster.cut(owner, backup)
+        lost = asyncio.ensure_future(remote.set("other", 1))
+        await cluster.sleep(timeout - 0.02)
+        increment = asyncio.ensure_future(remote.incr("n"))
+        if is_overwritten:
+            await cluster.sleep(0.03)
+            assert 1 == await local.get("n")
+            await local.set_many({"n": 100, "m": 100})
+        while replica.entry("m", encode_key("n")) is None:
+            await cluster.sleep(0.0002)
+
+        await cluster.kill(owner)
+
+        assert 1 == await increment
+        assert (100 if is_overwritten else 1) == await remote.get("n")
+        with pytest.raises(IndeterminateError):
+            await lost
+
+    run_cluster(scenario, size=3, seed=1, partition_count=1, operation_timeout=timeout)
