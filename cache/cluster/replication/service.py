@@ -350,8 +350,8 @@ class ReplicationService:
     def time_out(self, write: PendingWrite, error: CacheError) -> None:
         """Stop resending a write that stays applied here, and request a repair of its partition.
 
-        If the write is not acknowledged yet, the partition's other unacknowledged writes fail with it, and
-        `admit` rejects new ones until the repair.
+        If the write is not acknowledged yet, the partition's other unacknowledged writes will fail, too,
+        and `admit` rejects new ones until the repair.
         """
         ownership = write.ownership
         if not write.is_over:
