@@ -420,6 +420,10 @@ class Repair:
     async def _synchronize(self, found: _Unequal, address: Address) -> None:
         """Make the replica at `address` and the local one equal."""
         self._differences.add()
+        if found.ownership.has_gap:
+            # A copy has no operation records, so it must not overtake the writes that are still resent.
+            resent = [one.future for one in found.ownership.writes()]
+            await asyncio.gather(*resent, return_exceptions=True)
         async with self._slots:
             ownership = found.ownership
             partition, replica, send = ownership.partition, ownership.replica, self._copier.send

@@ -759,7 +759,7 @@ async def test_another_hung_member_delays_no_write_after_a_timeout(cluster: Test
     await cluster.resume(3 - owner - backup)
 
 
-@pytest.mark.parametrize(("timeout", "is_overwritten"), [(0.75, True), (0.9, False)])
+@pytest.mark.parametrize(("timeout", "is_overwritten"), [(0.75, True), (0.8, False), (0.9, False)])
 def test_a_write_behind_one_that_times_out_takes_effect_once(
     timeout: float, is_overwritten: bool
 ) -> None:
