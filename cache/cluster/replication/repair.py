@@ -48,7 +48,7 @@ from cache.cluster.replication.messages import (
     Versions,
 )
 from cache.cluster.replication.operations import without_keys
-from cache.cluster.replication.ownership import Ownership, PendingWrite
+from cache.cluster.replication.ownership import Ownership, PendingWrite, after
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.sending import CONFIRM_TIMEOUT
 from cache.cluster.replication.service import ReplicationService
@@ -420,10 +420,6 @@ class Repair:
     async def _synchronize(self, found: _Unequal, address: Address) -> None:
         """Make the replica at `address` and the local one equal."""
         self._differences.add()
-        if found.ownership.has_gap:
-            # A copy has no operation records, so it must not overtake the writes that are still resent.
-            resent = [one.future for one in found.ownership.writes()]
-            await asyncio.gather(*resent, return_exceptions=True)
         async with self._slots:
             ownership = found.ownership
             partition, replica, send = ownership.partition, ownership.replica, self._copier.send
@@ -573,7 +569,7 @@ class Repair:
     async def _anti_entropy(self) -> None:
         while True:
             self._anti_entropy_due.clear()
-            # These partitions reject writes, so no slow or failed repair of another one may delay them.
+            # These partitions reject writes, so they go first, and each succeeds or fails on its own.
             gaps = [one.partition for one in self._replication.owned.values() if one.has_gap]
             await asyncio.gather(*(self._compare_with_replicas([one]) for one in gaps))
             await self._compare_with_replicas(range(self._config.partition_count))
@@ -610,6 +606,7 @@ class Repair:
         ready = [one for one in current if one.settled or not self._replication.has_lower_quorum]
         try:
             for unequal in await self._compare(address, ready) if ready else ():
+                await _wait_for_writes(unequal.ownership, holder)
                 await self._synchronize(unequal, address)
                 await self._copier.send_operations(unequal.ownership, address)
         except CacheError as error:
@@ -743,6 +740,19 @@ class Repair:
             self._commits.commit(ownership, (), dropping=victims[start : start + EVICTED_MAX])
             for start in range(0, len(victims), EVICTED_MAX)
         ]
+
+
+async def _wait_for_writes(ownership: Ownership, backup: MemberId) -> None:
+    """Wait for the outcomes of the pending writes that `backup` has yet to confirm.
+
+    A copy has no operation records, so it must not overtake these writes:
+
+    1. The backup misses an increment, and receives its entry from a repair.
+    2. The owner dies before it has resent the increment or sent the records.
+    3. The backup is promoted, and runs the caller's retry again.
+    """
+    writes = [after(None, write) for write in ownership.pending if backup in write.waiting]
+    await asyncio.gather(*writes, return_exceptions=True)
 
 
 def _versions_of(reply: Entries) -> list[tuple[str, bytes, int, int]]:

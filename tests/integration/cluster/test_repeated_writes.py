@@ -791,3 +791,34 @@ def test_a_write_behind_one_that_times_out_takes_effect_once(
             await lost
 
     run_cluster(scenario, size=3, seed=1, partition_count=1, operation_timeout=timeout)
+
+
+@pytest.mark.parametrize("timeout", [0.75, 0.8])
+def test_a_repair_of_a_partition_without_a_timeout_passes_no_increment(timeout: float) -> None:
+    """A timeout in one partition starts a repair of all, while the increment of another is still resent."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        owner, backup = replicas_of_first(cluster)
+        local = node_of(cluster, owner).map("m")
+        replication = node_of(cluster, backup)._services.replication
+        rows = replication.partitions.table.rows
+        second = next(one for one in range(1, 12) if rows[one].replicas == rows[0].replicas)
+        keys = {local.partition_of(key): key for key in range(200)}
+        remote = (await cluster.client(operation_timeout=timeout)).map("m")
+        await remote.set(keys[0], 0)
+        replica = replication.replica_of(second)
+        await cluster.sleep(1.0)
+        cluster.cut(owner, backup)
+        lost = asyncio.ensure_future(remote.set(keys[0], 1))
+        await cluster.sleep(timeout - 0.02)
+        increment = asyncio.ensure_future(remote.incr(keys[second]))
+        while replica.entry("m", encode_key(keys[second])) is None:
+            await cluster.sleep(0.0002)
+
+        await cluster.kill(owner)
+
+        assert 1 == await increment
+        with pytest.raises(IndeterminateError):
+            await lost
+
+    run_cluster(scenario, size=3, seed=1, partition_count=12, operation_timeout=timeout)
