@@ -2,6 +2,7 @@
 
 Each chunk is built from the current entries when the `Window` has space for it. The holder responds with
 the later versions that it has. Chunks and live writes may overtake each other, because versions decide.
+A chunk has no operation records, so a transfer fails instead of overtaking a write that waits to be resent.
 If a chunk was delayed, its entries with a time to live are resent.
 """
 
@@ -28,6 +29,7 @@ from cache.cluster.replication.service import ReplicationService
 from cache.cluster.replication.transit import TRANSIT_MAX, expiring_keys, is_expiring
 from cache.cluster.wire.messages import NEVER
 from cache.cluster.wire.registry import Reply
+from cache.errors import UnavailableError
 from cache.metrics import Metrics
 
 CHUNK_TIMEOUT: Final = 5.0
@@ -181,6 +183,9 @@ class Copier:
         try:
             while not cutter.is_done:
                 await window.open()
+                if self._is_resending(ownership, address):
+                    window.pass_on()
+                    raise UnavailableError(f"{address} has yet to receive an earlier write")
                 now = self._clock.monotonic()
                 message = cutter.cut(ownership.partition, ownership.epoch, now + round_trip)
                 if message is None:
@@ -205,6 +210,18 @@ class Copier:
                 if message is not None:
                     late.update(dict.fromkeys(expiring_keys(message)))
         return slowest
+
+    def _is_resending(self, ownership: Ownership, address: Address) -> bool:
+        """Return whether the holder at `address` lacks a write of the partition that waits to be resent.
+
+        A chunk would bring the write's effect without its record. See `Sender._send_later`.
+        """
+        return any(
+            write.ownership is ownership and holder in write.waiting
+            for holder, writes in self._replication.backlog.items()
+            if self._replication.address_of(holder) == address
+            for write in writes
+        )
 
     def _window_to(self, address: Address, ownership: Ownership) -> Window:
         """Return the window for a transfer. It is larger while the partition lacks replicas."""

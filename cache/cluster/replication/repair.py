@@ -420,6 +420,7 @@ class Repair:
     async def _synchronize(self, found: _Unequal, address: Address) -> None:
         """Make the replica at `address` and the local one equal."""
         self._differences.add()
+        await _wait_for_writes(found.ownership)
         async with self._slots:
             ownership = found.ownership
             partition, replica, send = ownership.partition, ownership.replica, self._copier.send
@@ -606,7 +607,6 @@ class Repair:
         ready = [one for one in current if one.settled or not self._replication.has_lower_quorum]
         try:
             for unequal in await self._compare(address, ready) if ready else ():
-                await _wait_for_writes(unequal.ownership, holder)
                 await self._synchronize(unequal, address)
                 await self._copier.send_operations(unequal.ownership, address)
         except CacheError as error:
@@ -742,8 +742,8 @@ class Repair:
         ]
 
 
-async def _wait_for_writes(ownership: Ownership, backup: MemberId) -> None:
-    """Wait for the outcomes of the pending writes that `backup` has yet to confirm.
+async def _wait_for_writes(ownership: Ownership) -> None:
+    """Wait for the outcomes of the pending writes, because a backup may lack them.
 
     A copy has no operation records, so it must not overtake these writes:
 
@@ -751,7 +751,7 @@ async def _wait_for_writes(ownership: Ownership, backup: MemberId) -> None:
     2. The owner dies before it has resent the increment or sent the records.
     3. The backup is promoted, and runs the caller's retry again.
     """
-    writes = [after(None, write) for write in ownership.pending if backup in write.waiting]
+    writes = [after(None, write) for write in ownership.pending]
     await asyncio.gather(*writes, return_exceptions=True)
 
 

@@ -155,8 +155,7 @@ class Sender:
         self._in_flight = 0
         """Number of messages that await a response."""
         self._was_unbatched = True
-        self._backlog: dict[MemberId, dict[PendingWrite, None]] = {}
-        """For each holder: writes to resend and the writes behind them, in order. See `_send_later`."""
+        self._backlog = replication.backlog
         self._renewed_timestamps = metrics.counter("replication.restamped")
         self._resent = metrics.counter("replication.resent")
         self._fenced = metrics.counter("replication.fenced")

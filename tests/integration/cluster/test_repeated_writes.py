@@ -822,3 +822,55 @@ def test_a_repair_of_a_partition_without_a_timeout_passes_no_increment(timeout: 
             await lost
 
     run_cluster(scenario, size=3, seed=1, partition_count=12, operation_timeout=timeout)
+
+
+# -- copies that could overtake a write ------------------------------------------------------
+
+
+async def kill_when_counted(cluster: TestCluster, owner: int, holder: int) -> None:
+    """Kill the owner as soon as `holder` has the key "n"."""
+    replicas = node_of(cluster, holder)._services.replication.replicas
+    while 0 not in replicas or replicas[0].entry("m", encode_key("n")) is None:
+        await cluster.sleep(0.0002)
+    await cluster.kill(owner)
+
+
+@cluster_test("simulated", size=4, partition_count=1, replica_count=3)
+async def test_a_new_replica_gets_no_increment_that_the_backup_lacks(cluster: TestCluster) -> None:
+    """The promoted backup would fetch the sum from the new replica, which has no records yet."""
+    owner, backup, third = replicas_of_first(cluster)
+    remote = (await cluster.client()).map("m")
+    await remote.set("other", 0)
+    cluster.cut(owner, backup)
+    increment = asyncio.ensure_future(remote.incr("n"))
+    await cluster.sleep(0.01)
+    await cluster.kill(third)
+
+    await kill_when_counted(cluster, owner, 6 - owner - backup - third)
+
+    assert 1 == await increment
+
+
+@pytest.mark.parametrize("delay", [0.0, 0.02])
+def test_a_repair_does_not_overtake_a_rejected_increment(delay: float) -> None:
+    """A backup that has stalled rejects a write with a time to live, and the writes behind it."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        owner, backup = replicas_of_first(cluster)
+        remote = (await cluster.client()).map("m")
+        await remote.set("other", 0)
+        await cluster.pause(backup)
+        await cluster.sleep(0.9)
+        expiring = asyncio.ensure_future(remote.set("other", 1, ttl=100))
+        increment = asyncio.ensure_future(remote.incr("n"))
+        await cluster.sleep(0.3)
+        await cluster.resume(backup)
+        await cluster.sleep(delay)
+        node_of(cluster, owner)._services.replication.request_repair(0)
+
+        await kill_when_counted(cluster, owner, backup)
+
+        assert 1 == await increment
+        await expiring
+
+    run_cluster(scenario, size=3, seed=1, partition_count=1)

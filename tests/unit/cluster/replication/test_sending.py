@@ -66,6 +66,7 @@ class Scene:
             rpc=self,
             clock=clock,
             owned=self.owned,
+            backlog={},
             delayed_ttls=self.late,
             round_trips=RoundTrips(),
             request_repair=self.doubtful.setdefault,
