@@ -62,7 +62,7 @@ class Commits:
 
     def __init__(self, replication: ReplicationService, sender: Sender, metrics: Metrics) -> None:
         self._replication = replication
-        self._sender = sender
+        self.sender = sender
         self._budget = replication.budget
         self._clock = replication.clock
         self._timeout = replication.config.operation_timeout
@@ -147,7 +147,7 @@ class Commits:
         is_plain = len(changes) == 1 and not operations and not evicted and not merging
         replication.unconfirmed_count += 1
         replication.unconfirmed[pending] = ownership.pending[pending] = None
-        self._sender.send(pending, is_plain=is_plain)
+        self.sender.send(pending, is_plain=is_plain)
         return pending
 
     def _take_unsent(
@@ -323,7 +323,7 @@ class Commits:
             )
             self._replication.unconfirmed_count += len(batch.keys)
             self._replication.unconfirmed[batch] = None
-            self._sender.send_batch(batch)
+            self.sender.send_batch(batch)
         batches.clear()
 
     def _confirmed(self, pending: Unconfirmed) -> None:

@@ -208,7 +208,7 @@ class Repair:
         if address is None or not batch:
             return
         for ownership in batch:
-            ownership.activate(holder)
+            self._commits.sender.activate(ownership, holder)
         try:
             unequal = {one.ownership: one for one in await self._compare(address, batch)}
         except CacheError as error:

@@ -164,24 +164,50 @@ class Sender:
         """Send a write to every holder it waits for. A plain write is one new entry and nothing else."""
         may_join = is_plain and (self._is_due or self._in_flight or not self._was_unbatched)
         if may_join and (size := len(pending.changes[0][2].value or b"")) < BATCH_BYTES_MAX:
-            self._add(pending, pending.changes[0][0], 1, size)
+            self._add(pending, pending.waiting, pending.changes[0][0], 1, size)
         else:
             self._send(pending, pending.waiting)
         if pending.needed is not None:
             pending.settle()
 
+    def activate(self, ownership: Ownership, holder: MemberId) -> None:
+        """Send a joining member the unacknowledged writes of a partition, and all later ones.
+
+        Without the unacknowledged writes, an operation could take effect twice:
+
+        1. A backup misses an increment. The joining member receives only the next one, which includes it.
+        2. The owner dies. The promoted backup fetches the sum from the joining member.
+        3. Neither has the record of the first increment, so its retry runs it again.
+        """
+        if holder in ownership.holders:
+            return
+        ownership.activate(holder)
+        for write in ownership.writes():
+            if write.is_over or holder not in ownership.holders:  # A failed send deactivates it.
+                continue
+            write.waiting[holder] = None
+            is_plain = len(write.changes) == 1 and not (
+                write.operations or write.evicted or write.merging
+            )
+            if is_plain and (size := len(write.changes[0][2].value or b"")) < BATCH_BYTES_MAX:
+                self._add(write, (holder,), write.changes[0][0], 1, size)
+            else:
+                self._send(write, (holder,))
+
     # -- gathered writes -------------------------------------------------------------------------
 
     def send_batch(self, batch: PendingBatch) -> None:
         """Send plain writes to their holders, batched with the others of this loop iteration."""
-        self._add(batch, batch.map, len(batch.keys), batch.size_bytes)
+        self._add(batch, batch.waiting, batch.map, len(batch.keys), batch.size_bytes)
 
-    def _add(self, pending: Unconfirmed, name: str, count: int, size: int) -> None:
+    def _add(
+        self, pending: Unconfirmed, holders: Iterable[MemberId], name: str, count: int, size: int
+    ) -> None:
         if not self._is_due:
             self._is_due = True
             self._loop = self._loop or asyncio.get_running_loop()
             self._loop.call_soon(self._flush_all)
-        for holder in pending.waiting:
+        for holder in holders:
             batches = self._gathered.get(holder)
             batch = None if batches is None else batches.get(name)
             if batch is not None and (

@@ -835,20 +835,28 @@ async def kill_when_counted(cluster: TestCluster, owner: int, holder: int) -> No
     await cluster.kill(owner)
 
 
-@cluster_test("simulated", size=4, partition_count=1, replica_count=3)
-async def test_a_new_replica_gets_no_increment_that_the_backup_lacks(cluster: TestCluster) -> None:
-    """The promoted backup would fetch the sum from the new replica, which has no records yet."""
-    owner, backup, third = replicas_of_first(cluster)
-    remote = (await cluster.client()).map("m")
-    await remote.set("other", 0)
-    cluster.cut(owner, backup)
-    increment = asyncio.ensure_future(remote.incr("n"))
-    await cluster.sleep(0.01)
-    await cluster.kill(third)
+@pytest.mark.parametrize("later_count", [0, 1], ids=["by the copy", "by a later increment"])
+def test_a_new_replica_gets_no_increment_without_its_record(later_count: int) -> None:
+    """The promoted backup lacks the increment, and fetches the sum from the new replica."""
 
-    await kill_when_counted(cluster, owner, 6 - owner - backup - third)
+    async def scenario(cluster: TestCluster) -> None:
+        owner, backup, third = replicas_of_first(cluster)
+        remote = (await cluster.client()).map("m")
+        await remote.set("other", 0)
+        await cluster.sleep(0.5)
+        cluster.cut(owner, backup)
+        increments = [asyncio.ensure_future(remote.incr("n"))]
+        await cluster.sleep(0.01)
+        killing = asyncio.ensure_future(cluster.kill(third))
+        await cluster.sleep(0.1)
+        increments += [asyncio.ensure_future(remote.incr("n")) for _ in range(later_count)]
 
-    assert 1 == await increment
+        await kill_when_counted(cluster, owner, 6 - owner - backup - third)
+
+        assert [1, 2][: 1 + later_count] == sorted(await asyncio.gather(*increments))
+        await killing
+
+    run_cluster(scenario, size=4, seed=1, partition_count=1, replica_count=3)
 
 
 @pytest.mark.parametrize("delay", [0.0, 0.02])

@@ -205,7 +205,7 @@ async def test_a_write_that_one_copy_missed_ends_with_the_ownership(cluster: Tes
         assert pending is not None
         assert {joining, cluster.member(holder).id} == set(pending.waiting)
 
-        commits._sender._missed(joining, pending)
+        commits.sender._missed(joining, pending)
         assert [cluster.member(holder).id] == list(pending.waiting)
         ownership.abandon(IndeterminateError("the partition moved"))
 
