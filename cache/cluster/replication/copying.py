@@ -2,7 +2,7 @@
 
 Each chunk is built from the current entries when the `Window` has space for it. The holder responds with
 the later versions that it has. Chunks and live writes may overtake each other, because versions decide.
-A chunk has no operation records, so a transfer fails instead of overtaking a write that waits to be resent.
+A chunk has no operation records, so a transfer fails instead of overtaking an unconfirmed write.
 If a chunk was delayed, its entries with a time to live are resent.
 """
 
@@ -183,7 +183,7 @@ class Copier:
         try:
             while not cutter.is_done:
                 await window.open()
-                if self._is_resending(ownership, address):
+                if self._would_overtake(ownership, address):
                     window.pass_on()
                     raise UnavailableError(f"{address} has yet to receive an earlier write")
                 now = self._clock.monotonic()
@@ -211,16 +211,19 @@ class Copier:
                     late.update(dict.fromkeys(expiring_keys(message)))
         return slowest
 
-    def _is_resending(self, ownership: Ownership, address: Address) -> bool:
-        """Return whether the holder at `address` lacks a write of the partition that waits to be resent.
+    def _would_overtake(self, ownership: Ownership, address: Address) -> bool:
+        """Return whether a chunk could bring `address` the effect of an unconfirmed write without its record.
 
-        A chunk would bring the write's effect without its record. See `Sender._send_later`.
+        The write may wait to be resent, see `Sender._send_later`. A joining member that has missed a write
+        receives no later ones at all, and a promoted backup would still fetch their entries from it.
         """
+        address_of, backlog = self._replication.address_of, self._replication.backlog
+        holder = next((one for one in ownership.holders if address_of(one) == address), None)
+        if holder is None:
+            return bool(ownership.pending)
         return any(
             write.ownership is ownership and holder in write.waiting
-            for holder, writes in self._replication.backlog.items()
-            if self._replication.address_of(holder) == address
-            for write in writes
+            for write in backlog.get(holder, ())
         )
 
     def _window_to(self, address: Address, ownership: Ownership) -> Window:

@@ -882,3 +882,33 @@ def test_a_repair_does_not_overtake_a_rejected_increment(delay: float) -> None:
         await expiring
 
     run_cluster(scenario, size=3, seed=1, partition_count=1)
+
+
+def test_a_new_replica_that_missed_a_write_gets_no_increment_without_its_record() -> None:
+    """The joining member no longer receives writes, so its transfer must not continue."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        owner, backup = replicas_of_first(cluster)
+        remote = (await cluster.client()).map("m")
+        await remote.set_many({key: bytes(20_000) for key in range(100)})
+        await remote.set("n", 0)
+        forbid_tunnels(cluster)
+        joining = (await cluster.add_member()).index
+        cluster.link(owner, joining, latency=0.01)
+        replicas = node_of(cluster, joining)._services.replication.replicas
+        while 0 not in replicas or not replicas[0].entry_count:
+            await cluster.sleep(0.0002)
+        await cluster.pause(joining)
+        missed = asyncio.ensure_future(remote.set("other", 1))
+        await cluster.sleep(1.1)
+        cluster.cut(owner, backup)
+        increment = asyncio.ensure_future(remote.incr("n"))
+        await cluster.sleep(0.01)
+        await cluster.resume(joining)
+
+        await kill_when_counted(cluster, owner, joining)
+
+        assert 1 == await increment
+        await missed
+
+    run_cluster(scenario, size=2, seed=1, partition_count=1, replica_count=3, chunk_bytes=65536)
