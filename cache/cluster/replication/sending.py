@@ -171,20 +171,22 @@ class Sender:
             pending.settle()
 
     def activate(self, ownership: Ownership, holder: MemberId) -> None:
-        """Send a joining member the unacknowledged writes of a partition, and all later ones.
+        """Send a joining member the pending writes of a partition, and all later ones.
 
-        Without the unacknowledged writes, an operation could take effect twice:
+        Without the pending writes, an operation could take effect twice:
 
         1. A backup misses an increment. The joining member receives only the next one, which includes it.
         2. The owner dies. The promoted backup fetches the sum from the joining member.
         3. Neither has the record of the first increment, so its retry runs it again.
+
+        This includes writes that a lower quorum has acknowledged, because their responses may be lost.
         """
         if holder in ownership.holders:
             return
         ownership.activate(holder)
         for write in ownership.writes():
-            if write.is_over or holder not in ownership.holders:  # A failed send deactivates it.
-                continue
+            if holder not in ownership.holders:  # A failed send deactivates it.
+                return
             write.waiting[holder] = None
             is_plain = len(write.changes) == 1 and not (
                 write.operations or write.evicted or write.merging

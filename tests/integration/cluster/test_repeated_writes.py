@@ -912,3 +912,28 @@ def test_a_new_replica_that_missed_a_write_gets_no_increment_without_its_record(
         await missed
 
     run_cluster(scenario, size=2, seed=1, partition_count=1, replica_count=3, chunk_bytes=65536)
+
+
+@pytest.mark.parametrize("write_quorum", [1, 2])
+def test_a_new_replica_gets_the_record_of_an_acknowledged_increment(write_quorum: int) -> None:
+    """The response is lost. The promoted backup lags, and fetches the sum from the new replica first."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        owner, backup, third = replicas_of_first(cluster)
+        client = await cluster.client()
+        await client.map("m").set("other", 0)
+        await cluster.sleep(0.5)
+        forbid_tunnels(cluster)
+        cluster.cut(owner, backup)
+        cluster.cut(owner, client.index)
+        cluster.link(third, backup, latency=0.005)
+        increment = asyncio.ensure_future(client.map("m").incr("n"))
+        await cluster.sleep(0.01)
+
+        await kill_when_counted(cluster, owner, (await cluster.add_member()).index)
+
+        assert 1 == await increment
+
+    run_cluster(
+        scenario, size=3, seed=1, partition_count=1, replica_count=4, write_quorum=write_quorum
+    )
