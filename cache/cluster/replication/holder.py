@@ -200,7 +200,7 @@ class Holder:
         if self._replication.stalled and expiring_keys(message):
             raise OverloadedError(OUTDATED_TTL.format(self._replication.member))
         row = self._replication.partitions.table.rows[message.partition]
-        if self._replication.member in row.replicas:  # Only a backup gets a rejected write again.
+        if self._replication.member in row.replicas:  # A joining member restarts instead.
             self._check_order(message.partition, message.epoch, -1, expires=False)
         self._check_epoch(message.partition, message.epoch, peer)
         self._raise_fence(message.partition, message.epoch)

@@ -559,7 +559,7 @@ class Ownership:
             self.retiring += (backup,)
 
     def activate(self, holder: MemberId) -> None:
-        """Send writes to a joining member from now on, and wait for its confirmations."""
+        """Let new writes wait for a joining member. `Sender.activate` also sends it the pending ones."""
         self.holders[holder] = None
         self.held_by = tuple(self.holders)
 
@@ -616,7 +616,7 @@ class Ownership:
         return latest
 
     def open_gap(self) -> None:
-        """Keep all pending writes from being acknowledged, because one has timed out.
+        """Make every unacknowledged write fail even if it is confirmed, because one has timed out.
 
         A confirmation must imply that the backup has all earlier writes, so no write may pass the gap:
 

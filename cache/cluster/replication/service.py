@@ -111,7 +111,8 @@ class ReplicationService:
         self._replica_count_min = config.replica_count
         self.unconfirmed: dict[Unconfirmed, None] = {}
         """Writes that wait for other replicas. `Commits` maintains them."""
-        self.backlog: dict[MemberId, dict[PendingWrite, None]] = {}  # See `Sender._send_later`.
+        self.backlog: dict[MemberId, dict[PendingWrite, None]] = {}
+        """For each holder: writes to resend and those behind them, in order. See `Sender._send_later`."""
         self.unconfirmed_count = 0  # Counts every write of a batch.
         self.needs_repair: dict[int, float] = {}
         """The instant of the last `request_repair` for each partition that `Repair` has yet to compare."""
