@@ -34,7 +34,7 @@ from cache.metrics import Metrics
 logger = logging.getLogger(__name__)
 
 CHECK_INTERVAL: Final = 0.05
-"""Maximum seconds between checks for a full batch."""
+"""Maximum seconds between checks for a full batch or queue."""
 
 Waiting = tuple[Ownership, bytes, Entry]
 
@@ -130,9 +130,11 @@ class WriteBehind:
         queue, usage = queue_of(store.map), self._replication.budget.usage
         while usage.of(queue).pending or self._retries[store.map].aside:
             while clock.monotonic() < deadline:
-                if not backoff and self._has_full_batch(store):
+                is_urgent = store.map in self._stores.overflowed or self._has_full_batch(store)
+                if is_urgent and not backoff:
                     break
                 await asyncio.sleep(min(CHECK_INTERVAL, config.delay))
+            self._stores.overflowed.discard(store.map)
             try:
                 await self._flush(store, clock.monotonic())
                 backoff = 0.0

@@ -289,6 +289,8 @@ class Stores:
         self.behind = {n: s for n, s in stores.items() if s.config.write == BEHIND}
         self.writing = {**self.through, **self.behind}
         self.full = metrics.counter("stores.queue_full")
+        self.overflowed: set[str] = set()
+        """The maps whose full queues have rejected a write since their last flush began."""
         self._key_locks: dict[tuple[str, bytes], tuple[asyncio.Lock, list[None]]] = {}
 
     def failing(self) -> list[str]:
@@ -392,6 +394,7 @@ class Stores:
         fits = growth <= 0 or size + growth <= size_max
         if not fits and self._is_reserve_full(name, size, size_max):
             self.full.add()
+            self.overflowed.add(map_name)
             raise OverloadedError(
                 f"the writes of map {map_name!r} that wait for its store fill their share of"
                 " limits.memory_bytes_max: is it down, or does it reject rows (store.set_aside)?"
@@ -422,6 +425,7 @@ class Stores:
     def _check_capacity(self, store: Store) -> None:
         if self._is_queue_full(store):
             self.full.add()
+            self.overflowed.add(store.map)
             raise OverloadedError(
                 f"{self._queued(store)} writes of map {store.map!r} wait for its store (queue_max):"
                 " is it down?"

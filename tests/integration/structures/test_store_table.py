@@ -241,6 +241,19 @@ def test_a_full_queue_leaves_memory_for_other_maps() -> None:
     _run(scenario, limit=4 << 20, write="behind")
 
 
+@pytest.mark.parametrize("bound", [{"limit": 4 << 20}, {"queue_max": 16}], ids=["bytes", "keys"])
+def test_a_full_queue_is_flushed_before_its_delay(bound: dict[str, Any]) -> None:
+    """The queue fills before a batch does, and the delay is longer than a caller waits."""
+
+    async def scenario(cluster: TestCluster, node: Any, store: RecordingStore) -> None:
+        for key in range(60):
+            await node.map("users").set(key, bytes(50_000))
+
+        assert store.rows
+
+    _run(scenario, write="behind", delay=60.0, **bound)
+
+
 def test_a_large_rejected_row_does_not_block_its_partition() -> None:
     """The row exceeds half of its partition's share. A much larger one still fills the queue."""
 
