@@ -200,9 +200,10 @@ MUTATIONS: Final = (
     ),
     Mutation(
         "compare doubtful copies only at the next round",
-        "Repair._anti_entropy",
-        never("needs_repair"),
-        f"{SAFEGUARDS}::test_copies_that_a_failed_write_left_unequal_are_compared_at_once[simulated]",
+        "Repair._start_urgent_repair",
+        never(),
+        "tests/integration/cluster/test_leave.py"
+        "::test_a_repair_after_a_timeout_waits_for_no_round_over_all_partitions[None]",
     ),
     Mutation(
         "look for stray data only after a new table",

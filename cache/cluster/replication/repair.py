@@ -124,6 +124,8 @@ class Repair:
         """For each joining member that this one fills: when complete replicas were last reported."""
         self._delayed_ttls = replication.delayed_ttls
         self._settling: dict[Ownership, Settling] = {}
+        self._repairing: set[Ownership] = set()
+        """The partitions for which `_repair_alone` is running."""
         self._table_changed = asyncio.Event()
         self._offers_due = asyncio.Event()
         self._anti_entropy_due = asyncio.Event()
@@ -137,7 +139,7 @@ class Repair:
         """Called with the report of a merge that is complete."""
         self._copies_completed = metrics.counter("repair.copies_completed")
         replication.on_table(self._on_table)
-        replication.on_repair_needed = self._anti_entropy_due.set
+        replication.on_repair_needed = self._on_repair_needed
         self._rpc.register(Offer, self._on_offer)
 
     def start(self) -> None:
@@ -409,10 +411,7 @@ class Repair:
         ownership.settled = True
         if self._replication.has_lower_quorum:
             self._anti_entropy_due.set()  # Anti-entropy has skipped the partition.
-        if self._replication.may_lack_write(ownership.partition):
-            # Handovers wait for this repair, and a round over all partitions takes long under writes.
-            repair = self._compare_with_replicas([ownership.partition])
-            self._scope.spawn_if_open(repair, name=f"repair.{ownership.partition}")
+        self._start_urgent_repair(ownership)
         self._replication.refresh_serving(ownership.partition)
 
     # -- one partition, one other replica ----------------------------------------------------
@@ -570,14 +569,40 @@ class Repair:
     async def _anti_entropy(self) -> None:
         while True:
             self._anti_entropy_due.clear()
-            # These partitions reject writes, so they go first, and each succeeds or fails on its own.
-            gaps = [one.partition for one in self._replication.owned.values() if one.has_gap]
-            await asyncio.gather(*(self._compare_with_replicas([one]) for one in gaps))
             await self._compare_with_replicas(range(self._config.partition_count))
             pause = self._config.anti_entropy_interval * self._rng.uniform(0.75, 1.25)
             if self._replication.needs_repair:
                 pause = min(pause, NEEDS_REPAIR_INTERVAL)
             await wait_for_event(self._anti_entropy_due, pause)
+
+    def _on_repair_needed(self, partition: int) -> None:
+        self._anti_entropy_due.set()
+        if (ownership := self._replication.owned.get(partition)) is not None:
+            self._start_urgent_repair(ownership)
+
+    def _start_urgent_repair(self, ownership: Ownership) -> None:
+        """Repair a partition on its own if it is urgent, because a round takes long under writes."""
+        if self._is_urgent(ownership) and ownership not in self._repairing:
+            self._repairing.add(ownership)
+            repair = self._repair_alone(ownership)
+            self._scope.spawn_if_open(repair, name=f"repair.{ownership.partition}")
+
+    def _is_urgent(self, ownership: Ownership) -> bool:
+        """Return whether the writes or a handover of a partition have to wait for its repair."""
+        if self._replication.owned.get(ownership.partition) is not ownership:
+            return False
+        may_lack_write = self._replication.may_lack_write(ownership.partition)
+        return ownership.has_gap or (ownership.settled and may_lack_write)
+
+    async def _repair_alone(self, ownership: Ownership) -> None:
+        try:
+            while self._is_urgent(ownership):
+                await self._compare_with_replicas([ownership.partition])
+                if self._is_urgent(ownership):
+                    pause = RETRY_INTERVAL if ownership.has_gap else NEEDS_REPAIR_INTERVAL
+                    await asyncio.sleep(pause)
+        finally:
+            self._repairing.discard(ownership)
 
     async def _compare_with_replicas(self, partitions: Sequence[int]) -> None:
         by_holder: dict[MemberId, list[Ownership]] = {}

@@ -116,7 +116,7 @@ class ReplicationService:
         self.unconfirmed_count = 0  # Counts every write of a batch.
         self.needs_repair: dict[int, float] = {}
         """The instant of the last `request_repair` for each partition that `Repair` has yet to compare."""
-        self.on_repair_needed: Callable[[], None] = lambda: None
+        self.on_repair_needed: Callable[[int], None] = lambda _: None
         self.on_serving: ServingHook | None = None
         self._table_hooks: list[Callable[[Table, Table], None]] = []
         self._absurd = metrics.counter("replication.absurd_versions")
@@ -365,7 +365,7 @@ class ReplicationService:
     def request_repair(self, partition: int) -> None:
         """Compare the replicas of an owned partition soon, because some may lack a write."""
         self.needs_repair[partition] = self.clock.monotonic()
-        self.on_repair_needed()
+        self.on_repair_needed(partition)
 
     def may_lack_write(self, partition: int) -> bool:
         """Return whether a backup may lack an acknowledged write that is no longer pending."""

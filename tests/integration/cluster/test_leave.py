@@ -1,6 +1,8 @@
 """A member that leaves gracefully migrates all its partitions first."""
 
 import asyncio
+import itertools
+from contextlib import suppress
 from pathlib import Path
 from unittest.mock import patch
 
@@ -406,3 +408,47 @@ async def test_a_leaver_is_not_declared_dead_if_its_packets_are_not_read(
         await cluster.wait_for_convergence(1)
 
     assert "member.dead" not in other.stats().readings
+
+
+@pytest.mark.parametrize("write_quorum", [None, 2])
+def test_a_repair_after_a_timeout_waits_for_no_round_over_all_partitions(
+    write_quorum: int | None,
+) -> None:
+    """Steady writes make all digests differ, so a round is long. Writes or handovers await the repair."""
+
+    async def write(cluster: TestCluster) -> None:
+        with suppress(CacheError):
+            await cluster.member(0).map("users").set_many(dict.fromkeys(range(150), 0))
+
+    async def keep_writing(cluster: TestCluster) -> None:
+        async with asyncio.TaskGroup() as group:
+            while True:
+                group.create_task(write(cluster))
+                await cluster.sleep(0.1)
+
+    async def scenario(cluster: TestCluster) -> None:
+        for source, target in itertools.permutations(range(3), 2):
+            cluster.link(source, target, latency=0.05)
+        writing = asyncio.create_task(keep_writing(cluster))
+        await cluster.pause(2)
+        await cluster.sleep(0.8)
+        await cluster.resume(2)
+        resumed_at = cluster.now()
+
+        if write_quorum is None:
+            await cluster.sleep(4.5)
+            await asyncio.gather(*map(cluster.member(0).map("counts").incr, range(150)))
+        else:
+            assert (await cluster.remove_member(1))["complete"]
+            assert cluster.now() - resumed_at < 10.0
+        writing.cancel()
+        await asyncio.wait([writing])
+
+    run_cluster(
+        scenario,
+        seed=1,
+        partition_count=64,
+        replica_count=3,
+        write_quorum=write_quorum,
+        operation_timeout=0.5,
+    )
