@@ -61,6 +61,8 @@ class ReplicationService:
 
     has_received_entries = False
     """Whether this member has accepted a write, a copy, an offer or a comparison from another one."""
+    awaits_approval = False
+    """Whether the quorum is missing because a cluster has not admitted this member."""
 
     def __init__(
         self,
@@ -104,8 +106,6 @@ class ReplicationService:
         self.recent = RecentReads(config.limits.recent_bytes_max, self._guard.is_here)
         """Decoded values of recently read keys in the served partitions."""
         self._has_quorum, self.has_retired, self.awaits_dumps = True, False, False
-        self.awaits_approval = False
-        """Whether the quorum is missing because a cluster has not admitted this member."""
         self.has_lower_quorum = False
         """Whether a backup may lack an acknowledged write. It stays set when the last such owner is gone."""
         self._replica_count_min = config.replica_count
