@@ -54,12 +54,14 @@ from cache.cluster.replication.sending import CONFIRM_TIMEOUT
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.replication.settling import EvictionWitness, Settling
 from cache.cluster.replication.transit import TRANSIT_MAX, is_expiring
+from cache.cluster.transport.link import ReroutedError
 from cache.cluster.transport.rpc import Peer
 from cache.cluster.waiters import wait_for_event
 from cache.cluster.wire.registry import Reply
 from cache.errors import (
     CacheError,
     CodecError,
+    IndeterminateError,
     NotOwnerError,
     RemoteProtocolError,
     UnavailableError,
@@ -631,13 +633,27 @@ class Repair:
         # Until it has settled, an owner would restore values whose eviction it has missed.
         ready = [one for one in current if one.settled or not self._replication.has_lower_quorum]
         try:
-            for unequal in await self._compare(address, ready) if ready else ():
+            for unequal in await self._compare_backup(holder, address, ready) if ready else ():
                 await self._synchronize(unequal, address)
                 await self._copier.send_operations(unequal.ownership, address)
         except CacheError as error:
             logger.debug("repair.anti_entropy_failed holder=%s error=%s", holder, error)
             return False
         return len(ready) == len(current)
+
+    async def _compare_backup(
+        self, holder: MemberId, address: Address, batch: Sequence[Ownership]
+    ) -> list[_Unequal]:
+        """Run `_compare`, and report a backup that does not respond while a partition has a gap.
+
+        Writes usually report it. A short `operation_timeout` ends them first, and the gap rejects later ones.
+        """
+        try:
+            return await self._compare(address, batch)
+        except (IndeterminateError, UnavailableError) as error:
+            if not isinstance(error, ReroutedError) and any(one.has_gap for one in batch):
+                self._commits.sender.report_unreachable(holder)
+            raise
 
     # -- offers ------------------------------------------------------------------------------
 

@@ -447,7 +447,7 @@ class Sender:
             self._replication.time_out(pending, late)
             return
         if not isinstance(error, (OverloadedError, ReroutedError)):
-            self._report_unreachable(holder)
+            self.report_unreachable(holder)
         self._send_later(holder, pending)
 
     def _note_delay(self, holder: MemberId, pending: PendingWrite) -> None:
@@ -488,7 +488,7 @@ class Sender:
             self._resent.add()
             self._send(pending, (holder,), transit, pending.evicted_since())
 
-    def _report_unreachable(self, holder: MemberId) -> None:
+    def report_unreachable(self, holder: MemberId) -> None:
         """Report `holder` to the coordinator as unreachable, at most once per `CONFIRM_TIMEOUT`."""
         now = self._clock.monotonic()
         if now - self._reported_at.get(holder, -CONFIRM_TIMEOUT) < CONFIRM_TIMEOUT:

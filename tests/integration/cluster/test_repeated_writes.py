@@ -937,3 +937,22 @@ def test_a_new_replica_gets_the_record_of_an_acknowledged_increment(write_quorum
     run_cluster(
         scenario, size=3, seed=1, partition_count=1, replica_count=4, write_quorum=write_quorum
     )
+
+
+def test_an_unreachable_backup_is_removed_under_a_short_timeout() -> None:
+    """The write times out before it can report the backup, and the partition rejects all later ones."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        owner, backup = replicas_of_first(cluster)
+        counts = cluster.member(owner).map("m")
+        await counts.set("n", 0)
+        forbid_tunnels(cluster)
+        cluster.cut(owner, backup)
+        with pytest.raises(IndeterminateError):
+            await counts.incr("n")
+
+        await cluster.sleep(7)
+
+        assert 2 == await counts.incr("n")
+
+    run_cluster(scenario, size=3, seed=1, partition_count=1, operation_timeout=0.5)
