@@ -87,10 +87,19 @@ class WriteBehind:
     def _places(self, map_name: str) -> Iterator[Place]:
         return ((owned.partition, key) for owned, keys in self._queues(map_name) for key in keys)
 
-    def _has_full_batch(self, store: Store) -> bool:
+    def _is_flush_urgent(self, store: Store) -> bool:
+        """Return whether enough new keys wait here to flush them before the delay.
+
+        A queue may be full of backups, which only their owners can flush. At least one of those owners then
+        has its share of `queue_max`, so that share counts as a full batch.
+        """
+        member_count = max(1, len(self._replication.partitions.table.addresses))
+        enough = min(store.config.batch_max, math.ceil(store.config.queue_max / member_count))
+        if store.map in self._stores.overflowed:
+            enough = 1
         aside = self._retries[store.map].aside
         fresh = (place for place in self._places(store.map) if place not in aside)
-        return any(islice(fresh, store.config.batch_max - 1, None))
+        return any(islice(fresh, enough - 1, None))
 
     def _find(self, map_name: str, places: Sequence[Place]) -> list[Waiting]:
         """Return the writes of these keys that still wait here."""
@@ -130,8 +139,7 @@ class WriteBehind:
         queue, usage = queue_of(store.map), self._replication.budget.usage
         while usage.of(queue).pending or self._retries[store.map].aside:
             while clock.monotonic() < deadline:
-                is_urgent = store.map in self._stores.overflowed or self._has_full_batch(store)
-                if is_urgent and not backoff:
+                if not backoff and self._is_flush_urgent(store):
                     break
                 await asyncio.sleep(min(CHECK_INTERVAL, config.delay))
             self._stores.overflowed.discard(store.map)

@@ -7,11 +7,15 @@ import math
 from collections.abc import Awaitable, Callable
 from itertools import product
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
 from cache.cluster.config import LimitsConfig, StoreConfig
+from cache.cluster.partitions.table import map_seed, partition_of
 from cache.cluster.resp import processors
+from cache.cluster.stores.retries import Retries
+from cache.codec import encode_key
 from cache.errors import BatchError, IndeterminateError, OverloadedError, StoreError
 from cache.flights import Loaded
 from cache.testing import RecordingStore, TestCluster, run_cluster
@@ -252,6 +256,45 @@ def test_a_full_queue_is_flushed_before_its_delay(bound: dict[str, Any]) -> None
         assert store.rows
 
     _run(scenario, write="behind", delay=60.0, **bound)
+
+
+def test_a_queue_of_backups_does_not_keep_writers_waiting() -> None:
+    """Member 0 holds the writes of two other owners, and cannot flush them. Their queues are not full."""
+    stores = {"users": StoreConfig(store=RecordingStore(), write="behind", delay=60, queue_max=16)}
+
+    async def scenario(cluster: TestCluster) -> None:
+        node = node_of(cluster, 0)
+        rows, seed = node._services.replication.partitions.table.rows, map_seed("users")
+        keys = [(key, rows[partition_of(encode_key(key), seed, 16)].replicas) for key in range(200)]
+        backups = [key for key, replicas in keys if node.id in replicas[1:]]
+        own = next(key for key, replicas in keys if node.id == replicas[0])
+
+        for key in [*backups[:16], own]:
+            await cluster.member(0).map("users").set(key, 1)
+
+        assert 1 == await cluster.member(0).map("users").get(own)
+
+    run_cluster(scenario, size=3, seed=1, partition_count=16, stores=stores)
+
+
+def test_a_queue_of_rejected_rows_is_not_retried_faster_when_writers_wait() -> None:
+    """Only new keys are a reason to flush before the delay."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        users = cluster.member(0).map("users")
+        await users.set_many(dict.fromkeys(range(4), 1))
+        await cluster.sleep(10)
+
+        spy = patch.object(Retries, "round", autospec=True, side_effect=Retries.round)
+        with spy as rounds, pytest.raises(OverloadedError):
+            await users.set("new", 1)
+
+        assert rounds.call_count < 10  # The caller waits for five delays.
+
+    store = RecordingStore()
+    stores = {"users": StoreConfig(store=store, write="behind", queue_max=4)}
+    with patch.object(store, "store_many", side_effect=ValueError):
+        run_cluster(scenario, size=1, seed=1, partition_count=1, stores=stores)
 
 
 def test_a_large_rejected_row_does_not_block_its_partition() -> None:
