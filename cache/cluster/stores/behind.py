@@ -88,18 +88,28 @@ class WriteBehind:
         return ((owned.partition, key) for owned, keys in self._queues(map_name) for key in keys)
 
     def _is_flush_urgent(self, store: Store) -> bool:
-        """Return whether enough new keys wait here to flush them before the delay.
-
-        A queue may be full of backups, which only their owners can flush. At least one of those owners then
-        has its share of `queue_max`, so that share counts as a full batch.
-        """
-        member_count = max(1, len(self._replication.partitions.table.addresses))
-        enough = min(store.config.batch_max, math.ceil(store.config.queue_max / member_count))
+        """Return whether to flush before the delay: a batch is full, or a flush may unblock a writer."""
         if store.map in self._stores.overflowed:
-            enough = 1
+            return self._has_new_keys(store, 1) or self._has_rewritten_key(store)
+        # A queue may be full of backups, which only their owners can flush. At least one of those owners
+        # then has its share of `queue_max`, so that share counts as a full batch.
+        member_count = max(1, len(self._replication.partitions.table.addresses))
+        share = math.ceil(store.config.queue_max / member_count)
+        return self._has_new_keys(store, min(store.config.batch_max, share))
+
+    def _has_new_keys(self, store: Store, count: int) -> bool:
+        """Return whether at least `count` keys wait here that are not set aside."""
         aside = self._retries[store.map].aside
         fresh = (place for place in self._places(store.map) if place not in aside)
-        return any(islice(fresh, enough - 1, None))
+        return any(islice(fresh, count - 1, None))
+
+    def _has_rewritten_key(self, store: Store) -> bool:
+        """Return whether a key that is set aside was written or deleted since the last flush."""
+        aside = self._retries[store.map].aside
+        return any(
+            entry.hlc != aside[ownership.partition, key].version
+            for ownership, key, entry in self._find(store.map, list(aside))
+        )
 
     def _find(self, map_name: str, places: Sequence[Place]) -> list[Waiting]:
         """Return the writes of these keys that still wait here."""

@@ -278,7 +278,7 @@ def test_a_queue_of_backups_does_not_keep_writers_waiting() -> None:
 
 
 def test_a_queue_of_rejected_rows_is_not_retried_faster_when_writers_wait() -> None:
-    """Only new keys are a reason to flush before the delay."""
+    """Only new writes are a reason to flush before the delay."""
 
     async def scenario(cluster: TestCluster) -> None:
         users = cluster.member(0).map("users")
@@ -295,6 +295,25 @@ def test_a_queue_of_rejected_rows_is_not_retried_faster_when_writers_wait() -> N
     stores = {"users": StoreConfig(store=store, write="behind", queue_max=4)}
     with patch.object(store, "store_many", side_effect=ValueError):
         run_cluster(scenario, size=1, seed=1, partition_count=1, stores=stores)
+
+
+@pytest.mark.parametrize("remedy", ["set", "delete"])
+def test_a_full_queue_is_flushed_once_a_rejected_row_is_corrected(remedy: str) -> None:
+    """The warning `store.set_aside` recommends both remedies. The delay is longer than a caller waits."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        users = cluster.member(0).map("users")
+        with patch.object(store, "store_many", side_effect=ValueError):
+            await users.set("bad", 1)
+            await cluster.sleep(35)
+
+        await (users.set("bad", 2) if remedy == "set" else users.delete("bad"))
+
+        assert await users.set("new", 1)
+
+    store = RecordingStore()
+    stores = {"users": StoreConfig(store=store, write="behind", delay=60, queue_max=1)}
+    run_cluster(scenario, size=1, seed=1, partition_count=1, stores=stores)
 
 
 def test_a_large_rejected_row_does_not_block_its_partition() -> None:
