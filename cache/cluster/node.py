@@ -949,6 +949,10 @@ class Node:
     def _require_serving(self) -> None:
         if self._state is _State.FORKED:
             self._guard.check()
+        if self._state is _State.STARTING:
+            raise ClosedError(
+                f"node {self._name} is starting; wait until it serves, and see its log if that takes long"
+            )
         if self._state is not _State.SERVING:
             raise ClosedError(f"node {self._name} is {self._state}; start it (or create a new one)")
 

@@ -547,7 +547,7 @@ def test_ready_can_wait_until_a_restart_is_safe(
 
 
 def test_a_member_that_is_starting_is_not_ready(fake: type[FakeClient]) -> None:
-    fake.results["status"] = ClosedError("node a is starting; start it (or create a new one)")
+    fake.results["status"] = ClosedError("node a is starting; wait until it serves")
 
     result = run("ready")
 

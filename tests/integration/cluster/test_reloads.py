@@ -29,7 +29,7 @@ from cache.cluster.replication.messages import Offer
 from cache.cluster.replication.repair import Repair
 from cache.cluster.wire.messages import NEVER
 from cache.codec import encode_key, encode_value
-from cache.errors import CacheError, NoQuorumError, UnavailableError
+from cache.errors import CacheError, ClosedError, NoQuorumError, UnavailableError
 from cache.integrations.rate import count_hit
 from cache.testing import TestCluster, run_cluster
 from tests.integration.inside import node_of, run_on
@@ -476,6 +476,22 @@ def test_a_long_wait_for_another_host_is_logged_once_by_each_member(
     run_cluster(scenario, size=0, partition_count=8, join_timeout=60.0)
 
     assert warning_count == caplog.text.count("dumps.awaits_host")
+
+
+def test_a_member_that_waits_for_another_host_does_not_advise_starting_it(tmp_path: Path) -> None:
+    """`cache members` prints this error, and a restart would only begin the wait again."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await count_and_stop(cluster, tmp_path, pause=1.0)
+        with patch.object(Node, "start", autospec=True, side_effect=Node.start) as start:
+            early = asyncio.gather(cluster.restart(0))
+            await cluster.sleep(5.0)
+
+        with pytest.raises(ClosedError, match="is starting; wait until it serves"):
+            start.call_args.args[0].inspect("view")
+        await asyncio.gather(early, *map(cluster.restart, (1, 2)))
+
+    run_cluster(scenario, size=0, partition_count=8, join_timeout=60.0)
 
 
 def test_a_member_that_waits_for_dumps_does_not_log_that_it_serves(
