@@ -14,6 +14,7 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress
+from itertools import product
 from typing import Any, Final, NamedTuple
 
 from cache.cluster.hlc import loaded_above
@@ -276,6 +277,28 @@ class WriteThrough:
         """Invalidate the keys of all unfinished writes, because a dump may outlive their intents."""
         for map_name in self._stores.through:
             self._invalidate(map_name, self._begun(map_name, self._with_intents(map_name)))
+        self._invalidate_unserved()
+
+    def _invalidate_unserved(self) -> None:
+        """Invalidate the keys of unfinished writes in the replicas that this member does not serve.
+
+        Their intents may expire before any owner serves again, and the old values must not outlive them.
+        Each replica decides alone, which is safe because the tombstone loses to every write.
+        """
+        replication, now = self._replication, self._now()
+        names = [name for name in self._stores.through if name in self._stores.reading]
+        for name, (partition, replica) in product(names, replication.replicas.items()):
+            if (ownership := replication.owned.get(partition)) and self._serves(ownership):
+                continue
+            for key in replica.keys(intents_of(name), now):
+                if replica.peek(name, key, now) is not None:
+                    replica.apply(name, key, self._tombstone_above(replica.version(name, key)))
+
+    def _tombstone_above(self, held: tuple[int, int]) -> Entry:
+        """Return a tombstone that replaces the version `held`, and loses to every later write."""
+        replication = self._replication
+        version = loaded_above(held, replication.next_timestamp(), replication.origin)
+        return Entry(None, *version, self._now() + replication.config.tombstone_lifetime)
 
     def _with_intents(self, map_name: str) -> list[Place]:
         name, now, owned = intents_of(map_name), self._now(), self._replication.owned.values()
@@ -297,15 +320,12 @@ class WriteThrough:
 
         The next read queries the store. The tombstone loses to every write, including the unfinished one.
         """
-        lifetime = self._replication.config.tombstone_lifetime
         for ownership, key, *_ in writes:
             held = ownership.replica.entry(map_name, key)
             if map_name not in self._stores.reading or held is None or held.value is None:
                 continue
             if self._serves(ownership):
-                timestamp, origin = self._replication.next_timestamp(), self._replication.origin
-                version = loaded_above(held.version, timestamp, origin)
-                unknown = Entry(None, *version, self._now() + lifetime)
+                unknown = self._tombstone_above(held.version)
                 self._commits.commit(ownership, [(map_name, key, unknown)], merging=True)
 
     def _begun(self, map_name: str, places: Sequence[Place]) -> list[Decided]:
@@ -328,6 +348,8 @@ class WriteThrough:
         tasks: dict[str, asyncio.Task[None]] = {}
         while True:
             await asyncio.sleep(CHECK_INTERVAL)
+            if not self._replication.has_quorum:
+                self._invalidate_unserved()
             tasks = {name: task for name, task in tasks.items() if not task.done()}
             for name in self._stores.through:
                 if name not in tasks and self._with_intents(name):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping
 from contextlib import suppress
+from pathlib import Path
 
 import pytest
 
@@ -275,3 +276,37 @@ def test_idle_maps_with_a_store_share_their_tasks(write: str) -> None:
 
     stores = {f"map{n}": StoreConfig(store=Table(None), read=False, write=write) for n in range(50)}
     run_cluster(scenario, size=1, partition_count=2, stores=stores)
+
+
+@pytest.mark.parametrize("outage", [1, 130])
+@pytest.mark.parametrize("is_stopped", [False, True])
+def test_no_old_value_outlives_an_unfinished_write_below_the_member_quorum(
+    outage: int, is_stopped: bool, tmp_path: Path
+) -> None:
+    """The owner dies when only the store has the write, and no member can finish it during the outage."""
+    table, keys = RecordingStore(), range(8)
+
+    async def scenario(cluster: TestCluster) -> None:
+        users, peers = cluster.member(0).map("users"), tuple(one.address for one in cluster.members)
+        await users.set_many(dict.fromkeys(keys, 1))
+        table.after = 1.5
+        calls = asyncio.gather(*(users.incr(key) for key in keys), return_exceptions=True)
+        await cluster.sleep(0.2)
+        table.after = 0.0
+
+        await cluster.kill(0)
+        if is_stopped:
+            await cluster.remove_member(1)
+        await cluster.sleep(outage)
+        stopped = [0, 1] if is_stopped else [0]
+        await asyncio.gather(calls, *(cluster.restart(index, peers=peers) for index in stopped))
+        await cluster.wait_for_convergence()
+        await cluster.sleep(3)
+
+        assert dict.fromkeys(keys, 2) == table.rows
+        assert table.rows == await cluster.member(0).map("users").get_many(keys)
+
+    stores, folder = {"users": StoreConfig(store=table)}, str(tmp_path)
+    run_cluster(
+        scenario, size=2, seed=1, partition_count=4, member_quorum=2, stores=stores, dump_dir=folder
+    )
