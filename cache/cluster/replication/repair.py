@@ -646,7 +646,8 @@ class Repair:
     ) -> list[_Unequal]:
         """Run `_compare`, and report a backup that does not respond while a partition has a gap.
 
-        Writes usually report it. A short `operation_timeout` ends them first, and the gap rejects later ones.
+        With a short `operation_timeout`, a write times out before it reports the backup, and the partition
+        rejects later writes.
         """
         try:
             return await self._compare(address, batch)
