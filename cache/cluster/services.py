@@ -394,6 +394,7 @@ def _build_map_owner(
     events = EventOwner(replication, changes, metrics, rng)
     stores = Stores(replication, commits, loads.leases, metrics)
     through = WriteThrough(replication, stores, commits, loads.leases)
+    upkeep.on_sweep(through.invalidate_expired)
     behind = WriteBehind(replication, commits, stores, rng, metrics)
     removals = Removals(replication, commits, stores, loads.leases, events, through)
     memory, salts = context.environment.shared_memory, context.environment.seed("cells")

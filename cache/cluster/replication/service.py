@@ -178,11 +178,6 @@ class ReplicationService:
         """Whether the event loop has stalled and this member has not checked its table since."""
         return self.clock.monotonic() > self.validity.until
 
-    @property
-    def has_quorum(self) -> bool:
-        """Whether enough members are in view to serve."""
-        return self._has_quorum
-
     def set_quorum(self, *, reached: bool) -> None:
         """Serve only while enough members are in view."""
         if reached != self._has_quorum:

@@ -41,7 +41,7 @@ class Upkeep:
         """Called with each new end of the validity."""
 
     def on_sweep(self, sweep: Callable[[float], None]) -> None:
-        """Call `sweep` with the current instant every `SWEEP_INTERVAL`."""
+        """Call `sweep` with the current instant every `SWEEP_INTERVAL`, before any entry is swept."""
         self._sweeps.append(sweep)
 
     def start(self) -> None:

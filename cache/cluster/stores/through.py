@@ -12,9 +12,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress
-from itertools import product
 from typing import Any, Final, NamedTuple
 
 from cache.cluster.hlc import loaded_above
@@ -27,6 +27,7 @@ from cache.cluster.replication.commits import Commits
 from cache.cluster.replication.entries import Entry, is_loaded
 from cache.cluster.replication.messages import OperationRecord
 from cache.cluster.replication.ownership import Change, Ownership, PendingWrite, after
+from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.stores.intents import decided, intended, intents_of
 from cache.cluster.stores.retries import Place
@@ -277,22 +278,32 @@ class WriteThrough:
         """Invalidate the keys of all unfinished writes, because a dump may outlive their intents."""
         for map_name in self._stores.through:
             self._invalidate(map_name, self._begun(map_name, self._with_intents(map_name)))
-        self._invalidate_unserved()
+        self.invalidate_expired(math.inf)
 
-    def _invalidate_unserved(self) -> None:
-        """Invalidate the keys of unfinished writes in the replicas that this member does not serve.
+    def invalidate_expired(self, now: float) -> None:
+        """Invalidate the keys whose intents expire by `now`, in all replicas of this member.
 
-        Their intents may expire before any owner serves again, and the old values must not outlive them.
-        Each replica decides alone, which is safe because the tombstone loses to every write.
+        Call this before the intents are swept, because the store may have their writes. A replica that is not
+        served decides alone, which is safe because the tombstone loses to every later write.
         """
-        replication, now = self._replication, self._now()
-        names = [name for name in self._stores.through if name in self._stores.reading]
-        for name, (partition, replica) in product(names, replication.replicas.items()):
-            if (ownership := replication.owned.get(partition)) and self._serves(ownership):
-                continue
-            for key in replica.keys(intents_of(name), now):
-                if replica.peek(name, key, now) is not None:
-                    replica.apply(name, key, self._tombstone_above(replica.version(name, key)))
+        replication = self._replication
+        for name in self._stores.through:
+            if name in self._stores.reading and replication.usage_of(intents_of(name)).pending:
+                for partition, replica in replication.replicas.items():
+                    for key in _expired_intents(replica, name, now):
+                        self._invalidate_in(partition, name, key)
+
+    def _invalidate_in(self, partition: int, map_name: str, key: bytes) -> None:
+        """Invalidate a key in all replicas if this member serves it, and otherwise only in its own."""
+        replica = self._replication.replicas[partition]
+        held = replica.entry(map_name, key)
+        if held is None or held.value is None:
+            return
+        tombstone = self._tombstone_above(held.version)
+        if (ownership := self._replication.owned.get(partition)) and self._serves(ownership):
+            self._commits.commit(ownership, [(map_name, key, tombstone)], merging=True)
+        else:
+            replica.apply(map_name, key, tombstone)
 
     def _tombstone_above(self, held: tuple[int, int]) -> Entry:
         """Return a tombstone that replaces the version `held`, and loses to every later write."""
@@ -321,12 +332,8 @@ class WriteThrough:
         The next read queries the store. The tombstone loses to every write, including the unfinished one.
         """
         for ownership, key, *_ in writes:
-            held = ownership.replica.entry(map_name, key)
-            if map_name not in self._stores.reading or held is None or held.value is None:
-                continue
-            if self._serves(ownership):
-                unknown = self._tombstone_above(held.version)
-                self._commits.commit(ownership, [(map_name, key, unknown)], merging=True)
+            if map_name in self._stores.reading and self._serves(ownership):
+                self._invalidate_in(ownership.partition, map_name, key)
 
     def _begun(self, map_name: str, places: Sequence[Place]) -> list[Decided]:
         """Return the unfinished writes of these keys, whichever owner began them."""
@@ -348,8 +355,6 @@ class WriteThrough:
         tasks: dict[str, asyncio.Task[None]] = {}
         while True:
             await asyncio.sleep(CHECK_INTERVAL)
-            if not self._replication.has_quorum:
-                self._invalidate_unserved()
             tasks = {name: task for name, task in tasks.items() if not task.done()}
             for name in self._stores.through:
                 if name not in tasks and self._with_intents(name):
@@ -379,3 +384,12 @@ class WriteThrough:
                     logger.warning("store.unfinished map=%s error=%s", map_name, error)
                     await asyncio.sleep(CHECK_INTERVAL)
             await asyncio.sleep(CHECK_INTERVAL)
+
+
+def _expired_intents(replica: PartitionReplica, map_name: str, now: float) -> list[bytes]:
+    """Return the keys whose intents expire by `now` and are not swept yet."""
+    name = intents_of(map_name)
+    bookkeeping, intents = replica.bookkeeping.get(name), replica.entries(name)
+    if bookkeeping is None or not bookkeeping.pending:
+        return []
+    return [key for key in bookkeeping.pending if intents[key].expires_at <= now]

@@ -310,3 +310,34 @@ def test_no_old_value_outlives_an_unfinished_write_below_the_member_quorum(
     run_cluster(
         scenario, size=2, seed=1, partition_count=4, member_quorum=2, stores=stores, dump_dir=folder
     )
+
+
+@pytest.mark.parametrize("outage", [130, 700])
+@pytest.mark.parametrize("is_killed", [False, True])
+def test_no_old_value_outlives_an_unfinished_write_while_the_members_are_paused(
+    outage: int, is_killed: bool
+) -> None:
+    """The intents expire while no member runs. The longer outage also outlasts their tombstones."""
+    table, keys = RecordingStore(), range(8)
+
+    async def scenario(cluster: TestCluster) -> None:
+        users = cluster.member(0).map("users")
+        await users.set_many(dict.fromkeys(keys, 1))
+        table.after = 1.5
+        calls = asyncio.gather(*(users.incr(key) for key in keys), return_exceptions=True)
+        await cluster.sleep(0.2)
+        table.after = 0.0
+
+        await (cluster.kill(0) if is_killed else cluster.pause(0))
+        await cluster.pause(1)
+        await cluster.sleep(outage)
+        for index in [1] if is_killed else [0, 1]:
+            await cluster.resume(index)
+        await calls
+        await cluster.sleep(20)
+
+        assert dict.fromkeys(keys, 2) == table.rows
+        assert table.rows == await cluster.member(1).map("users").get_many(keys)
+
+    stores = {"users": StoreConfig(store=table)}
+    run_cluster(scenario, size=2, seed=1, partition_count=4, stores=stores)
