@@ -734,6 +734,10 @@ class Node:
                         leaving.dump_at_once()
                     raise
                 logger.info("node.drained name=%s receipt=%s", self._name, self._drain_result)
+                # After a dump, no owner may be left, so a wait would only delay the successors.
+                can_reply = leaving.has_tasks and not self._drain_result.dumped
+                if self._services.resp is not None and can_reply:
+                    await self._services.resp.finish()
             return self._drain_result
 
     async def _drain_remotely(self) -> dict[str, Any]:  # Any: MessagePack values

@@ -232,6 +232,12 @@ class RespConnection(asyncio.Protocol):
         self._parser = RequestParser(self._shared.login_limits)
         self._unparsed, self._words, self._replies = bytearray(), [], []
 
+    def finish(self) -> None:
+        """Close the connection as soon as every received command has its reply."""
+        self._at_end = True
+        if not self._is_behind():
+            self._finish_batch()
+
     def abort(self) -> None:
         """Close the connection, and discard unsent replies."""
         self._ended = True

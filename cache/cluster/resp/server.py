@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import logging
+from typing import Final
 
 from cache.cluster.ids import Address
 from cache.cluster.resp.client import Shared
@@ -18,6 +19,11 @@ from cache.cluster.transport.sockets import serve_setting
 from cache.forks import watch
 
 logger = logging.getLogger(__name__)
+
+FINISH_TIMEOUT: Final = 1.0
+"""Seconds for which a member that has left waits to send the replies of running commands."""
+
+FINISH_POLL_INTERVAL: Final = 0.005
 
 
 class RespServer:
@@ -45,11 +51,27 @@ class RespServer:
     def _accept(self) -> RespConnection:
         return RespConnection(self._shared, self._scope, next(self._numbers), self._connections)
 
-    async def close(self) -> None:
-        """Stop listening and close every connection; idempotent."""
+    async def finish(self) -> None:
+        """Stop listening, and close each connection after the replies to its received commands.
+
+        redis-py repeats a command whose connection breaks, so a write without a reply takes effect twice.
+        """
+        self._stop_listening()
+        for connection in list(self._connections):
+            connection.finish()
+        clock = self._shared.clock
+        deadline = clock.monotonic() + FINISH_TIMEOUT
+        while self._connections and clock.monotonic() < deadline:  # noqa: ASYNC110
+            await asyncio.sleep(FINISH_POLL_INTERVAL)
+
+    def _stop_listening(self) -> None:
         self._shared.is_closed = True
         if self._server is not None:
             self._server.close()
+
+    async def close(self) -> None:
+        """Stop listening and close every connection; idempotent."""
+        self._stop_listening()
         for connection in list(self._connections):
             connection.abort()
         await self._scope.close()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import sys
+from contextlib import suppress
 
 import pytest
 
@@ -55,6 +56,28 @@ async def test_increments_through_all_members_are_each_counted_once(cluster: Tes
     seen = [int(reply[1:]) for task in counting for reply in task.result()]
     assert sorted(seen) == list(range(1, 3001))
     assert await joined[0].map("resp:0").get("n") == 3000
+
+
+@cluster_test("sockets", size=3, resp_bind="127.0.0.1:0")
+async def test_a_member_that_leaves_replies_to_the_commands_that_it_has_started(
+    cluster: TestCluster,
+) -> None:
+    """redis-py repeats a command that has no reply, so such an increment would count twice."""
+    replies = []
+
+    async def count_until_closed(client: RawClient) -> None:
+        with suppress(ConnectionError, asyncio.IncompleteReadError):
+            while True:
+                await client.send(encode(b"INCR", b"n") * 5)
+                replies.extend([await client.reply() for _ in range(5)])
+
+    address = address_of(cluster, 0)
+    async with RawClient(address) as one, RawClient(address) as other:
+        await asyncio.gather(
+            count_until_closed(one), count_until_closed(other), cluster.remove_member(0)
+        )
+
+    assert len(replies) == await cluster.member(1).map("resp:0").get("n")
 
 
 @cluster_test("sockets", size=2, resp_bind="127.0.0.1:0")
