@@ -202,8 +202,9 @@ class DumpFolder:
             self._remove(path, file)
             return
         if not isinstance(header, Header):
-            if is_dump(path, FIRST_LINE):  # Its entries may also be on other hosts.
-                self.names.append(path.stem)
+            if is_dump(path, FIRST_LINE):
+                if not self.is_only_host:  # Its entries may also be on other hosts.
+                    self.names.append(path.stem)
                 self._remove(path, file)
                 return
             self._ignore(path, NO_DUMP)

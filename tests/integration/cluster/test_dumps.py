@@ -628,17 +628,20 @@ async def test_a_host_whose_dump_is_damaged_waits_for_the_others(
     assert (True, [(True, 11), (True, 12)]) == (has_waited, found)
 
 
+@pytest.mark.parametrize(
+    ("length", "sizes"), [(30, range(1)), (5_000, range(1, len(KEYS)))], ids=["header", "entries"]
+)
 async def test_the_only_host_waits_for_no_other_after_a_torn_dump(
-    folder: Path, caplog: pytest.LogCaptureFixture
+    folder: Path, length: int, sizes: range, caplog: pytest.LogCaptureFixture
 ) -> None:
     """No other host can bring the missing entries."""
     async with worker(folder) as first:
         await first.map("shop").set_many(KEYS)
     [torn] = dumps(folder)
-    torn.write_bytes(torn.read_bytes()[:5_000])
+    torn.write_bytes(torn.read_bytes()[:length])
 
     async with worker(folder) as after:
-        assert 0 < await after.map("shop").size() < len(KEYS)
+        assert await after.map("shop").size() in sizes
 
     warnings = [one.msg.split()[0] for one in caplog.records if one.levelno >= logging.WARNING]
     assert ["dumps.torn"] == [one for one in warnings if one.startswith("dumps.")]
