@@ -77,9 +77,11 @@ class Dump:
 def _read(path: Path, file: BinaryIO) -> Iterator[Record]:
     """Yield the records of a dump, from the beginning; warn if its end cannot be reached."""
     reason = "its writer was killed, or it is damaged"
+    intact_bytes = 0
     try:
         file.seek(0)
         for record in records(file):
+            intact_bytes = file.tell()
             yield record
             if isinstance(record, End):
                 return
@@ -90,7 +92,7 @@ def _read(path: Path, file: BinaryIO) -> Iterator[Record]:
             return
     logger.warning(
         "dumps.torn path=%s reason=%r: %d of %d bytes were read, the other entries are lost",
-        *(path, reason, file.tell(), os.fstat(file.fileno()).st_size),
+        *(path, reason, intact_bytes, os.fstat(file.fileno()).st_size),
     )
 
 

@@ -624,7 +624,9 @@ async def test_a_host_whose_dump_is_damaged_waits_for_the_others(
 
     [warning] = [one.getMessage() for one in caplog.records if "dumps.torn" in one.msg]
     assert str(damaged) in warning
-    assert f"of {len(content)} bytes were read" in warning
+    intact, _, rest = warning.rpartition(": ")[2].partition(" ")
+    assert int(intact) <= place % len(content)
+    assert rest.startswith(f"of {len(content)} bytes were read")
     assert (True, [(True, 11), (True, 12)]) == (has_waited, found)
 
 
