@@ -141,7 +141,7 @@ def _discovery(_: object, __: object, text: str | None) -> dict[str, str]:
 @click.option(
     "--data-dir",
     metavar="FOLDER",
-    help="Folder that keeps the entries and Raft logs over a stop of all nodes.  [default: memory]",
+    help="Folder that keeps the entries and Raft logs across a stop of all nodes.  [default: memory]",
 )
 @click.option(
     "--expected-size",
