@@ -235,7 +235,7 @@ class RespConnection(asyncio.Protocol):
     def finish(self) -> None:
         """Close the connection as soon as every received command has its reply."""
         self._at_end = True
-        if not self._is_behind():
+        if not self._ended and not self._is_behind():
             self._finish_batch()
 
     def abort(self) -> None:

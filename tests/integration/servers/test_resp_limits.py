@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 
 import pytest
 
@@ -321,3 +322,24 @@ async def test_command_info_limits_its_names(cluster: TestCluster) -> None:
         answer = await client.ask(b"COMMAND", b"INFO", *[b"get"] * 1025)
 
     assert answer.startswith(b"-ERR COMMAND INFO accepts at most 1024 names")
+
+
+@cluster_test("sockets", size=1, resp_bind="127.0.0.1:0", limits=LimitsConfig(resp_clients_max=1))
+async def test_the_server_finishes_right_after_it_has_rejected_a_client(
+    cluster: TestCluster,
+) -> None:
+    """A rejected connection stays registered for one iteration of the event loop, and has no client."""
+    node = cluster.member(0).node
+    server = node._services.resp
+    assert server is not None
+    [first] = await open_clients(node, 1)
+    await first.ask(b"PING")
+    assert node.resp_address is not None
+
+    with socket.create_connection(parse_address(node.resp_address)):
+        while not reading(node, "resp.rejected_clients"):  # noqa: ASYNC110  (it must see each iteration)
+            await asyncio.sleep(0)
+        await server.finish()
+
+    assert await first.end() == b""
+    close([first])
