@@ -238,6 +238,12 @@ class RespConnection(asyncio.Protocol):
         if not self._ended and not self._is_behind():
             self._finish_batch()
 
+    def finish_running(self) -> None:
+        """Start no further command, and close the connection after the reply to the running one."""
+        if not self._ended:
+            self.client.closing = True
+            self.finish()
+
     def abort(self) -> None:
         """Close the connection, and discard unsent replies."""
         self._ended = True

@@ -23,7 +23,11 @@ logger = logging.getLogger(__name__)
 FINISH_TIMEOUT: Final = 1.0
 """Seconds for which a member that has left waits to send the replies of running commands."""
 
+LAST_COMMAND_TIMEOUT: Final = 0.75
+"""Seconds of `FINISH_TIMEOUT` during which the connections still start commands."""
+
 FINISH_POLL_INTERVAL: Final = 0.005
+"""Seconds between two checks for open connections."""
 
 
 class RespServer:
@@ -57,10 +61,17 @@ class RespServer:
         redis-py repeats a command whose connection breaks, so a write without a reply takes effect twice.
         """
         self._stop_listening()
+        started_at = self._shared.clock.monotonic()
         for connection in list(self._connections):
             connection.finish()
+        await self._until_disconnected(started_at + LAST_COMMAND_TIMEOUT)
+        # A client that keeps sending always has a running command, which `close` would interrupt.
+        for connection in list(self._connections):
+            connection.finish_running()
+        await self._until_disconnected(started_at + FINISH_TIMEOUT)
+
+    async def _until_disconnected(self, deadline: float) -> None:
         clock = self._shared.clock
-        deadline = clock.monotonic() + FINISH_TIMEOUT
         while self._connections and clock.monotonic() < deadline:  # noqa: ASYNC110
             await asyncio.sleep(FINISH_POLL_INTERVAL)
 

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import json
+import socket
 import sys
 from contextlib import suppress
 
 import pytest
 
-from cache.cluster.ids import Address
+from cache.cluster.ids import Address, parse_address
 from cache.cluster.resp.dispatch import failure
 from cache.cluster.resp.replies import CommandError, ErrorReply
 from cache.errors import (
@@ -78,6 +79,32 @@ async def test_a_member_that_leaves_replies_to_the_commands_that_it_has_started(
         )
 
     assert len(replies) == await cluster.member(1).map("resp:0").get("n")
+
+
+@cluster_test("sockets", size=2, resp_bind="127.0.0.1:0")
+async def test_a_member_that_leaves_replies_to_a_client_that_never_pauses(
+    cluster: TestCluster,
+) -> None:
+    """A client that shares one connection among its callers always has further commands under way."""
+
+    def count_until_closed(address: Address) -> int:
+        reply_count, free = 0, 1000
+        with (
+            socket.create_connection(parse_address(address), 20) as client,
+            suppress(ConnectionError),
+        ):
+            while free:
+                with suppress(ConnectionError):  # Replies may still wait in the socket.
+                    client.sendall(encode(b"INCR", b"n") * free)
+                free = client.recv(65536).count(b"\n")
+                reply_count += free
+        return reply_count
+
+    reply_count, _ = await asyncio.gather(
+        asyncio.to_thread(count_until_closed, address_of(cluster, 0)), cluster.remove_member(0)
+    )
+
+    assert reply_count == await cluster.member(1).map("resp:0").get("n")
 
 
 @cluster_test("sockets", size=2, resp_bind="127.0.0.1:0")
