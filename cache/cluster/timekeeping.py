@@ -18,6 +18,7 @@ from cache.cluster.ids import MemberId, parse_address
 from cache.cluster.membership.members import Member
 from cache.cluster.membership.messages import ClocksCompared, CompareClocks
 from cache.cluster.membership.service import MembershipService
+from cache.cluster.partitions.coordinator import elect
 from cache.cluster.partitions.service import PartitionService
 from cache.cluster.raft.founding import CLOCK_TOLERANCE
 from cache.cluster.scope import Scope
@@ -109,9 +110,23 @@ class Timekeeping:
             )
 
     async def _keep_comparing(self) -> None:
+        await self._repeat_first_comparison()
         while True:
             await asyncio.sleep(COMPARE_INTERVAL)
             await self._compare()
+
+    async def _repeat_first_comparison(self) -> None:
+        """If the coordinator has not told this new member the time, ask its successor and then it again.
+
+        This member may own partitions before the next regular comparison. One write by a clock that is ahead
+        would then keep the versions of all members ahead, and a split could not order them.
+        """
+        others = [one for one in self._membership.members() if one.id != self._me]
+        coordinator = elect(others)
+        successor = elect([one for one in others if one is not coordinator])
+        for member in (successor, coordinator):
+            if member is not None and not self._has_met_other_member:
+                await self._compare_with(member)
 
     async def _compare(self) -> None:
         hosts = {one.id: parse_address(one.address)[0] for one in self._membership.members()}
@@ -119,7 +134,10 @@ class Timekeeping:
         coordinator = self._membership.member(self._partitions.coordinator_id())
         if coordinator is None or coordinator.id == self._me:
             self._keep_time(hosts)
-            return
+        else:
+            await self._compare_with(coordinator)
+
+    async def _compare_with(self, coordinator: Member) -> None:
         found = self._found
         known = found[1] if found and found[0] == coordinator.id else None
         request = CompareClocks(known, self._hlc.last)

@@ -10,9 +10,13 @@ from unittest.mock import patch
 import pytest
 
 from cache.cluster import StoreConfig
+from cache.cluster.environment import Environment
+from cache.cluster.hlc import wall_of
 from cache.cluster.membership.messages import CompareClocks
+from cache.cluster.timekeeping import Timekeeping
 from cache.codec import encode_key
 from cache.testing import RecordingStore, TestCluster, cluster_test, run_cluster
+from cache.testing.sim.world import EPOCH, SimProcess
 from tests.integration.inside import forbid_tunnels, node_of, replicas_of_first
 
 DAY = 86_400.0
@@ -114,6 +118,36 @@ async def test_a_pause_during_a_comparison_makes_no_clock_wrong(cluster: TestClu
 
     logging.getLogger("cache.cluster.timekeeping").removeHandler(told)
     assert [] == told.texts
+
+
+@pytest.mark.parametrize(("size", "fault"), [(3, "kill"), (3, "pause"), (1, "pause")])
+def test_a_new_member_learns_the_time_although_the_coordinator_fails(size: int, fault: str) -> None:
+    """Its first comparison fails, and it owns partitions before the next regular one."""
+    start, environment = Timekeeping.start, SimProcess.environment
+
+    def environment_ahead(process: SimProcess) -> Environment:
+        process.clock.skew = 10 * DAY
+        return environment(process)
+
+    async def scenario(cluster: TestCluster) -> None:
+        async def start_beside_a_fault(timekeeping: Timekeeping) -> None:
+            await (cluster.kill(0) if fault == "kill" else cluster.pause(0))
+            await start(timekeeping)
+            if fault == "pause":
+                await cluster.resume(0)
+
+        with (
+            patch.object(SimProcess, "environment", environment_ahead),
+            patch.object(Timekeeping, "start", start_beside_a_fault),
+        ):
+            new = await cluster.add_member()
+        for _ in range(20):
+            await new.map("users").set_many(dict.fromkeys(range(20), "new"))
+            await cluster.sleep(0.1)
+
+        assert wall_of(new.node._services.replication.hlc.last) < EPOCH + DAY
+
+    run_cluster(scenario, size=size, partition_count=8)
 
 
 @cluster_test("simulated", size=1, replica_count=2)
