@@ -58,7 +58,7 @@ class RespServer:
     async def finish(self) -> None:
         """Stop listening, and close each connection after the replies to its received commands.
 
-        redis-py repeats a command whose connection breaks, so a write without a reply takes effect twice.
+        redis-py repeats a command whose connection breaks, so a write without a reply can take effect twice.
         """
         self._stop_listening()
         started_at = self._shared.clock.monotonic()
