@@ -258,9 +258,15 @@ class DistributedLock:
         return hold
 
     async def _keep(self, hold: _Hold) -> None:
-        """Renew the lease for as long as the lock is held."""
+        """Renew the lease for as long as the lock is held.
+
+        The interval counts from the start of a renewal, so one that times out is repeated within the lease.
+        """
+        began_at = self._clock.monotonic()
         while not hold.token.lost.is_set():
-            await asyncio.sleep(self._lease / RENEWALS)
+            due_at = began_at + self._lease / RENEWALS
+            await asyncio.sleep(max(0.0, due_at - self._clock.monotonic()))
+            began_at = self._clock.monotonic()
             try:
                 await self.renew()
             except CacheError as error:

@@ -722,3 +722,21 @@ async def test_200_acquisitions_through_dying_owners_exclude_each_other(
     for before, after in itertools.pairwise(held):
         assert before[1] <= after[0]
         assert before[2] < after[2]
+
+
+@cluster_test("simulated", size=1)
+async def test_a_renewal_that_times_out_is_repeated_within_the_lease(cluster: TestCluster) -> None:
+    """With the defaults, the first renewal times out after 8.3 s of the lease's 10 s."""
+
+    async def hold(client: ClusterClient) -> bool:
+        async with client.map("jobs").lock(KEY, lease=10) as token:
+            await cluster.sleep(12.0)
+            return token.lost.is_set()
+
+    holding = asyncio.ensure_future((await cluster.client()).run(hold))
+    await cluster.sleep(3.0)
+    await cluster.pause(0)
+    await cluster.sleep(6.0)
+    await cluster.resume(0)
+
+    assert not await holding
