@@ -101,6 +101,8 @@ class RespConnection(asyncio.Protocol):
         self._writable = True
         self._reading = True
         self._at_end = False
+        self._keeps_sending = False
+        """Whether the client continues to send after `finish`."""
         self._ended = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -147,6 +149,7 @@ class RespConnection(asyncio.Protocol):
         self.client.active_at = self._shared.clock.monotonic()
         if self._unparsed or self._is_behind() or len(data) > self._slice_bytes():
             self._unparsed += data
+            self._keeps_sending = self._at_end
         else:
             self._feed(data)
         self._advance()
@@ -172,7 +175,7 @@ class RespConnection(asyncio.Protocol):
 
     def eof_received(self) -> bool:
         """Keep the stream open while replies are outstanding."""
-        self._at_end = True
+        self._at_end, self._keeps_sending = True, False
         return not self._ended and self._is_behind()
 
     def pause_writing(self) -> None:
@@ -241,7 +244,7 @@ class RespConnection(asyncio.Protocol):
     def finish_running(self) -> None:
         """Start no further command, and close the connection after the reply to the running one."""
         if not self._ended:
-            self.client.closing = True
+            self.client.closing = self._keeps_sending = True
             self.finish()
 
     def abort(self) -> None:
@@ -358,7 +361,25 @@ class RespConnection(asyncio.Protocol):
         self._flush()
         if (self.client.closing or (self._at_end and not self._is_behind())) and not self._ended:
             self._ended = True
-            self.stream.close()
+            if self._keeps_sending:
+                self._close_for_writing()
+            else:
+                self.stream.close()
+
+    def _close_for_writing(self) -> None:
+        """End the stream of replies, and discard further commands until the client closes.
+
+        A closed socket would respond to those commands with a reset, which discards its unsent replies.
+
+        Source: RFC 9112, section 9.6.
+        """
+        if self.stream.is_closing():
+            return
+        self.stream.resume_reading()
+        try:
+            self.stream.write_eof()
+        except OSError:  # The client has reset the connection.
+            self.abort()
 
     def _regulate(self) -> None:
         """Count the client's bytes, and read only while more commands fit."""

@@ -107,6 +107,29 @@ async def test_a_member_that_leaves_replies_to_a_client_that_never_pauses(
     assert reply_count == await cluster.member(1).map("resp:0").get("n")
 
 
+@cluster_test("sockets", size=1, resp_bind="127.0.0.1:0")
+async def test_a_late_command_does_not_discard_the_replies_in_the_socket(
+    cluster: TestCluster,
+) -> None:
+    """A closed socket responds to further bytes with a reset, and discards its unsent bytes."""
+    node, loop, value = cluster.member(0).node, asyncio.get_running_loop(), b"x" * 200_000
+    assert node._services.resp is not None
+    with socket.socket() as client:
+        client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 16_384)
+        client.setblocking(False)
+        await loop.sock_connect(client, parse_address(address_of(cluster, 0)))
+        await loop.sock_sendall(client, encode(b"ECHO", value))
+        received = await loop.sock_recv(client, 1)
+        [connection] = node._services.resp._connections
+
+        connection.finish_running()
+        await loop.sock_sendall(client, encode(b"PING"))
+        while data := await loop.sock_recv(client, 65536):
+            received += data
+
+    assert received == b"$200000\r\n" + value + b"\r\n"
+
+
 @cluster_test("sockets", size=2, resp_bind="127.0.0.1:0")
 async def test_a_scan_goes_on_through_another_member_while_one_joins(cluster: TestCluster) -> None:
     """Every key that is present all the while comes exactly once; the cursor needs no memory."""
