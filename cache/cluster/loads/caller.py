@@ -174,7 +174,7 @@ class OwnerAttempt(Attempt):
         self._epoch = 0
         """Epoch in which the owner granted the lease."""
         self._replaces: tuple[int, int] | None = None
-        """Version of the value that the key had then."""
+        """Size and hash of the value that the key had then."""
         self.must_reload = False
         """Whether the value was not stored, although the key may still have an older one."""
         self.has_loader_error = False

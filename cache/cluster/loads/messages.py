@@ -37,7 +37,7 @@ class LoadTurn(WireMessage, frozen=True, tag=86):
     epoch: int = 0
     """For `LOAD_YOURS`, the partition's epoch in which the lease was granted."""
     replaces: tuple[int, int] | None = None
-    """For `LOAD_YOURS`, the version of the live value that the load is to replace, if there is one."""
+    """For `LOAD_YOURS`, the size and the hash of the live value that the load is to replace, if any."""
 
 
 LOAD_PRESENT: Final = 0
@@ -80,7 +80,7 @@ class EndLoad(WireMessage, frozen=True, tag=88):
     epoch: int = 0
     """The epoch from `LoadTurn`."""
     replaces: tuple[int, int] | None = None
-    """The version from `LoadTurn`."""
+    """The size and the hash from `LoadTurn`."""
 
 
 class LoadOutcome(IntEnum):

@@ -5,7 +5,9 @@ from __future__ import annotations
 import math
 from typing import Final
 
-from cache.cluster.loads.leases import Lease, LeaseKey, Leases, Version
+from xxhash import xxh3_64_intdigest
+
+from cache.cluster.loads.leases import Lease, LeaseKey, Leases
 from cache.cluster.loads.messages import (
     LOAD_BUSY,
     LOAD_FAILED,
@@ -98,18 +100,21 @@ class LoadService:
             self._given.add()
         elif lease.token != message.token:
             return _wait(lease) if message.polls else LoadTurn(LOAD_BUSY, lease.marks)
-        return LoadTurn(LOAD_YOURS, b"", ownership.epoch, self._live_version(message, ownership))
+        return LoadTurn(LOAD_YOURS, b"", ownership.epoch, self._digest(message, ownership))
 
-    def _live_version(self, message: BeginLoad | EndLoad, ownership: Ownership) -> Version:
+    def _digest(self, message: BeginLoad | EndLoad, ownership: Ownership) -> tuple[int, int] | None:
+        """Return the size and the hash of the key's live value, if it has one.
+
+        A version cannot identify the value, because a new time to live changes the version.
+        """
         entry = ownership.replica.entry(message.map, message.key)
         if entry is None or entry.value is None or entry.expires_at <= self._clock.monotonic():
             return None
-        return entry.version
+        return len(entry.value), xxh3_64_intdigest(entry.value)
 
     def _is_old_value_left(self, message: EndLoad, ownership: Ownership) -> bool:
         """Return whether the key still has the value that the load was to replace."""
-        version = self._live_version(message, ownership)
-        return version is not None and version == message.replaces
+        return message.replaces is not None and message.replaces == self._digest(message, ownership)
 
     def _held(self, message: RenewLoad | EndLoad, ownership: Ownership) -> Lease | None:
         key = (message.partition, message.map, message.key)
@@ -163,7 +168,7 @@ class LoadService:
             self._outdated.add()
             self.leases.finish(key)
             if lease.is_reload:  # A merge leaves the lease valid, and its value may be old.
-                is_left = self._live_version(message, ownership) is not None
+                is_left = self._digest(message, ownership) is not None
             else:
                 is_left = self._is_old_value_left(message, ownership)
             return LoadTurn(LOAD_BUSY, b"") if is_left else Done()

@@ -224,6 +224,31 @@ async def test_a_reload_whose_lease_expired_replaces_the_old_value(cluster: Test
     assert ["new", "new"] == [await caller, await users.get(KEY)]
 
 
+@pytest.mark.parametrize("by_processor", [False, True])
+def test_a_reload_whose_lease_ended_replaces_a_touched_value(by_processor: bool) -> None:
+    """A new time to live gives the old value a new version. The invalidation only ends the lease."""
+
+    async def scene(cluster: TestCluster) -> None:
+        node = node_of(cluster, 0)
+        node.register_processor("extend", lambda entry: entry.touch("1h"))
+        users, values = node.map("users"), ["new", "discarded"]
+
+        async def load() -> str:
+            if len(values) == 2:
+                await (users.execute(KEY, "extend") if by_processor else users.touch(KEY, "1h"))
+                await users.invalidate_tags("admins")
+            return values.pop()
+
+        async def reload() -> list[object]:
+            await users.set(KEY, "old")
+            loaded = await users.get_or_set(KEY, load, tags=["admins"], min_ttl=math.inf)
+            return [loaded, await users.get(KEY)]
+
+        assert ["new", "new"] == await run_on(cluster, 0, reload)
+
+    run_cluster(scene, size=1, partition_count=1)
+
+
 async def _fail() -> object:
     raise ZeroDivisionError
 
