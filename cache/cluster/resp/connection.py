@@ -241,7 +241,7 @@ class RespConnection(asyncio.Protocol):
         if not self._ended and not self._is_behind():
             self._finish_batch()
 
-    def finish_running(self) -> None:
+    def stop_starting_commands(self) -> None:
         """Start no further command, and close the connection after the reply to the running one."""
         if not self._ended:
             self.client.closing = self._keeps_sending = True

@@ -23,7 +23,7 @@ logger = logging.getLogger(__name__)
 FINISH_TIMEOUT: Final = 1.0
 """Seconds for which a member that has left waits to send the replies of running commands."""
 
-LAST_COMMAND_TIMEOUT: Final = 0.75
+COMMAND_START_SECONDS: Final = 0.75
 """Seconds of `FINISH_TIMEOUT` during which the connections still start commands."""
 
 FINISH_POLL_INTERVAL: Final = 0.005
@@ -56,7 +56,7 @@ class RespServer:
         return RespConnection(self._shared, self._scope, next(self._numbers), self._connections)
 
     async def finish(self) -> None:
-        """Stop listening, and close each connection after the replies to its received commands.
+        """Stop listening, and close each connection after the replies to the commands that it starts.
 
         redis-py repeats a command whose connection breaks, so a write without a reply can take effect twice.
         """
@@ -64,10 +64,10 @@ class RespServer:
         started_at = self._shared.clock.monotonic()
         for connection in list(self._connections):
             connection.finish()
-        await self._until_disconnected(started_at + LAST_COMMAND_TIMEOUT)
+        await self._until_disconnected(started_at + COMMAND_START_SECONDS)
         # A client that keeps sending always has a running command, which `close` would interrupt.
         for connection in list(self._connections):
-            connection.finish_running()
+            connection.stop_starting_commands()
         await self._until_disconnected(started_at + FINISH_TIMEOUT)
 
     async def _until_disconnected(self, deadline: float) -> None:

@@ -122,7 +122,7 @@ async def test_a_late_command_does_not_discard_the_replies_in_the_socket(
         received = await loop.sock_recv(client, 1)
         [connection] = node._services.resp._connections
 
-        connection.finish_running()
+        connection.stop_starting_commands()
         await loop.sock_sendall(client, encode(b"PING"))
         while data := await loop.sock_recv(client, 65536):
             received += data
