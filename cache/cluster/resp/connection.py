@@ -28,7 +28,7 @@ from cache.cluster.transport.backlog import (
     SMALL_BYTES,
     within_descriptors,
 )
-from cache.cluster.transport.sockets import tune
+from cache.cluster.transport.sockets import has_undelivered_bytes, tune
 from cache.cluster.transport.turns import COPIED_STEP_BYTES, SLICE_BYTES
 
 logger = logging.getLogger(__name__)
@@ -101,6 +101,7 @@ class RespConnection(asyncio.Protocol):
         self._writable = True
         self._reading = True
         self._at_end = False
+        self._has_eof = False
         self._keeps_sending = False
         """Whether the client continues to send after `finish`."""
         self._ended = False
@@ -175,7 +176,7 @@ class RespConnection(asyncio.Protocol):
 
     def eof_received(self) -> bool:
         """Keep the stream open while replies are outstanding."""
-        self._at_end, self._keeps_sending = True, False
+        self._at_end = self._has_eof = True
         return not self._ended and self._is_behind()
 
     def pause_writing(self) -> None:
@@ -361,10 +362,18 @@ class RespConnection(asyncio.Protocol):
         self._flush()
         if (self.client.closing or (self._at_end and not self._is_behind())) and not self._ended:
             self._ended = True
-            if self._keeps_sending:
+            if self._could_reset_lose_replies():
                 self._close_for_writing()
             else:
                 self.stream.close()
+
+    def _could_reset_lose_replies(self) -> bool:
+        """Return whether a command could arrive after `finish`, while replies are still on their way.
+
+        Other connections close at once, because an idle client would delay the leave until its timeout.
+        """
+        may_send = self._at_end and not self._has_eof
+        return may_send and (self._keeps_sending or has_undelivered_bytes(self.stream))
 
     def _close_for_writing(self) -> None:
         """End the stream of replies, and discard further commands until the client closes.

@@ -15,6 +15,7 @@ import logging
 import os
 import socket
 import ssl
+import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -30,6 +31,10 @@ from cache.cluster.transport.tls import TlsContexts
 from cache.forks import watch
 from cache.metrics import Metrics
 from cache.threads import in_thread, resolve
+
+if sys.platform == "linux":
+    import fcntl
+    import termios
 
 logger = logging.getLogger(__name__)
 
@@ -441,6 +446,15 @@ def tune(tcp: socket.socket) -> None:
     if hasattr(socket, "TCP_KEEPIDLE"):
         tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_SECONDS)
         tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, KEEPALIVE_SECONDS // 4)
+
+
+def has_undelivered_bytes(stream: asyncio.Transport) -> bool:
+    """Return whether the peer still lacks written bytes. The bytes in the kernel count only on Linux."""
+    if sys.platform == "linux" and (tcp := stream.get_extra_info("socket")) is not None:
+        with suppress(OSError, ValueError):  # The socket is already closed.
+            if any(fcntl.ioctl(tcp.fileno(), termios.TIOCOUTQ, bytes(4))):
+                return True
+    return stream.get_write_buffer_size() > 0
 
 
 async def serve_setting(

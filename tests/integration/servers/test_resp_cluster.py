@@ -130,6 +130,36 @@ async def test_a_late_command_does_not_discard_the_replies_in_the_socket(
     assert received == b"$200000\r\n" + value + b"\r\n"
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux reports a socket's unsent bytes")
+@cluster_test("sockets", size=2, resp_bind="127.0.0.1:0")
+async def test_a_leave_keeps_the_replies_in_the_socket_of_an_idle_client(
+    cluster: TestCluster,
+) -> None:
+    """No command runs when the member leaves, and the client sends its next one before it has read all."""
+    server, loop = cluster.member(0).node._services.resp, asyncio.get_running_loop()
+    value = b"x" * 200_000
+    assert server is not None
+
+    async def is_finishing() -> bool:
+        return server._shared.is_closed
+
+    with socket.socket() as client:
+        client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 16_384)
+        client.setblocking(False)
+        await loop.sock_connect(client, parse_address(address_of(cluster, 0)))
+        await loop.sock_sendall(client, encode(b"ECHO", value))
+        received = await loop.sock_recv(client, 1)
+
+        leaving = asyncio.ensure_future(cluster.remove_member(0))
+        await eventually(is_finishing, within=20.0, what="the port closes")
+        await loop.sock_sendall(client, encode(b"PING"))
+        while data := await loop.sock_recv(client, 65536):
+            received += data
+    await leaving
+
+    assert received == b"$200000\r\n" + value + b"\r\n"
+
+
 @cluster_test("sockets", size=2, resp_bind="127.0.0.1:0")
 async def test_a_scan_goes_on_through_another_member_while_one_joins(cluster: TestCluster) -> None:
     """Every key that is present all the while comes exactly once; the cursor needs no memory."""
