@@ -214,6 +214,16 @@ def test_a_request_whose_numbers_have_other_first_bits_at_its_end_is_found() -> 
     assert first + 1 in copy.operations.recent
 
 
+def test_a_message_is_kept_until_its_last_write_is_over() -> None:
+    """The sets of one message may belong to several calls, and one of them can end before the others."""
+    copy = Copy()
+    copy.unsorted.add([(7, [0, 1])], [0, 0], [b"a", b"b"])
+
+    copy.callers.advance(8)
+
+    assert [8] == copy.ids()
+
+
 def test_messages_whose_writes_are_over_are_not_kept() -> None:
     """Those of a caller that is slow stay, whatever comes after them."""
     copy, slow = Copy(), 1 << SPAN_BITS
