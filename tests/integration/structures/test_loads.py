@@ -224,6 +224,27 @@ async def test_a_reload_whose_lease_expired_replaces_the_old_value(cluster: Test
     assert ["new", "new"] == [await caller, await users.get(KEY)]
 
 
+def test_a_reload_spares_a_write_of_the_same_size() -> None:
+    """Only the hash distinguishes the written value from the one that the load was to replace."""
+
+    async def scene(cluster: TestCluster) -> None:
+        users = node_of(cluster, 0).map("users")
+
+        async def load() -> str:
+            if await users.get(KEY) == "old":
+                await users.set(KEY, "new")
+            return "loaded"
+
+        async def reload() -> object:
+            await users.set(KEY, "old")
+            await users.get_or_set(KEY, load, min_ttl=math.inf)
+            return await users.get(KEY)
+
+        assert "new" == await run_on(cluster, 0, reload)
+
+    run_cluster(scene, size=1, partition_count=1)
+
+
 @pytest.mark.parametrize("by_processor", [False, True])
 def test_a_reload_whose_lease_ended_replaces_a_touched_value(by_processor: bool) -> None:
     """A new time to live gives the old value a new version. The invalidation only ends the lease."""
