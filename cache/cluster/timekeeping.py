@@ -116,7 +116,7 @@ class Timekeeping:
             await self._compare()
 
     async def _repeat_first_comparison(self) -> None:
-        """If the coordinator has not told this new member the time, ask its successor, then the coordinator.
+        """If the coordinator has sent no time to this new member, ask its successor, then the coordinator.
 
         This member may own partitions before the next regular comparison. One write by a clock that is ahead
         would then keep the versions of all members ahead, and a split could not order them.

@@ -260,7 +260,7 @@ class DistributedLock:
     async def _keep(self, hold: _Hold) -> None:
         """Renew the lease for as long as the lock is held.
 
-        The interval counts from the start of a renewal, so one that times out is repeated within the lease.
+        The interval counts from the start of a renewal, so one that times out is repeated at once.
         """
         began_at = self._clock.monotonic()
         while not hold.token.lost.is_set():
