@@ -260,7 +260,7 @@ class DistributedLock:
     async def _keep(self, hold: _Hold) -> None:
         """Renew the lease for as long as the lock is held.
 
-        The interval counts from the start of a renewal, so one that times out is repeated at once.
+        The interval counts from the start of a renewal, so a timeout does not add to the pause after it.
         """
         began_at = self._clock.monotonic()
         while not hold.token.lost.is_set():
