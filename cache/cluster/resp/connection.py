@@ -101,10 +101,12 @@ class RespConnection(asyncio.Protocol):
         self._writable = True
         self._reading = True
         self._at_end = False
+        """Whether the connection closes after its last reply, because of `finish` or the client's EOF."""
         self._has_eof = False
         self._keeps_sending = False
         """Whether the client continues to send after `finish`."""
         self._ended = False
+        """Whether the connection has stopped executing commands and writing replies."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Register the client, or reject it if there are too many."""
@@ -370,7 +372,8 @@ class RespConnection(asyncio.Protocol):
     def _could_reset_lose_replies(self) -> bool:
         """Return whether a command could arrive after `finish`, while replies are still on their way.
 
-        Other connections close at once, because an idle client would delay the leave until its timeout.
+        If not, the connection closes at once, because an idle client would delay the leave until its timeout.
+        A client that has its last reply, but whose kernel delays the ACK, still causes that delay.
         """
         may_send = self._at_end and not self._has_eof
         return may_send and (self._keeps_sending or has_undelivered_bytes(self.stream))

@@ -449,7 +449,7 @@ def tune(tcp: socket.socket) -> None:
 
 
 def has_undelivered_bytes(stream: asyncio.Transport) -> bool:
-    """Return whether the peer still lacks written bytes. The bytes in the kernel count only on Linux."""
+    """Return whether written bytes are unsent or unacknowledged. The kernel's bytes count only on Linux."""
     if sys.platform == "linux" and (tcp := stream.get_extra_info("socket")) is not None:
         with suppress(OSError, ValueError):  # The socket is already closed.
             if any(fcntl.ioctl(tcp.fileno(), termios.TIOCOUTQ, bytes(4))):
