@@ -32,7 +32,7 @@ from cache.forks import watch
 from cache.metrics import Metrics
 from cache.threads import in_thread, resolve
 
-if sys.platform == "linux":
+with suppress(ImportError):  # Windows lacks these modules.
     import fcntl
     import termios
 
