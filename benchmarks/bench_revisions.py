@@ -15,7 +15,6 @@ import sys
 import tempfile
 import time
 from collections.abc import Awaitable, Callable
-from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, Final
 
@@ -26,6 +25,15 @@ HUNDRED: Final = dict.fromkeys(KEYS[:100], VALUE)
 
 Call = Callable[[Any, str], Awaitable[object]]  # Any: the map class of either revision
 
+
+async def send_pipeline(users: Any, key: str) -> None:
+    """Send 50 `set` and 50 `incr` operations in one pipeline."""
+    async with users.pipeline() as batch:
+        for each in KEYS[:50]:
+            batch.set(each, VALUE)
+            batch.incr(f"count:{each}")
+
+
 LOADS: Final[dict[str, tuple[Call, int, int]]] = {
     "get": (lambda users, key: users.get(key), 1, 512),
     "get, 64 in flight": (lambda users, key: users.get(key), 64, 2048),
@@ -33,26 +41,43 @@ LOADS: Final[dict[str, tuple[Call, int, int]]] = {
     "set, 64 in flight": (lambda users, key: users.set(key, VALUE), 64, 2048),
     "set_many of 100": (lambda users, key: users.set_many(HUNDRED), 1, 32),
     "incr": (lambda users, key: users.incr(f"count:{key}"), 1, 256),
+    "pipeline of 100": (send_pipeline, 1, 16),
 }
 """By name: the call, how many are in flight, and how many make one round."""
+
+REMOVALS: Final[dict[str, tuple[Call, int]]] = {
+    "invalidate 1": (lambda pages, tag: pages.invalidate_tags(tag), 1),
+    "invalidate 100": (lambda pages, tag: pages.invalidate_tags(tag), 100),
+    "clear 1,000": (lambda pages, tag: pages.clear(), 1000),
+}
+"""By name: the call, and how many entries it removes. One call makes a round."""
 
 
 async def serve(cluster: Any) -> None:  # Any: the `TestCluster` of either revision
     """Run one round of each load named on standard input, and print its seconds per operation."""
-    users = cluster.member(0).node.map("users")
+    users, pages = map(cluster.member(0).node.map, ("users", "pages"))
     await users.set_many(dict.fromkeys(KEYS, VALUE))
 
     async def call_each(call: Call, keys: list[str]) -> None:
         for key in keys:
             await call(users, key)
 
-    while name := await asyncio.to_thread(sys.stdin.readline):
-        call, in_flight, count = LOADS[name.strip()]
+    async def time_load(call: Call, in_flight: int, count: int) -> float:
         began_at = time.process_time()
         await asyncio.gather(
             *(call_each(call, KEYS[at:count:in_flight]) for at in range(in_flight))
         )
-        print((time.process_time() - began_at) / count, flush=True)
+        return (time.process_time() - began_at) / count
+
+    async def time_removal(call: Call, count: int) -> float:
+        await pages.set_many(dict.fromkeys(KEYS[:count], VALUE), tags=["old"])
+        began_at = time.process_time()
+        await call(pages, "old")
+        return time.process_time() - began_at
+
+    while name := (await asyncio.to_thread(sys.stdin.readline)).strip():
+        timing = time_load(*LOADS[name]) if name in LOADS else time_removal(*REMOVALS[name])
+        print(await timing, flush=True)
 
 
 def start(checkout: Path) -> subprocess.Popen[str]:
@@ -69,20 +94,26 @@ def measure(process: subprocess.Popen[str], name: str) -> float:
     return float(process.stdout.readline())
 
 
+def report(name: str, pairs: list[tuple[float, float]]) -> None:
+    """Print a load's cost and ratio. Each pair has the seconds of the other commit and of this checkout."""
+    low, ratio, high = statistics.quantiles(now / then for then, now in pairs)
+    cost = statistics.median(now for _, now in pairs) * 1e6
+    print(f"{name:20}{cost:8.1f} µs  {ratio:.3f}× (quartiles {low:.2f} to {high:.2f})")
+
+
 def compare(commit: str, round_count: int) -> None:
     """Print the cost of each load here, as a ratio to its cost at `commit`."""
     if hasattr(os, "sched_setaffinity"):
         os.sched_setaffinity(0, {max(os.sched_getaffinity(0))})
-    with ExitStack() as stack:
-        folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+    with tempfile.TemporaryDirectory() as folder:
         archive = subprocess.check_output(["git", "archive", commit, "cache"], cwd=ROOT)
         subprocess.run(["tar", "-x"], input=archive, cwd=folder, check=True)
-        old, new = (stack.enter_context(start(checkout)) for checkout in (folder, ROOT))
-        for name in LOADS:
-            pairs = [(measure(old, name), measure(new, name)) for _ in range(round_count)]
-            low, ratio, high = statistics.quantiles(now / then for then, now in pairs)
-            cost = statistics.median(now for _, now in pairs) * 1e6
-            print(f"{name:20}{cost:8.1f} µs  {ratio:.3f}× (quartiles {low:.2f} to {high:.2f})")
+        # The removals get new processes, because what the loads leave in memory distorts their ratios.
+        for names in (LOADS, REMOVALS):
+            with start(Path(folder)) as old, start(ROOT) as new:
+                for name in names:
+                    pairs = [(measure(old, name), measure(new, name)) for _ in range(round_count)]
+                    report(name, pairs)
 
 
 def main() -> None:
