@@ -267,18 +267,14 @@ class Leaving:
         A backup is promoted when this member leaves. It serves and dumps its replica as the latest one.
 
         Returns:
-            The number of partitions in which a backup still lacked a write at `deadline` or `write.deadline`.
+            The number of partitions in which a backup still lacked a write at `deadline`.
         """
         now, owned = self._replication.clock.monotonic, self._replication.owned.values()
-        late: set[int] = set()
         while self._replication.has_lower_quorum:
-            writes = [
-                (one, write) for one in owned for write in one.pending if self._is_awaited(write)
-            ]
-            if not writes or now() >= deadline:
-                return len(late.union(one.partition for one, _ in writes))
+            lagging = sum(any(map(self._is_awaited, one.pending)) for one in owned)
+            if not lagging or now() >= deadline:
+                return lagging
             await asyncio.sleep(DRAIN_POLL_INTERVAL)
-            late.update(one.partition for one, write in writes if now() >= write.deadline)
         return 0
 
     def _is_awaited(self, write: Unconfirmed) -> bool:

@@ -26,6 +26,11 @@ class Scope:
         self.failure_count = 0
 
     @property
+    def is_closed(self) -> bool:
+        """Whether `close` has been called."""
+        return self._closed
+
+    @property
     def task_count(self) -> int:
         """The number of running tasks."""
         return len(self._tasks)

@@ -233,6 +233,10 @@ class PartitionService:
         elected = elect(self._membership.members())
         return self._me if elected is None else elected.id  # None once this one left.
 
+    def is_live(self, member: MemberId) -> bool:
+        """Return whether `member` is in this member's view, whatever the table says."""
+        return any(one.id == member for one in self._membership.members())
+
     def replica_count(self) -> int:
         """Return the coordinator's `replica_count`. This member's own may differ during a deploy."""
         elected = elect(self._membership.members())

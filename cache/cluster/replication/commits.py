@@ -8,7 +8,6 @@ The owner then gives its value a still later timestamp, because the write that i
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
-from typing import Final
 
 from xxhash import xxh3_64_intdigest
 
@@ -27,6 +26,7 @@ from cache.cluster.replication.ownership import (
     PendingBatch,
     PendingWrite,
     Unconfirmed,
+    apart,
 )
 from cache.cluster.replication.replica import apply_plain
 from cache.cluster.replication.sending import Sender
@@ -37,9 +37,6 @@ from cache.errors import (
     NotOwnerError,
 )
 from cache.metrics import Metrics
-
-OVERDUE_SECONDS: Final = 0.5
-"""Seconds after its deadline at which a write fails, in case the `Sender` has not failed it."""
 
 
 class Written:
@@ -263,6 +260,7 @@ class Commits:
                     or (done.before and first + place in done.before)
                     or (done.unsent and (map_name, key) in done.unsent)
                     or is_unbatched
+                    or ownership.overdue_count
                     or replica.bookkeeping
                     or len(value) >= BATCH_BYTES_MAX
                 ):
@@ -298,6 +296,7 @@ class Commits:
     ) -> PendingWrite | CacheError | None:
         try:
             self._replication.check_write_quorum(ownership)
+            ownership.check_not_overdue()
             done = self._replication.find(ownership, operation)
         except CacheError as error:
             return error
@@ -336,15 +335,20 @@ class Commits:
         del self._replication.unconfirmed[batch]
         self._replication.unconfirmed.update(dict.fromkeys(parts))
 
-    def end_overdue(self, now: float) -> None:
-        """Fail writes that are past their deadline, so that no caller waits longer than promised."""
+    def time_out_writes(self, now: float) -> float:
+        """Make the writes past their deadline overdue; return the earliest deadline that can follow."""
         self._lag.trim()
-        overdue: list[PendingWrite] = []
-        for one in [
-            one for one in self._replication.unconfirmed if now >= one.deadline + OVERDUE_SECONDS
-        ]:
-            overdue += one.take_apart() if isinstance(one, PendingBatch) else (one,)
-        for pending in overdue:
+        due_at = now + self._timeout
+        late: list[Unconfirmed] = []
+        for one in self._replication.unconfirmed:
+            if one.deadline > now:
+                due_at = min(due_at, one.deadline)
+            elif one.error is None:
+                late.append(one)
+        for pending in apart(late):
             self._overdue.add()
-            error = IndeterminateError("the replicas did not confirm the write in time")
-            self._replication.time_out(pending, error)
+            holders = ", ".join(pending.waiting)
+            pending.time_out(
+                IndeterminateError(f"the replica on {holders} did not confirm in time")
+            )
+        return due_at

@@ -10,8 +10,9 @@
   old one is dropped, writes therefore wait for all holders, whatever the quorum. The same holds from the
   moment a backup retires until it is gone, and while the partition has more replicas than the lowest
   `replica_count` of the members allows. `lag.py` also makes writes wait while a holder is far behind.
-* After a write has timed out, the partition rejects writes until a repair has compared its replicas.
-  `set_many` and commits that skip `admit`, such as evictions and running writes to a store, continue.
+* A write that times out is *overdue*. Its waiters fail, but it stays pending and is still resent. No later
+  write can pass it, so a confirmation implies that the holder has every earlier write and its record.
+  The partition admits no new writes meanwhile, because they would only pile up in memory.
 * Plain writes of one message with the same holders form one `PendingBatch`. Before anything but a
   confirmation happens to one of them, the batch is split, because each write has its own outcome.
 """
@@ -20,7 +21,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from typing import Final, TypeVar, Union
 
 from cache.cluster.ids import MemberId
@@ -62,7 +63,7 @@ class PendingWrite:
         changes: the applied changes.
         before: the entry that each change replaced, for a rollback.
         needed: how many of the other holders must confirm; None means all.
-        deadline: the instant at which the write fails.
+        deadline: the instant at which the write becomes overdue.
         ended: called once, with this write, when its outcome is known.
         operations: completed operations that the holders record with the write.
         merging: whether the changes are versions created earlier, see `Commits.commit`.
@@ -79,7 +80,6 @@ class PendingWrite:
         "deadline",
         "error",
         "evicted",
-        "follows_gap",
         "is_over",
         "merging",
         "needed",
@@ -119,20 +119,29 @@ class PendingWrite:
         self.repeats = 0
         self.evicted = evicted
         self.merging = merging
-        self.follows_gap = False
-        """Whether the write fails even if it is confirmed, see `Ownership.open_gap`."""
         self.is_over = False
         """Whether the outcome is known. Holders beyond the quorum may still be in `waiting`."""
         self.error: CacheError | None = None
+        """The error of a write that has failed, or that is overdue."""
         self._ended = ended
         self._watchers: list[Ended] = []
 
+    @property
+    def is_overdue(self) -> bool:
+        """Whether the write has timed out, and may still be confirmed or rolled back."""
+        return self.error is not None and not self.is_over
+
     def watch(self, ended: Ended) -> None:
-        """Call `ended` as soon as the outcome is known, which may be immediately."""
-        if self.is_over:
+        """Call `ended` once, as soon as the write is over or overdue, which may be immediately."""
+        if self.is_over or self.error is not None:
             ended(self.error)
         else:
             self._watchers.append(ended)
+
+    def watch_overdue(self, ended: Ended) -> None:
+        """Call `ended` when this overdue write is confirmed after all, or fails for good."""
+        assert self.is_overdue, "`watch` takes the others"
+        self._watchers.append(ended)
 
     @property
     def future(self) -> asyncio.Future[None]:
@@ -142,7 +151,18 @@ class PendingWrite:
         """
         return after(None, self)
 
+    def time_out(self, error: CacheError) -> None:
+        """Make the write overdue: fail its present and future waiters, but keep it pending."""
+        assert self.error is None, "a write times out at most once"
+        self.error = error
+        self.ownership.overdue_count += 1
+        watchers, self._watchers = self._watchers, []
+        for ended in watchers:
+            ended(error)
+
     def _end(self, error: CacheError | None) -> None:
+        if self.error is not None:
+            self.ownership.overdue_count -= 1
         self.is_over, self.error = True, error
         self._ended(self)
         for ended in self._watchers:
@@ -213,11 +233,9 @@ class PendingWrite:
         """Complete the write if it has enough confirmations; fail it if it can no longer get them."""
         if self.is_over:
             return
-        if self.waiting and (self.waits_for_all or self.follows_gap):
+        if self.waiting and self.waits_for_all:
             return
-        if self.follows_gap:
-            self._end(IndeterminateError("the replicas have not confirmed an earlier write"))
-        elif self.needed is None or self.needed <= 0:
+        if self.needed is None or self.needed <= 0:
             self._end(None)
         elif not self.waiting:
             self.fail(IndeterminateError("fewer replicas than write_quorum were left to confirm"))
@@ -239,7 +257,7 @@ class PendingBatch:
         map_name: the map of all writes.
         holders: the members that must confirm, which are the same for every partition in the batch.
         expires_at: the instant at which the entries expire.
-        deadline: the instant at which the writes fail.
+        deadline: the instant at which the writes become overdue.
         ended: called with this batch when it is confirmed or, after a split, with each finished part.
         split: called with this batch and its parts when it is split.
         first: the operation number of the request's first write; see `places`.
@@ -388,6 +406,15 @@ class PendingBatch:
             ended(self.error)
 
 
+def apart(writes: Iterable[Unconfirmed]) -> Iterator[PendingWrite]:
+    """Split all batches and yield each write, because the outcomes may differ."""
+    for pending in writes:
+        if isinstance(pending, PendingBatch):
+            yield from pending.take_apart()
+        else:
+            yield pending
+
+
 def after(result: T, *writes: Unconfirmed) -> asyncio.Future[T]:
     """Return a future that gives `result` once all `writes` are confirmed, and fails if one of them fails."""
     response: asyncio.Future[T] = asyncio.get_running_loop().create_future()
@@ -417,10 +444,10 @@ class Ownership:
         "fence",
         "former_owner",
         "frozen",
-        "has_gap",
         "held_by",
         "holders",
         "joined",
+        "overdue_count",
         "partition",
         "pending",
         "quorum_of",
@@ -459,8 +486,8 @@ class Ownership:
         self.pending: dict[Unconfirmed, None] = {}
         """Unconfirmed writes, in the order in which they were applied."""
         replica.pending = self.pending
-        self.has_gap = False
-        """Whether a backup may lack a write that has timed out. `open_gap` sets this; a repair resets it."""
+        self.overdue_count = 0
+        """Number of pending writes that have timed out."""
         self.store_calls = 0
         """Running writes to stores. A handover waits for them, because the next owner could overtake them."""
         self.stores_resume_at = 0.0
@@ -523,6 +550,13 @@ class Ownership:
             raise NoQuorumError(
                 f"partition {self.partition} has {len(self.row.replicas)} of {setting}={quorum}"
                 f" replicas; add members or lower {setting}"
+            )
+
+    def check_not_overdue(self) -> None:
+        """Raise `UnavailableError`, which callers retry, while a write of this partition is overdue."""
+        if self.overdue_count:
+            raise UnavailableError(
+                f"a backup of partition {self.partition} has yet to confirm a write that timed out"
             )
 
     def has_write_below(self, quorum: int, live: Container[MemberId]) -> bool:
@@ -614,22 +648,6 @@ class Ownership:
             if keys and not pending.is_over:
                 latest |= dict.fromkeys(keys, pending.future)
         return latest
-
-    def open_gap(self) -> None:
-        """Make every unacknowledged write fail even if it is confirmed, because one has timed out.
-
-        A confirmation must imply that the backup has all earlier writes, so no write may pass the gap:
-
-        1. A delete times out, and is no longer resent.
-        2. A `clear` finds the key absent, and the backup confirms the deletes of the other keys.
-        3. The owner dies, and the deleted key returns.
-
-        The writes are still resent until their own deadlines. Their callers have time to retry, so the
-        backups need their records before any later entry.
-        """
-        self.has_gap = True
-        for pending in self.writes():
-            pending.follows_gap = True
 
     def abandon(self, error: CacheError) -> None:
         """Roll back and fail all unconfirmed writes, because the partition has moved or its epoch is over.

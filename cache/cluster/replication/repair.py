@@ -54,14 +54,12 @@ from cache.cluster.replication.sending import CONFIRM_TIMEOUT
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.replication.settling import EvictionWitness, Settling
 from cache.cluster.replication.transit import TRANSIT_MAX, is_expiring
-from cache.cluster.transport.link import ReroutedError
 from cache.cluster.transport.rpc import Peer
 from cache.cluster.waiters import wait_for_event
 from cache.cluster.wire.registry import Reply
 from cache.errors import (
     CacheError,
     CodecError,
-    IndeterminateError,
     NotOwnerError,
     RemoteProtocolError,
     UnavailableError,
@@ -590,19 +588,17 @@ class Repair:
             self._scope.spawn_if_open(repair, name=f"repair.{ownership.partition}")
 
     def _is_urgent(self, ownership: Ownership) -> bool:
-        """Return whether the writes or a handover of a partition have to wait for its repair."""
+        """Return whether a handover of a partition has to wait for its repair."""
         if self._replication.owned.get(ownership.partition) is not ownership:
             return False
-        may_lack_write = self._replication.may_lack_write(ownership.partition)
-        return ownership.has_gap or (ownership.settled and may_lack_write)
+        return ownership.settled and self._replication.may_lack_write(ownership.partition)
 
     async def _repair_alone(self, ownership: Ownership) -> None:
         try:
             while self._is_urgent(ownership):
                 await self._compare_with_replicas([ownership.partition])
                 if self._is_urgent(ownership):
-                    pause = RETRY_INTERVAL if ownership.has_gap else NEEDS_REPAIR_INTERVAL
-                    await asyncio.sleep(pause)
+                    await asyncio.sleep(NEEDS_REPAIR_INTERVAL)
         finally:
             self._repairing.discard(ownership)
 
@@ -622,8 +618,6 @@ class Repair:
         for partition, since in earlier.items():
             if partition not in failed and requests.get(partition) == since:
                 del requests[partition]
-                if (repaired := self._replication.owned.get(partition)) is not None:
-                    repaired.has_gap = False
 
     async def _compare_with(self, holder: MemberId, batch: Sequence[Ownership]) -> bool:
         address = self._replication.address_of(holder)
@@ -633,28 +627,13 @@ class Repair:
         # Until it has settled, an owner would restore values whose eviction it has missed.
         ready = [one for one in current if one.settled or not self._replication.has_lower_quorum]
         try:
-            for unequal in await self._compare_backup(holder, address, ready) if ready else ():
+            for unequal in await self._compare(address, ready) if ready else ():
                 await self._synchronize(unequal, address)
                 await self._copier.send_operations(unequal.ownership, address)
         except CacheError as error:
             logger.debug("repair.anti_entropy_failed holder=%s error=%s", holder, error)
             return False
         return len(ready) == len(current)
-
-    async def _compare_backup(
-        self, holder: MemberId, address: Address, batch: Sequence[Ownership]
-    ) -> list[_Unequal]:
-        """Run `_compare`, and report a backup that does not respond while a partition has a gap.
-
-        With a short `operation_timeout`, a write times out before it reports the backup, and the partition
-        rejects later writes.
-        """
-        try:
-            return await self._compare(address, batch)
-        except (IndeterminateError, UnavailableError) as error:
-            if not isinstance(error, ReroutedError) and any(one.has_gap for one in batch):
-                self._commits.sender.report_unreachable(holder)
-            raise
 
     # -- offers ------------------------------------------------------------------------------
 
@@ -792,9 +771,13 @@ async def _wait_for_writes(ownership: Ownership) -> None:
     1. The backup misses an increment, and receives its entry from a repair.
     2. The owner dies before it has resent the increment or sent the records.
     3. The backup is promoted, and runs the caller's retry again.
+
+    Raises:
+        UnavailableError: a write is overdue.
     """
     writes = [after(None, write) for write in ownership.pending]
     await asyncio.gather(*writes, return_exceptions=True)
+    ownership.check_not_overdue()
 
 
 def _versions_of(reply: Entries) -> list[tuple[str, bytes, int, int]]:

@@ -4,12 +4,15 @@ Plain writes to one holder in one iteration of the event loop are batched into o
 is sent immediately if no other is in flight and the last message had a single write. Each write has its own
 outcome, so a holder may reject one and accept the others. Any other write flushes the holder's batch first,
 so that the holder receives writes in order.
+
+A write is resent until its holder confirms it or is removed, or until the partition moves. The owner's
+timeout does not end that, because a caller may have a longer one; see `Sender._send_later`.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from functools import partial
 from typing import Final
 
@@ -36,6 +39,7 @@ from cache.cluster.replication.ownership import (
     PendingBatch,
     PendingWrite,
     Unconfirmed,
+    apart,
 )
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.transport.failures import failure_to_exception
@@ -60,8 +64,6 @@ UNSENDABLE: Final = (CodecError, RemoteProtocolError)
 """Errors for a message that is too large or malformed. The holder is healthy and would reject it again.
 Anti-entropy later sends the missing entries in smaller messages.
 """
-
-TIMEOUT_MIN: Final = 0.001
 
 LATE_SECONDS: Final = 0.2
 """Seconds after which a confirmation is late, so that the backup's time to live may be too long. The owner
@@ -125,15 +127,6 @@ class _Columns:
             self.operations.append((pending.operation, [0]))
         self._next = pending.operation + 1 if pending.operation else None
         self.ttls.append(remaining(entry.expires_at, now))
-
-
-def _apart(sent: Sequence[Unconfirmed]) -> Iterator[PendingWrite]:
-    """Split all batches and yield each write, because the outcomes may differ."""
-    for pending in sent:
-        if isinstance(pending, PendingBatch):
-            yield from pending.take_apart()
-        else:
-            yield pending
 
 
 class Sender:
@@ -241,12 +234,12 @@ class Sender:
             if batch.count > 1 or len(batches) > 1:
                 self._was_unbatched = False
             if address is None:
-                for pending in _apart(batch.writes):
+                for pending in apart(batch.writes):
                     if self._is_awaited(holder, pending):
                         self._missed(holder, pending)
             elif writes := self._awaited(holder, batch.writes):
                 if holder in self._backlog:
-                    self._backlog[holder].update(dict.fromkeys(_apart(writes)))
+                    self._backlog[holder].update(dict.fromkeys(apart(writes)))
                 else:
                     self._send_each(holder, address, name, writes)
 
@@ -339,11 +332,9 @@ class Sender:
         """Send `message`, which has the writes `sent` in their `epochs`, and handle the response later."""
         now = self._clock.monotonic()
         timeout = CONFIRM_TIMEOUT + self._replication.round_trips.to(address)
-        if (left := sent[0].deadline - now) < timeout:
-            timeout = max(TIMEOUT_MIN, left)
         call = self._rpc.call(address, message, timeout=timeout)
         if call.done():
-            for write in _apart(sent):
+            for write in apart(sent):
                 self._send_later(holder, write)
         self._in_flight += 1
         call.add_done_callback(partial(self._on_response, holder, sent, epochs, now))
@@ -370,7 +361,7 @@ class Sender:
             special.update(reply.newer)
             reply = STORED
         assert isinstance(reply, (Replicated, BaseException))
-        for place, write in enumerate(_apart(sent)):
+        for place, write in enumerate(apart(sent)):
             self._outcome(holder, write, (sent_at, epochs[place]), special.get(place, reply))
 
     def _outcome(
@@ -442,10 +433,6 @@ class Sender:
             pending.fail(IndeterminateError(f"the replica on {holder} did not confirm: {error}"))
             self._replication.request_repair(ownership.partition)
             return
-        if self._clock.monotonic() >= pending.deadline:
-            late = IndeterminateError(f"the replica on {holder} did not confirm in time")
-            self._replication.time_out(pending, late)
-            return
         if not isinstance(error, (OverloadedError, ReroutedError)):
             self.report_unreachable(holder)
         self._send_later(holder, pending)
@@ -468,20 +455,25 @@ class Sender:
         """
         if holder not in self._backlog:
             self._backlog[holder] = {}
-            delay = max(
-                TIMEOUT_MIN, min(RESEND_INTERVAL, pending.deadline - self._clock.monotonic())
-            )
-            asyncio.get_running_loop().call_later(delay, self._send_backlog, holder)
+            self._schedule_backlog(holder)
         self._backlog[holder][pending] = None
 
+    def _schedule_backlog(self, holder: MemberId) -> None:
+        asyncio.get_running_loop().call_later(RESEND_INTERVAL, self._send_backlog, holder)
+
     def _send_backlog(self, holder: MemberId) -> None:
-        """Resend the backlog, except overdue writes. After a rejection, the rest is held back again."""
-        now = self._clock.monotonic()
+        """Resend the backlog. After a rejection, the rest is held back again.
+
+        The backlog of a stranded holder waits, because it would be resent throughout a split.
+        """
+        if self._replication.scope.is_closed:
+            return
+        is_awaited = any(self._is_awaited(holder, one) for one in self._backlog[holder])
+        if is_awaited and self._replication.is_stranded(holder):
+            self._schedule_backlog(holder)
+            return
         for pending in self._backlog.pop(holder):
-            if now >= pending.deadline:
-                self._missed(holder, pending)
-            else:
-                self._resend(holder, pending)
+            self._resend(holder, pending)
 
     def _resend(self, holder: MemberId, pending: PendingWrite, transit: float = 0.0) -> None:
         if self._is_awaited(holder, pending):
@@ -501,12 +493,16 @@ class Sender:
         )
 
     def _reconcile(self, pending: PendingWrite, reply: Replicated) -> None:
-        """Resolve the later versions that a holder reported, and send the winners to all holders."""
+        """Resolve the later versions that a holder reported, and send the winners to all holders.
+
+        A write past its deadline gets no new timestamp. It may have waited throughout a split, and would
+        undo the writes of the other side.
+        """
         newer, ownership = reply.newer, pending.ownership
         changes: dict[tuple[str, bytes], Entry] = {
             (name, key): entry for name, key, entry in pending.changes
         }
-        if pending.merging:
+        if pending.merging or self._clock.monotonic() >= pending.deadline:
             replica, overtaken = ownership.replica, []
             for name, key, entry in self._replication.screened(
                 replica, newer, self._clock.monotonic()

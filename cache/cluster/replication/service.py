@@ -39,7 +39,6 @@ from cache.cluster.replication.usage import RESULT_BYTES_MIN, MapUsage
 from cache.cluster.scope import Scope
 from cache.cluster.transport.rpc import RpcEndpoint
 from cache.errors import (
-    CacheError,
     IndeterminateError,
     NoQuorumError,
     NotOwnerError,
@@ -149,6 +148,10 @@ class ReplicationService:
     def address_of(self, member: MemberId) -> Address | None:
         """Return where a holder listens, if the table knows it."""
         return self.partitions.table.addresses.get(member)
+
+    def is_stranded(self, holder: MemberId) -> bool:
+        """Return whether `holder` is dead or has left, and no table can remove it for lack of a quorum."""
+        return not self._has_quorum and not self.partitions.is_live(holder)
 
     def is_alive(self, caller: str) -> bool:
         """Return whether a caller is this member or in the table. A client, whose id is empty, counts too."""
@@ -304,23 +307,21 @@ class ReplicationService:
             NotOwnerError: this member does not serve the partition.
             NoQuorumError: too few members or replicas are left.
             OverloadedError: too much memory is held, or too many writes are unconfirmed.
-            UnavailableError: a write has timed out, and the replicas are not repaired yet.
+            UnavailableError: a write has timed out, and a backup has yet to confirm it.
         """
         ownership = self.serve(partition)
         if self.config.write_quorum is not None:
             self.check_write_quorum(ownership)
-        if ownership.has_gap and ownership.holders:
-            raise UnavailableError(
-                f"a backup of partition {partition} has yet to confirm a write that timed out"
-            )
+        if ownership.overdue_count:  # The hot path saves the call.
+            ownership.check_not_overdue()
         self.check_capacity(frees=frees)
         return ownership
 
     def admit_batch(self) -> None:
         """Apply the rules of `admit` that concern the whole member, once for a batch of writes.
 
-        `Commits.put_each` applies the other two to each key: `serving`, and `check_write_quorum`.
-        A gap does not stop a batch, because its writes replace their keys whatever these held.
+        `Commits.put_each` applies the others to each key: `serving`, `check_write_quorum` and
+        `Ownership.check_not_overdue`.
 
         Raises:
             RejectedError: this member accepts no writes at the moment.
@@ -348,19 +349,6 @@ class ReplicationService:
                 f"{self.unconfirmed_count} writes of {self.member} wait for other replicas "
                 "(limits.pending_writes_max)"
             )
-
-    def time_out(self, write: PendingWrite, error: CacheError) -> None:
-        """Stop resending a write that stays applied here, and request a repair of its partition.
-
-        If the write is not acknowledged yet, the partition's other unacknowledged writes will fail, too,
-        and `admit` rejects new ones until the repair.
-        """
-        ownership = write.ownership
-        if not write.is_over:
-            ownership.open_gap()
-        ownership.pending.pop(write, None)
-        write.fail(error)
-        self.request_repair(ownership.partition)
 
     def request_repair(self, partition: int) -> None:
         """Compare the replicas of an owned partition soon, because some may lack a write."""

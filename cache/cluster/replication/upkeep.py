@@ -1,9 +1,10 @@
-"""Background work on a member's replicas: expires entries and detects a stalled event loop."""
+"""Background work on a member's replicas: expires entries, times out writes and detects stalls."""
 
 from __future__ import annotations
 
 import asyncio
 import itertools
+import math
 from collections.abc import Callable
 from typing import Final
 
@@ -16,6 +17,9 @@ from cache.metrics import Metrics
 
 VALID_INTERVAL: Final = 0.25
 """Seconds between two extensions of the validity."""
+
+TIMEOUT_RESOLUTION: Final = 0.02
+"""Minimum seconds between two searches for overdue writes, because each visits all unconfirmed ones."""
 
 SWEEP_INTERVAL: Final = 0.5
 SWEEP_LIMIT: Final = 512
@@ -45,9 +49,21 @@ class Upkeep:
         self._sweeps.append(sweep)
 
     def start(self) -> None:
-        """Start expiring entries and watching for stalls."""
+        """Start expiring entries, timing out writes and watching for stalls."""
+        self._replication.scope.spawn(self._time_out_writes(), name="time_out_writes")
         self._replication.scope.spawn(self._sweep(), name="sweep")
         self._replication.scope.spawn(self._stay_valid(), name="stay_valid")
+
+    async def _time_out_writes(self) -> None:
+        """Time out the writes with one timer for all, because a timer for each would slow every write."""
+        try:
+            while True:
+                now = self._replication.clock.monotonic()
+                seconds = self._commits.time_out_writes(now) - now
+                await asyncio.sleep(min(max(seconds, TIMEOUT_RESOLUTION), SWEEP_INTERVAL))
+        except asyncio.CancelledError:  # The member stops, and nothing else would end the waiters.
+            self._commits.time_out_writes(math.inf)
+            raise
 
     async def _stay_valid(self) -> None:
         """Extend the validity while the event loop runs. After a stall, check the table first.
@@ -89,7 +105,6 @@ class Upkeep:
         for number in itertools.count(1):
             await asyncio.sleep(SWEEP_INTERVAL)
             now = replication.clock.monotonic()
-            self._commits.end_overdue(now)
             for sweep in self._sweeps:
                 sweep(now)
             is_rotation = number % generation == 0

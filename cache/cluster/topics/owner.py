@@ -111,7 +111,7 @@ class TopicOwner:
                 place = place_of(key) if map_name == map_of(topic) else None
                 if place is not None and not pending.is_over:
                     opened.ring.hide(place)
-                    pending.watch(partial(self._confirmed, opened, place))
+                    self._watch(opened, place, pending)
         self._open.setdefault(partition, {})[topic] = opened
         return opened
 
@@ -199,7 +199,7 @@ class TopicOwner:
         if pending is None:
             self._show(opened, place)
             return reply
-        pending.watch(partial(self._confirmed, opened, place))
+        self._watch(opened, place, pending)
         return after(reply, pending)
 
     def _repeat(self, ownership: Ownership, done: OperationRecord) -> ReplyOrFuture:
@@ -208,13 +208,19 @@ class TopicOwner:
         pending = self._commits.repeat(ownership, done, (done.map, done.key))
         return reply if pending is None else after(reply, pending)
 
-    def _confirmed(self, opened: _Open, place: Place, error: CacheError | None) -> None:
-        if error is None:
-            self._show(opened, place)
-        else:
-            asyncio.get_running_loop().call_later(
-                CONFIRM_INTERVAL, self._confirm_again, opened, place
-            )
+    def _watch(self, opened: _Open, place: Place, pending: PendingWrite) -> None:
+        """Show a message to readers once the replicas have confirmed its write."""
+
+        def ended(error: CacheError | None) -> None:
+            if error is None:
+                self._show(opened, place)
+            elif pending.is_overdue:
+                pending.watch_overdue(ended)
+            else:
+                loop = asyncio.get_running_loop()
+                loop.call_later(CONFIRM_INTERVAL, self._confirm_again, opened, place)
+
+        pending.watch(ended)
 
     def _confirm_again(self, opened: _Open, place: Place) -> None:
         """Resend an unconfirmed message. Readers do not see it until the replicas confirm it."""
@@ -230,7 +236,7 @@ class TopicOwner:
         if pending is None:
             self._show(opened, place)
         else:
-            pending.watch(partial(self._confirmed, opened, place))
+            self._watch(opened, place, pending)
 
     def _show(self, opened: _Open, place: Place) -> None:
         opened.ring.confirm(place)

@@ -165,7 +165,6 @@ async def test_a_write_that_everybody_forgot_ends_nevertheless(cluster: TestClus
 
     assert cluster.now() - started_at < 3.5
     assert 1 == node.stats().readings["replication.overdue"]
-    assert not node._services.replication.unconfirmed
 
 
 @cluster_test("simulated", size=2, partition_count=8, operation_timeout=2.0)
@@ -186,7 +185,6 @@ async def test_a_batch_that_everybody_forgot_ends_nevertheless(cluster: TestClus
 
     assert Outcomes([-CODE_INDETERMINATE] * 3) == reply
     assert 3 == node.stats().readings["replication.overdue"]
-    assert not node._services.replication.unconfirmed
 
 
 @cluster_test("simulated", size=3, partition_count=8)

@@ -20,7 +20,6 @@ from cache.cluster.replication.operations import Callers
 from cache.cluster.replication.ownership import BATCH_MAX, Ownership, PendingBatch, PendingWrite
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.sending import LATE_SECONDS, Sender
-from cache.cluster.replication.service import ReplicationService
 from cache.cluster.replication.transit import DelayedTtls, RoundTrips
 from cache.cluster.transport.failures import exception_to_failure
 from cache.cluster.wire.messages import NEVER
@@ -70,8 +69,13 @@ class Scene:
             delayed_ttls=self.late,
             round_trips=RoundTrips(),
             request_repair=self.doubtful.setdefault,
-            time_out=lambda write, error: ReplicationService.time_out(replication, write, error),
+            is_stranded=lambda holder: False,
             callers=Callers(),
+            screened=lambda replica, records, now: [
+                (one.map, one.key, Entry(one.value, one.hlc, one.origin, math.inf))
+                for one in records
+            ],
+            remember=lambda replica, operations: None,
             origin=1,
             hlc=hlc,
             next_timestamp=lambda: hlc.next_timestamp(1e9),
@@ -81,7 +85,9 @@ class Scene:
                 report_unreachable=lambda holder, partitions: self.struck.append(holder),
                 set_releaser=lambda release: None,
             ),
-            scope=SimpleNamespace(spawn_if_open=lambda work, name: work and work.close()),
+            scope=SimpleNamespace(
+                is_closed=False, spawn_if_open=lambda work, name: work and work.close()
+            ),
         )
         replication.config = ClusterConfig.local()
         self.sender = Sender(replication, Handover(replication), Metrics())
@@ -266,8 +272,8 @@ async def test_a_holder_is_struck_for_its_own_failures_only(
     assert batch.is_over == (calls == 1)
 
 
-async def test_what_is_not_confirmed_by_the_deadline_fails() -> None:
-    """Nobody knows whether the copy has it: its partition is to be compared."""
+async def test_writes_past_their_deadline_are_still_resent() -> None:
+    """Their caller may have a longer timeout, so the backup needs their records."""
     scene = Scene()
     batch = scene.write(b"a", b"b")
     await turn()
@@ -275,9 +281,21 @@ async def test_what_is_not_confirmed_by_the_deadline_fails() -> None:
 
     await scene.answer(0, UnavailableError("silent"))
 
-    assert batch.parts is not None
-    assert all(isinstance(part.error, IndeterminateError) for part in batch.parts)
-    assert [0, 1] == list(scene.doubtful)
+    await scene.wait_for_calls(3)
+    assert [False, False] == over(batch)
+
+
+async def test_a_write_past_its_deadline_loses_to_a_later_version() -> None:
+    """It may have waited throughout a split, in which the other side wrote the key."""
+    scene = Scene()
+    batch = scene.write(b"a")
+    await turn()
+    scene.now = batch.deadline
+    held = to_record("m", b"a", Entry(b"other", 2**40, 2, math.inf), scene.now)
+
+    await scene.answer(0, ReplicatedEach([], [(0, Replicated([held], []))]))
+
+    assert [held] == scene.calls[1][0].entries
 
 
 async def test_writes_that_were_long_on_the_way_are_sent_again_if_they_end() -> None:

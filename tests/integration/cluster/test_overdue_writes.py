@@ -1,0 +1,157 @@
+"""A write that times out on its owner stays pending until its backup confirms it or is removed."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+
+import pytest
+
+from cache.codec import encode_key
+from cache.errors import BatchError, CacheError, IndeterminateError, UnavailableError
+from cache.testing import TestCluster, run_cluster
+from tests.integration.inside import node_of, replicas_of_first, run_on
+
+SHORT = 0.2
+"""An `operation_timeout` that ends long before the owner reports a silent backup."""
+
+
+@pytest.mark.parametrize("timeout", [0.2, 0.5, 0.75])
+@pytest.mark.parametrize("later", ["repair", "incr", "set_many"])
+def test_a_caller_with_a_longer_timeout_than_the_owner_increments_once(
+    timeout: float, later: str
+) -> None:
+    """The owner dies as soon as a tunnel has brought the key to the backup. Then the caller retries."""
+
+    async def write_later(cluster: TestCluster, owner: int) -> None:
+        local = cluster.member(owner).map("m")
+        with suppress(CacheError):
+            await (local.incr("n") if later == "incr" else local.set_many({"n": 100, "o": 100}))
+
+    async def scenario(cluster: TestCluster) -> None:
+        owner, backup = replicas_of_first(cluster)
+        client = await cluster.client(operation_timeout=20)
+        await client.map("m").set("other", 0)
+        replica = node_of(cluster, backup)._services.replication.replicas[0]
+        await cluster.sleep(1.0)
+        cluster.cut(owner, backup)
+        increment = asyncio.ensure_future(client.map("m").incr("n"))
+        await cluster.sleep(0.01)
+        cluster.cut(owner, client.index)
+        for member in range(3):
+            cluster.cut(client.index, member)
+        await cluster.sleep(timeout + 0.05)
+        writes = [] if later == "repair" else [asyncio.ensure_future(write_later(cluster, owner))]
+        while replica.entry("m", encode_key("n")) is None:
+            await cluster.sleep(0.0002)
+
+        await cluster.kill(owner)
+        cluster.set_cuts([])
+
+        assert 1 == await increment
+        await asyncio.gather(*writes, return_exceptions=True)
+
+    run_cluster(scenario, size=3, seed=1, partition_count=1, operation_timeout=timeout)
+
+
+def test_nobody_reads_an_overdue_write_before_its_backup_has_it() -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        owner, backup = replicas_of_first(cluster)
+        local = cluster.member(owner).map("m")
+        await local.set("n", 1)
+        await cluster.pause(backup)
+        with pytest.raises(IndeterminateError):
+            await local.set("n", 2)
+
+        with pytest.raises(CacheError):
+            await local.get("n")
+
+        await cluster.resume(backup)
+        assert 2 == await local.get("n")
+
+    run_cluster(scenario, size=3, seed=1, partition_count=1, operation_timeout=SHORT)
+
+
+def test_no_writes_pile_up_behind_an_overdue_one() -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        owner, backup = replicas_of_first(cluster)
+        local = cluster.member(owner).map("m")
+        await cluster.pause(backup)
+        with pytest.raises(IndeterminateError):
+            await local.set("n", 1)
+
+        with pytest.raises(UnavailableError, match="timed out"):
+            await local.incr("o")
+        with pytest.raises((BatchError, UnavailableError)):
+            await local.set_many({"p": 1, "q": 1})
+
+        assert 1 == node_of(cluster, owner)._services.replication.unconfirmed_count
+        await cluster.resume(backup)
+        assert 1 == await local.incr("o")
+
+    run_cluster(scenario, size=3, seed=1, partition_count=1, operation_timeout=SHORT)
+
+
+def test_a_write_waits_out_a_split_below_the_quorum_and_is_rolled_back() -> None:
+    """No table removes the dead backup there. The owner must neither resend nor undo the other side."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        owner, backup = replicas_of_first(cluster)
+        others = [backup, 3 - owner - backup]
+        node = node_of(cluster, owner)
+        cluster.partition([owner], others)
+        with pytest.raises(CacheError):
+            await cluster.member(owner).map("m").incr("n", 100)
+        await cluster.sleep(20.0)
+        assert 1 == await cluster.member(backup).map("m").incr("n")
+        resent = node.stats().readings["replication.resent"]
+
+        await cluster.sleep(20.0)
+
+        assert resent == node.stats().readings["replication.resent"]
+        cluster.heal()
+        await cluster.wait_for_convergence()
+        assert 1 == await cluster.member(owner).map("m").get("n")
+        assert not node._services.replication.unconfirmed
+
+    run_cluster(
+        scenario, size=3, seed=1, partition_count=1, member_quorum=2, operation_timeout=SHORT
+    )
+
+
+def test_a_message_whose_write_was_overdue_is_delivered_once_it_is_confirmed() -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        owner, backup = replicas_of_first(cluster)
+        topic = node_of(cluster, owner).topic("news", reliable=True)
+
+        async def publish_and_read() -> object:
+            async with topic.subscribe() as messages:
+                await cluster.pause(backup)
+                with pytest.raises(IndeterminateError):
+                    await topic.publish("late")
+                await cluster.resume(backup)
+                return (await anext(messages)).value
+
+        assert "late" == await run_on(cluster, owner, publish_and_read)
+
+    run_cluster(scenario, size=3, seed=1, partition_count=1, operation_timeout=SHORT)
+
+
+def test_a_write_ends_when_its_member_stops() -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        owner, backup = replicas_of_first(cluster)
+        node = node_of(cluster, owner)
+        await cluster.pause(backup)
+
+        async def write_and_stop() -> None:
+            write = asyncio.ensure_future(node.map("m").set("n", 1))
+            await cluster.sleep(0.01)
+            await node.abort()
+            async with asyncio.timeout(1.0):
+                await write
+
+        with pytest.raises(CacheError):
+            await run_on(cluster, owner, write_and_stop)
+        await cluster.resume(backup)
+
+    run_cluster(scenario, size=3, seed=1, partition_count=1)
