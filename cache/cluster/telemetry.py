@@ -48,7 +48,8 @@ TRACED: Final = frozenset(
     {
         *("Get", "GetMany", "GetEntry", "GetNear", "TimeToLive", "ScanEntries", "FindEntries"),
         *("Set", "SetMany", "Modify", "Execute", "DeleteMany", "Pipelined", "InvalidateTags"),
-        *("BeginLoad", "EndLoad", "AcquireLock", "ReleaseLock", "Replicate", "ReplicateEach"),
+        *("BeginLoad", "EndLoad", "AcquireLock", "ReleaseLock"),
+        *("Replicate", "ReplicateEach", "ReplicateBundle"),
     }
 )
 """The requests that get spans. Background tasks send the others, and inherit a context only by accident."""

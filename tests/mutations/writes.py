@@ -27,7 +27,7 @@ WRITE_MUTATIONS: Final[tuple[Mutation, ...]] = (
     Mutation(
         "clear a map before the copies did",
         "Removals.clear",
-        skip("gather"),
+        never("confirmations"),
         f"{CONFIRMATIONS}::test_removing_many_is_not_acknowledged_before_the_copies_did_it[simulated]",
     ),
     Mutation(
@@ -39,7 +39,7 @@ WRITE_MUTATIONS: Final[tuple[Mutation, ...]] = (
     Mutation(
         "invalidate tags before the copies did",
         "Removals.invalidate",
-        skip("gather"),
+        never("confirmations"),
         f"{CONFIRMATIONS}::test_removing_many_is_not_acknowledged_before_the_copies_did_it[simulated]",
     ),
     Mutation(

@@ -94,7 +94,7 @@ class EventOwner:
         elif (ownership := self._replication.owned.get(partition)) is not None:
             for name in self._maps:
                 for write in ownership.unconfirmed(name).values():
-                    write.add_done_callback(partial(self._discard_if_failed, name))
+                    write.future.add_done_callback(partial(self._discard_if_failed, name))
 
     def _discard_if_failed(self, map_name: str, write: asyncio.Future[None]) -> None:
         """Discard a log that may lack the rollback of `write`, so that readers see a gap."""

@@ -20,7 +20,7 @@ from cache.cluster.maps.messages import ClearEntries, Counted, InvalidateTags
 from cache.cluster.owner.replies import outcomes
 from cache.cluster.replication.commits import Commits
 from cache.cluster.replication.messages import OperationRecord
-from cache.cluster.replication.ownership import Change, Ownership
+from cache.cluster.replication.ownership import Change, Ownership, PendingWrite, after
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.stores.stores import Stores
 from cache.cluster.stores.through import Decided, WriteThrough
@@ -37,7 +37,8 @@ BATCH: Final = 256
 SLICE_KEYS: Final = 2_000
 """Keys to check before yielding to the event loop."""
 
-Confirmations = list[asyncio.Future[None]]
+Confirmations = list[PendingWrite]
+"""The writes that the replicas must confirm before a removal responds."""
 
 
 class _Removal(NamedTuple):
@@ -105,7 +106,8 @@ class Removals:
                 if looked > SLICE_KEYS:
                     looked = 0
                     await asyncio.sleep(0)
-        await asyncio.gather(*confirmations)
+        if confirmations:
+            await after(None, *confirmations)
         return Counted(count=count, rejected=rejected)
 
     async def invalidate(self, message: InvalidateTags, peer: Peer | None) -> Reply:
@@ -124,7 +126,8 @@ class Removals:
                 if looked > SLICE_KEYS:
                     looked = 0
                     await asyncio.sleep(0)
-        await asyncio.gather(*confirmations)
+        if confirmations:
+            await after(None, *confirmations)
         return Counted(count=count, rejected=rejected)
 
     @contextmanager
@@ -184,9 +187,10 @@ class Removals:
         done = self._replication.find(ownership, number, message.finished_below)
         if done is None:
             # Each reload or `touch` of a key adds a millisecond, so its version may be ahead of the clock.
-            loadable = keys if name in self._replication.config.stores else ()
-            created = (creation_timestamp(*replica.version(name, key)) for key in loadable)
-            result = b"%d %d %d" % (len(keys), timestamp, max(created, default=0))
+            created = 0
+            if keys and name in self._replication.config.stores:
+                created = max(creation_timestamp(*replica.version(name, key)) for key in keys)
+            result = b"%d %d %d" % (len(keys), timestamp, created)
             done = OperationRecord(number, name, b"", result)
             return _Removal(done, len(keys), list(keys), [])
         count, timestamp, *latest = map(int, (done.result or b"0 0").split())
@@ -213,8 +217,11 @@ class Removals:
         """Delete keys of one partition; return how many the operation has deleted in all."""
         if ownership.pending:
             confirmations += _unconfirmed(ownership, message.map)
-        if not keys and not ownership.replica.operations:  # Nothing to remove, and no retry.
-            return 0
+        records = ownership.replica.operations
+        if not keys and (
+            not records or records.get(message.operation + ownership.partition) is None
+        ):
+            return 0  # Nothing to remove, and no retry.
         removal = self._begin(ownership, message, keys, self._replication.next_timestamp())
         return self._commit(ownership, message, removal, confirmations)
 
@@ -226,20 +233,22 @@ class Removals:
         confirmations: Confirmations,
     ) -> int:
         done, count, left, removed = removal
-        stamper = self._replication.stamper(message.map)
-        gone: list[Change] = [(message.map, key, stamper.tombstone()) for key in left]
+        gone = self._replication.tombstones(message.map, left)
         if isinstance(message, ClearEntries):  # Invalidation does not delete from the store.
-            gone = [change for one in gone for change in self._stores.changes(*one)]
+            if message.map in self._stores.behind:
+                gone = [change for one in gone for change in self._stores.changes(*one)]
         elif message.map in self._stores.through:
             gone = [self._through.below_intent(ownership, change) for change in gone]
         operations = [done]  # Sent with the first keys; replicas receive writes in order.
         for changes, is_repeated in ((removed, True), (gone, False)):
             for start in range(0, len(changes), self._batch):
                 batch = changes[start : start + self._batch]
-                pending = self._commits.commit(ownership, batch, operations, merging=is_repeated)
+                pending = self._commits.commit(
+                    ownership, batch, operations, merging=is_repeated, bundled=True
+                )
                 operations = []
                 if pending is not None:
-                    confirmations.append(pending.future)
+                    confirmations.append(pending)
         return count
 
     async def _remove_through(
@@ -294,5 +303,5 @@ def _unconfirmed(ownership: Ownership, map_name: str) -> Confirmations:
     """
     confirmations = list(ownership.unconfirmed(map_name).values())
     if discard := ownership.last_discard(map_name):
-        confirmations.append(discard.future)
+        confirmations.append(discard)
     return confirmations

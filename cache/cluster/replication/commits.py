@@ -28,13 +28,12 @@ from cache.cluster.replication.ownership import (
     Unconfirmed,
     apart,
 )
-from cache.cluster.replication.replica import apply_plain
+from cache.cluster.replication.replica import PartitionReplica, apply_plain
 from cache.cluster.replication.sending import Sender
 from cache.cluster.replication.service import ReplicationService
 from cache.errors import (
     CacheError,
     IndeterminateError,
-    NotOwnerError,
 )
 from cache.metrics import Metrics
 
@@ -84,6 +83,7 @@ class Commits:
         dropping: Sequence[KeyVersion] = (),
         plain: int = 0,
         needs_quorum: bool = True,
+        bundled: bool = False,
     ) -> PendingWrite | None:
         """Apply `changes` to the owner's replica and send them to every holder.
 
@@ -97,6 +97,7 @@ class Commits:
             plain: the operation number of a plain write, which has no result to record.
             needs_quorum: False lets the write succeed although the partition has fewer replicas than the
                 write quorum. It then waits for all holders.
+            bundled: the caller commits many such writes at once, so they should share messages.
 
         Returns:
             The pending write, or None if the partition has no other holders.
@@ -106,12 +107,7 @@ class Commits:
         unsent = (
             self._take_unsent(ownership, changes, operations) if replica.operations.unsent else ()
         )
-        before = []
-        for map_name, key, _ in changes:  # A comprehension costs a call before Python 3.12.
-            before.append(replica.entry(map_name, key))
-        for name, key, entry in changes:
-            if apply_plain(replica, name, key, entry, seed_of(name), xxh3_64_intdigest) is False:
-                replica.apply(name, key, entry)
+        before = _apply(replica, changes)
         if plain:
             replica.operations.recent[plain] = changes[0][1]
         if operations:
@@ -144,7 +140,10 @@ class Commits:
         is_plain = len(changes) == 1 and not operations and not evicted and not merging
         replication.unconfirmed_count += 1
         replication.unconfirmed[pending] = ownership.pending[pending] = None
-        self.sender.send(pending, is_plain=is_plain)
+        if bundled:
+            self.sender.send_bundled(pending)
+        else:
+            self.sender.send(pending, is_plain=is_plain)
         return pending
 
     def _take_unsent(
@@ -238,20 +237,20 @@ class Commits:
         wall = self._clock.wall()  # Before `admit_batch`; see `replication.next_timestamp`.
         replication.admit_batch()
         deadline = self._clock.monotonic() + self._timeout
+        common = (expires_at, deadline, self._confirmed, self._split, first)
         timestamps = replication.hlc.next_timestamps(wall, len(keys))
         origin, serving, owned = replication.origin, replication.serving, replication.owned
         written, count, seed = Written(len(keys)), len(serving), seed_of(map_name)
+        unbatched = written.unbatched
         batches: dict[tuple[MemberId, ...], PendingBatch] = {}
         replication.callers.advance(finished_below)
-        common = (expires_at, deadline, self._confirmed, self._split, first)
         replication.unsorted.sort_from(first, len(keys))
         is_unbatched = not self._may_batch or first < replication.callers.lowest(first)
         columns = enumerate(zip(partitions, keys, values, timestamps, strict=True))
         try:
             for place, (partition, key, value, timestamp) in columns:
                 if not 0 <= partition < count or (replica := serving[partition]) is None:
-                    text = f"partition {partition} is not served by {replication.member}"
-                    written.unbatched[place] = NotOwnerError(text)
+                    unbatched[place] = replication.not_served(partition)
                     continue
                 ownership, entry = owned[partition], Entry(value, timestamp, origin, expires_at)
                 done = replica.operations
@@ -265,8 +264,7 @@ class Commits:
                     or len(value) >= BATCH_BYTES_MAX
                 ):
                     self._send_batches(batches)
-                    write = (ownership, map_name, key, entry, first + place)
-                    written.unbatched[place] = self._try_put(*write)
+                    unbatched[place] = self._try_put(ownership, map_name, key, entry, first + place)
                     continue
                 before = apply_plain(replica, map_name, key, entry, seed, xxh3_64_intdigest)
                 if before is False:
@@ -283,7 +281,7 @@ class Commits:
                 batch.add(place, ownership, key, entry, before)
         finally:  # Applied writes must be sent even if a later one raises.
             self._send_batches(batches)
-        self._writes.value += len(keys) - len(written.unbatched)
+        self._writes.value += len(keys) - len(unbatched)
         return written
 
     def _try_put(
@@ -352,3 +350,16 @@ class Commits:
                 IndeterminateError(f"the replica on {holders} did not confirm in time")
             )
         return due_at
+
+
+def _apply(replica: PartitionReplica, changes: Sequence[Change]) -> list[Entry | None]:
+    """Apply `changes`, and return the entries that their keys had before."""
+    before = []
+    for name, key, _ in changes:  # A comprehension costs a call before Python 3.12.
+        before.append(replica.entry(name, key))
+    for name, key, entry in changes:
+        if entry.value is None or (
+            apply_plain(replica, name, key, entry, seed_of(name), xxh3_64_intdigest) is False
+        ):
+            replica.apply(name, key, entry)
+    return before

@@ -36,6 +36,7 @@ from cache.cluster.replication.messages import (
     KeyVersions,
     OperationRecord,
     Replicate,
+    ReplicateBundle,
     Replicated,
     ReplicatedEach,
     ReplicateEach,
@@ -83,6 +84,7 @@ class Holder:
         rpc = replication.rpc
         rpc.register(Replicate, self._on_replicate)
         rpc.register(ReplicateEach, self._on_replicate_each)
+        rpc.register(ReplicateBundle, self._on_replicate_bundle)
         rpc.register(CopyEntries, self._on_copy_entries)
         rpc.register(FetchDigests, self._on_fetch_digests)
         rpc.register(FetchBuckets, self._on_fetch_buckets)
@@ -90,7 +92,7 @@ class Holder:
         rpc.register(FetchKeyVersions, self._on_fetch_key_versions)
         rpc.register(FetchEntries, self._on_fetch_entries)
 
-    def _on_replicate(self, message: Replicate, peer: Peer) -> Reply:
+    def _on_replicate(self, message: Replicate, peer: Peer) -> Replicated:
         replication, partition, entries = self._replication, message.partition, message.entries
         self._check_partition(partition)
         if self._awaited or replication.stalled:
@@ -115,6 +117,16 @@ class Holder:
         if message.operations:
             replication.remember(replica, message.operations)
         return Replicated(newer, self._operations(replica, newer)) if newer else STORED
+
+    def _on_replicate_bundle(self, message: ReplicateBundle, peer: Peer) -> Reply:
+        reply = ReplicatedEach([], [])
+        for place, write in enumerate(message.writes):
+            try:
+                if (stored := self._on_replicate(write, peer)).newer:
+                    reply.newer.append((place, stored))
+            except CacheError as error:
+                reply.rejected.append((place, exception_to_failure(error)))
+        return reply
 
     def _on_replicate_each(self, message: ReplicateEach, peer: Peer) -> Reply:
         replication, name, seed = self._replication, message.map, seed_of(message.map)
@@ -338,7 +350,7 @@ def reject_entries(replication: ReplicationService) -> None:
         # `NotOwnerError` would tell the sender that its own epoch is over.
         raise OverloadedError(f"{replication.member} is stopping")
 
-    for kind in (Replicate, ReplicateEach, CopyEntries):
+    for kind in (Replicate, ReplicateEach, ReplicateBundle, CopyEntries):
         replication.rpc.replace_handler(kind, reject)
 
 

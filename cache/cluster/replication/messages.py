@@ -99,8 +99,14 @@ class ReplicateEach(WireMessage, frozen=True, tag=192):
             raise ValueError(f"{len(self.ttls)} ttls of {count}")
 
 
+class ReplicateBundle(WireMessage, frozen=True, tag=196):
+    """Owner to holder: small writes, each as if it came alone. The response is `ReplicatedEach`."""
+
+    writes: list[Replicate]
+
+
 class ReplicatedEach(WireMessage, frozen=True, tag=193):
-    """Holder to owner: all writes were applied, except those listed by their index in the columns."""
+    """Holder to owner: all writes were applied, except those listed by their index in the request."""
 
     rejected: list[tuple[int, Failure]]
     newer: list[tuple[int, Replicated]]

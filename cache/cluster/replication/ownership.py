@@ -640,13 +640,13 @@ class Ownership:
                 return None if write.is_over else write
         return None
 
-    def unconfirmed(self, map_name: str) -> dict[bytes, asyncio.Future[None]]:
+    def unconfirmed(self, map_name: str) -> dict[bytes, PendingWrite]:
         """Return, for each key of a map, the latest write that `abandon` could still roll back."""
-        latest: dict[bytes, asyncio.Future[None]] = {}
+        latest: dict[bytes, PendingWrite] = {}
         for pending in self.writes():
             keys = [key for name, key, _ in pending.changes if name == map_name]
             if keys and not pending.is_over:
-                latest |= dict.fromkeys(keys, pending.future)
+                latest |= dict.fromkeys(keys, pending)
         return latest
 
     def abandon(self, error: CacheError) -> None:

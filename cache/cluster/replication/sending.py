@@ -3,7 +3,8 @@
 Plain writes to one holder in one iteration of the event loop are batched into one message of columns. A write
 is sent immediately if no other is in flight and the last message had a single write. Each write has its own
 outcome, so a holder may reject one and accept the others. Any other write flushes the holder's batch first,
-so that the holder receives writes in order.
+so that the holder receives writes in order. A removal writes to many partitions at once, so its writes share
+messages, too, as a *bundle*. A holder has either batches or a bundle waiting, never both.
 
 A write is resent until its holder confirms it or is removed, or until the partition moves. The owner's
 timeout does not end that, because a caller may have a longer one; see `Sender._send_later`.
@@ -26,11 +27,12 @@ from cache.cluster.replication.messages import (
     EntryRecord,
     KeyVersion,
     Replicate,
+    ReplicateBundle,
     Replicated,
     ReplicatedEach,
     ReplicateEach,
 )
-from cache.cluster.replication.operations import fitted, without_keys
+from cache.cluster.replication.operations import fitted, size_of, without_keys
 from cache.cluster.replication.ownership import (
     BATCH_BYTES_MAX,
     BATCH_MAX,
@@ -65,6 +67,9 @@ UNSENDABLE: Final = (CodecError, RemoteProtocolError)
 Anti-entropy later sends the missing entries in smaller messages.
 """
 
+ENTRY_BYTES: Final = 40
+"""Approximate bytes of an entry in a message, besides its map name, key and value."""
+
 LATE_SECONDS: Final = 0.2
 """Seconds after which a confirmation is late, so that the backup's time to live may be too long. The owner
 then resends the write, because the same version with less time left shortens the time to live.
@@ -80,6 +85,16 @@ class _Batch:
         self.writes: list[Unconfirmed] = []
         self.count = 0
         """Number of writes, counting every write of a `PendingBatch`."""
+        self.size = 0
+
+
+class _Bundle:
+    """Writes with operation records that wait to be sent to one holder."""
+
+    __slots__ = ("size", "writes")
+
+    def __init__(self) -> None:
+        self.writes: list[PendingWrite] = []
         self.size = 0
 
 
@@ -143,6 +158,7 @@ class Sender:
         self._bytes_max = payload_bytes_max(replication.config.limits)
         self._reported_at: dict[MemberId, float] = {}
         self._gathered: dict[MemberId, dict[str, _Batch]] = {}
+        self._bundles: dict[MemberId, _Bundle] = {}
         self._is_due = False
         self._loop: asyncio.AbstractEventLoop | None = None
         self._in_flight = 0
@@ -195,14 +211,39 @@ class Sender:
         """Send plain writes to their holders, batched with the others of this loop iteration."""
         self._add(batch, batch.waiting, batch.map, len(batch.keys), batch.size_bytes)
 
+    def send_bundled(self, pending: PendingWrite) -> None:
+        """Send a write in one message with the other bundled ones of this loop iteration, if it is small."""
+        size = size_of(pending.operations)
+        for name, key, entry in pending.changes:
+            size += ENTRY_BYTES + len(name.encode()) + len(key) + len(entry.value or b"")
+        if size >= BATCH_BYTES_MAX or pending.evicted:
+            self.send(pending, is_plain=False)
+            return
+        if not self._is_due:
+            self._flush_soon()
+        for holder in list(pending.waiting):
+            bundle = self._bundles.get(holder)
+            if bundle is None or bundle.size + size > BATCH_BYTES_MAX:
+                self._flush(holder)
+                bundle = self._bundles[holder] = _Bundle()
+            bundle.writes.append(pending)
+            bundle.size += size
+        if pending.needed is not None:
+            pending.settle()
+
+    def _flush_soon(self) -> None:
+        self._is_due = True
+        self._loop = self._loop or asyncio.get_running_loop()
+        self._loop.call_soon(self._flush_all)
+
     def _add(
         self, pending: Unconfirmed, holders: Iterable[MemberId], name: str, count: int, size: int
     ) -> None:
         if not self._is_due:
-            self._is_due = True
-            self._loop = self._loop or asyncio.get_running_loop()
-            self._loop.call_soon(self._flush_all)
+            self._flush_soon()
         for holder in holders:
+            if self._bundles:
+                self._flush_bundle(holder)
             batches = self._gathered.get(holder)
             batch = None if batches is None else batches.get(name)
             if batch is not None and (
@@ -219,13 +260,15 @@ class Sender:
     def _flush_all(self) -> None:
         self._is_due = False
         self._was_unbatched = True
-        for holder in list(self._gathered):
+        for holder in [*self._gathered, *self._bundles]:
             self._flush(holder)
             if (address := self._replication.address_of(holder)) is not None:
                 self._rpc.flush(address)
 
     def _flush(self, holder: MemberId) -> None:
-        """Send the batched writes that `holder` still has to confirm."""
+        """Send the batched or bundled writes that `holder` still has to confirm."""
+        if self._bundles:
+            self._flush_bundle(holder)
         batches = self._gathered.pop(holder, None)
         if batches is None:
             return
@@ -242,6 +285,19 @@ class Sender:
                     self._backlog[holder].update(dict.fromkeys(apart(writes)))
                 else:
                     self._send_each(holder, address, name, writes)
+
+    def _flush_bundle(self, holder: MemberId) -> None:
+        if (bundle := self._bundles.pop(holder, None)) is None:
+            return
+        address, now = self._replication.address_of(holder), self._clock.monotonic()
+        writes = [one for one in bundle.writes if self._is_awaited(holder, one)]
+        if address is None or holder in self._backlog:
+            for pending in writes:
+                self._send(pending, (holder,))
+        elif writes:
+            messages = [self._message(one, now) for one in writes]
+            epochs = [one.epoch for one in messages]
+            self._call(holder, address, ReplicateBundle(messages), writes, epochs)
 
     def _awaited(self, holder: MemberId, gathered: list[Unconfirmed]) -> list[Unconfirmed]:
         """Return the writes that `holder` still needs. Losing a partition splits all its batches."""
@@ -294,27 +350,31 @@ class Sender:
 
         The holders evict `victims` together with the write's own evictions.
         """
-        now, ownership = self._clock.monotonic() + transit, pending.ownership
-        operations, plain, entries = [*pending.operations], pending.operation, []
-        for name, key, entry in pending.changes:  # A comprehension costs a call before Python 3.12.
-            entries.append(to_record(name, key, entry, now))
-        if operations:
-            operations = fitted(operations, entries, self._bytes_max)
-        finished_below = self._replication.callers.lowest(
-            operations[-1].id if operations else plain
-        )
-        partition, epoch = ownership.partition, ownership.epoch
-        evicted = [*pending.evicted, *victims]
-        message = Replicate(partition, epoch, entries, operations, evicted, plain, finished_below)
+        message = self._message(pending, self._clock.monotonic() + transit, victims)
+        if message.operations:
+            message.operations[:] = fitted(message.operations, message.entries, self._bytes_max)
         for holder in list(holders):
-            if self._gathered:
+            if self._gathered or self._bundles:
                 self._flush(holder)
             if holder in self._backlog:
                 self._backlog[holder][pending] = None
             elif (address := self._replication.address_of(holder)) is None:
                 self._missed(holder, pending)
             else:
-                self._call(holder, address, message, (pending,), (epoch,))
+                self._call(holder, address, message, (pending,), (message.epoch,))
+
+    def _message(
+        self, pending: PendingWrite, now: float, victims: Sequence[KeyVersion] = ()
+    ) -> Replicate:
+        operations, plain, entries = [*pending.operations], pending.operation, []
+        for name, key, entry in pending.changes:  # A comprehension costs a call before Python 3.12.
+            entries.append(to_record(name, key, entry, now))
+        finished_below = self._replication.callers.lowest(
+            operations[-1].id if operations else plain
+        )
+        partition, epoch = pending.ownership.partition, pending.ownership.epoch
+        evicted = [*pending.evicted, *victims]
+        return Replicate(partition, epoch, entries, operations, evicted, plain, finished_below)
 
     def _is_owned(self, ownership: Ownership) -> bool:
         return self._owned.get(ownership.partition) is ownership
@@ -325,7 +385,7 @@ class Sender:
         self,
         holder: MemberId,
         address: Address,
-        message: Replicate | ReplicateEach,
+        message: Replicate | ReplicateEach | ReplicateBundle,
         sent: Sequence[Unconfirmed],
         epochs: Sequence[int],
     ) -> None:
@@ -472,6 +532,7 @@ class Sender:
         if is_awaited and self._replication.is_stranded(holder):
             self._schedule_backlog(holder)
             return
+        self._flush(holder)  # The writes of this loop iteration belong behind the backlog.
         for pending in self._backlog.pop(holder):
             self._resend(holder, pending)
 

@@ -27,6 +27,7 @@ from cache.cluster.replication.messages import EntryRecord, OperationRecord
 from cache.cluster.replication.operations import DROPPED, SPAN_BITS, Callers, Unsorted
 from cache.cluster.replication.owned_reads import Validity
 from cache.cluster.replication.ownership import (
+    Change,
     Ownership,
     PendingWrite,
     ServingHook,
@@ -171,6 +172,18 @@ class ReplicationService:
         wall, overrun = self.clock.wall(), self.clock.monotonic() - self.validity.until
         return self.hlc.next_timestamp(wall - overrun if overrun > 0 else wall)
 
+    def tombstones(self, map_name: str, keys: Sequence[bytes]) -> list[Change]:
+        """Return a delete of each key. This is faster than a `Stamper`, which reads the clocks for each."""
+        if not keys:
+            return []
+        first, origin = self.next_timestamp(), self.origin
+        timestamps = (first, *self.hlc.next_timestamps(0.0, len(keys) - 1))
+        ends_at = self.clock.monotonic() + self.config.tombstone_lifetime
+        return [
+            (map_name, key, Entry(None, timestamp, origin, ends_at))
+            for key, timestamp in zip(keys, timestamps, strict=True)
+        ]
+
     def stamper(self, map_name: str) -> Stamper:
         """Return the `Stamper` for one operation on a map."""
         lifetime, ttl = self.config.tombstone_lifetime, self.policies.of(map_name).ttl
@@ -290,12 +303,16 @@ class ReplicationService:
             reading and ownership is not None and ownership.settling and not self.has_lower_quorum
         )
         if ownership is None or not (ownership.serving or is_early) or self.has_retired:
-            raise NotOwnerError(f"partition {partition} is not served by {self.member}")
+            raise self.not_served(partition)
         if self.awaits_dumps and not merging:
             raise NotOwnerError(
                 f"{self.member} is starting, and waits for the dumps of the last run"
             )
         return ownership
+
+    def not_served(self, partition: int) -> NotOwnerError:
+        """Return the error for a request to a partition that this member does not serve."""
+        return NotOwnerError(f"partition {partition} is not served by {self.member}")
 
     def admit(self, partition: int, *, frees: bool = False) -> Ownership:
         """Return the ownership of a partition that may be written to now.
@@ -514,9 +531,12 @@ class ReplicationService:
         newer = []
         for record in records:
             name, key, entry = record.map, record.key, self.received(record, now)
-            held = apply_plain(replica, name, key, entry, seed_of(name), xxh3_64_intdigest)
-            applied = held is not False or replica.apply(name, key, entry)
-            if not applied and replica.is_later(name, key, entry):
+            if entry.value is not None and (
+                apply_plain(replica, name, key, entry, seed_of(name), xxh3_64_intdigest)
+                is not False
+            ):
+                continue
+            if not replica.apply(name, key, entry) and replica.is_later(name, key, entry):
                 newer += replica.records_for([(name, key)], now)
         return newer
 

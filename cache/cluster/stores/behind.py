@@ -22,7 +22,7 @@ from typing import Final
 from cache.asyncio_cleanup import time_limit
 from cache.cluster.replication.commits import Commits
 from cache.cluster.replication.entries import Entry
-from cache.cluster.replication.ownership import Change, Ownership
+from cache.cluster.replication.ownership import Change, Ownership, PendingWrite
 from cache.cluster.replication.sending import CONFIRM_TIMEOUT
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.stores.retries import Place, Retries
@@ -278,7 +278,7 @@ class WriteBehind:
         queue = queue_of(map_name)
         by_owner = {o: o.unconfirmed(queue) for o in dict.fromkeys(o for o, _, _ in found)}
         writes = [by_owner[ownership].get(key) for ownership, key, _ in found]
-        if waited := [write for write in writes if write is not None and not write.done()]:
+        if waited := [write.future for write in dict.fromkeys(writes) if write is not None]:
             await asyncio.wait(waited, timeout=max(0.0, timeout))
         return [
             one
@@ -319,5 +319,5 @@ def _unpacked(entry: Entry) -> tuple[bytes | None, int]:
     return (None if value[:1] == DELETED else value[1:]), entry.hlc
 
 
-def _stands(write: asyncio.Future[None]) -> bool:
-    return write.done() and not write.cancelled() and write.exception() is None
+def _stands(write: PendingWrite) -> bool:
+    return write.is_over and write.error is None

@@ -98,6 +98,7 @@ from cache.cluster.replication.messages import (
     Offer,
     Offered,
     Replicate,
+    ReplicateBundle,
     Replicated,
     ReplicatedEach,
     ReplicateEach,
@@ -148,6 +149,7 @@ Internal = (
     | Fenced
     | Replicate
     | ReplicateEach
+    | ReplicateBundle
     | CopyEntries
     | FetchDigests
     | FetchBuckets

@@ -195,7 +195,7 @@ async def test_who_asks_for_unconfirmed_writes_finds_those_of_batches() -> None:
     assert batch.parts is not None
     for part, done in zip(batch.parts, ([], [b"a"], [b"a", b"b"]), strict=True):
         part.confirm(B)
-        assert done == [key for key, future in found.items() if future.done()]
+        assert done == [key for key, pending in found.items() if pending.is_over]
 
 
 def test_holders_are_compared_as_they_are_now() -> None:

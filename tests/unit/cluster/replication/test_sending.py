@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import math
 from types import SimpleNamespace
 from typing import Any
@@ -15,9 +16,22 @@ from cache.cluster.ids import Address, MemberId
 from cache.cluster.partitions.table import Row
 from cache.cluster.replication.entries import Entry, to_record
 from cache.cluster.replication.handover import Handover
-from cache.cluster.replication.messages import Replicate, Replicated, ReplicatedEach, ReplicateEach
+from cache.cluster.replication.messages import (
+    OperationRecord,
+    Replicate,
+    ReplicateBundle,
+    Replicated,
+    ReplicatedEach,
+    ReplicateEach,
+)
 from cache.cluster.replication.operations import Callers
-from cache.cluster.replication.ownership import BATCH_MAX, Ownership, PendingBatch, PendingWrite
+from cache.cluster.replication.ownership import (
+    BATCH_BYTES_MAX,
+    BATCH_MAX,
+    Ownership,
+    PendingBatch,
+    PendingWrite,
+)
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.sending import LATE_SECONDS, Sender
 from cache.cluster.replication.transit import DelayedTtls, RoundTrips
@@ -122,6 +136,22 @@ class Scene:
         self.sender.send_batch(batch)
         return batch
 
+    def remove(self, partition: int, key: bytes) -> PendingWrite:
+        """Delete a key with a record, as `clear` does."""
+        ownership, entry = self.owned[partition], Entry(None, 99, 1, math.inf)
+        ownership.replica.apply("m", key, entry)
+        records = [OperationRecord(partition + 1, "m", b"", b"1")]
+        pending = PendingWrite(
+            ownership, [("m", key, entry)], [None], None, self.now + 5.0, lambda _: None, records
+        )
+        ownership.pending[pending] = None
+        self.sender.send_bundled(pending)
+        return pending
+
+    def sent_keys(self) -> list[list[bytes]]:
+        """Return the keys of each message so far."""
+        return [_keys_of(message) for message, _ in self.calls]
+
     async def wait_for_calls(self, count: int) -> None:
         """Wait until so many were made."""
         async with asyncio.timeout(WAIT_MAX):
@@ -136,6 +166,12 @@ class Scene:
         else:
             answer.set_result(outcome)
         await turn()
+
+
+def _keys_of(message: Replicate | ReplicateEach | ReplicateBundle) -> list[bytes]:
+    if isinstance(message, ReplicateBundle):
+        return [key for write in message.writes for key in _keys_of(write)]
+    return message.keys if isinstance(message, ReplicateEach) else [e.key for e in message.entries]
 
 
 async def turn() -> None:
@@ -410,3 +446,66 @@ async def test_a_batch_is_written_in_the_iteration_that_completes_it() -> None:
     await scene.wait_for_calls(1)
 
     assert [ADDRESS] == scene.flushed
+
+
+async def test_the_removals_of_many_partitions_leave_as_one_message_with_their_records() -> None:
+    scene = Scene()
+    writes = [scene.remove(partition, b"k") for partition in range(3)]
+    await turn()
+
+    await scene.answer(0, ReplicatedEach([], []))
+
+    ((message, _),) = scene.calls
+    assert [[1], [2], [3]] == [[one.id for one in write.operations] for write in message.writes]
+    assert all(write.is_over for write in writes)
+
+
+async def test_a_rejected_write_of_a_bundle_is_resent_alone() -> None:
+    scene = Scene()
+    writes = [scene.remove(0, b"a"), scene.remove(1, b"b")]
+    await turn()
+
+    await scene.answer(0, ReplicatedEach([(1, exception_to_failure(OverloadedError("")))], []))
+    await scene.wait_for_calls(2)
+
+    assert [True, False] == [write.is_over for write in writes]
+    assert [[b"a", b"b"], [b"b"]] == scene.sent_keys()
+
+
+@pytest.mark.parametrize("kinds", list(itertools.product("wr", repeat=4)), ids="".join)
+async def test_batches_and_bundles_keep_the_order_of_their_writes(kinds: tuple[str, ...]) -> None:
+    scene = Scene()
+    keys = [b"%d" % place for place in range(len(kinds))]
+
+    for kind, key in zip(kinds, keys, strict=True):
+        _ = scene.write(key) if kind == "w" else scene.remove(0, key)
+    await turn()
+
+    assert keys == list(itertools.chain(*scene.sent_keys()))
+    assert len(list(itertools.groupby(kinds))) == len(scene.calls)
+
+
+async def test_a_bundle_is_no_larger_than_a_batch() -> None:
+    scene = Scene()
+    third, whole = bytes(BATCH_BYTES_MAX // 3), bytes(BATCH_BYTES_MAX)
+
+    for key in (third, third, third, whole):
+        scene.remove(0, key)
+    await turn()
+
+    assert [2, 1, 1] == list(map(len, scene.sent_keys()))
+    assert isinstance(scene.calls[2][0], Replicate)
+
+
+@pytest.mark.parametrize("kind", ["batch", "bundle"])
+async def test_a_gathered_write_does_not_pass_the_backlog(kind: str) -> None:
+    """The backlog's timer may fire in the loop iteration in which the write was gathered."""
+    scene = Scene()
+    scene.write(b"a")
+    await turn()
+    await scene.answer(0, ConnectionLostError("lost"))
+
+    _ = scene.write(b"b") if kind == "batch" else scene.remove(0, b"b")
+    scene.sender._send_backlog(B)
+
+    assert [[b"a"], [b"a"], [b"b"]] == scene.sent_keys()
