@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from cache.cluster.wire.messages import WireMessage
+from cache.cluster.wire.messages import SecondsRemaining, WireMessage
 
 
 class TableId(WireMessage, frozen=True):
@@ -69,6 +69,8 @@ class TableReply(WireMessage, frozen=True, tag=32):
     accepted: bool
     id: TableId
     table: TableRecord | None
+    uptime: SecondsRemaining = 0.0
+    """After `FetchTable`: seconds for which the peer has held data without a long stall."""
 
 
 class CaughtUp(WireMessage, frozen=True, tag=33):

@@ -87,6 +87,7 @@ class _Fetched(NamedTuple):
 
     table: Table
     is_stalled: bool
+    uptime: float
 
 
 class PartitionService:
@@ -119,6 +120,8 @@ class PartitionService:
         """Whether this member starts or leaves with dumps. Then only the start shows what was lost."""
         self.is_stalled: Callable[[], bool] = lambda: False
         """Returns whether this member has stalled and not checked its table since. Replication sets it."""
+        self.uptime: Callable[[], float] = lambda: 0.0
+        """Returns this member's `TableReply.uptime`. Replication sets it."""
         self._listeners: list[TableListener] = []
         self._releaser: Releaser | None = None
         self._wake = asyncio.Event()
@@ -306,7 +309,8 @@ class PartitionService:
         return any(member.id in removed for member in self._membership.members())
 
     def _on_fetch(self, message: FetchTable, peer: Peer) -> Reply:
-        return TableReply(not self.is_stalled(), self._table_id(), self.table.to_record())
+        record = self.table.to_record()
+        return TableReply(not self.is_stalled(), self._table_id(), record, self.uptime())
 
     def _on_caught_up(self, message: CaughtUp, peer: Peer) -> Reply:
         pairs = [
@@ -461,27 +465,31 @@ class PartitionService:
             if response.table is None:
                 return None
             table = Table.from_record(response.table, self._config.partition_count)
-            return _Fetched(table, is_stalled=not response.accepted)
+            return _Fetched(table, is_stalled=not response.accepted, uptime=response.uptime)
         except CacheError as error:
             logger.debug("partitions.fetch_failed member=%s error=%s", member.id, error)
             return None
 
-    async def revalidate(self) -> None:
+    async def revalidate(self) -> float:
         """Bring the table up to date, after this member has stalled.
 
         If all known members are gone, search for others, which may have replaced them during the stall.
+
+        Returns:
+            The longest `TableReply.uptime` of the members that responded.
         """
         now = asyncio.get_running_loop().time
         search_until, known = now() + SEARCH_TIMEOUT, self._membership.other_addresses()
-        await self._check_with_members()
+        uptime = await self._check_with_members()
         if known and not self._membership.other_addresses():
             with suppress(TimeoutError):
                 async with time_limit(search_until - now()):
                     await self._membership.search(known)
-            await self._check_with_members()
+            uptime = await self._check_with_members()
+        return uptime
 
-    async def _check_with_members(self) -> None:
-        """Request the table of every member, and absorb the responses once they suffice.
+    async def _check_with_members(self) -> float:
+        """Request the table of every member, absorb the responses, and return the longest uptime among them.
 
         Waits until all others have responded or count as dead, because a missing response proves nothing. The
         member that would coordinate without this one suffices, unless it has stalled, too. Any other member
@@ -516,6 +524,7 @@ class PartitionService:
                 break
             await asyncio.sleep(RETRY_INTERVAL)
         self._take_in(list(fetched.values()), mine=0)
+        return max((one.uptime for one in fetched.values()), default=0.0)
 
     async def _fetch_all(
         self, members: Iterable[Member], timeout: float = CALL_TIMEOUT

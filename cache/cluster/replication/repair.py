@@ -683,6 +683,7 @@ class Repair:
         address = None if owner is None else table.addresses.get(owner)
         if owner is None or address is None or not self._strays(partition):
             return
+        self._replication.check_not_outlived()
         replica = self._replication.replicas[partition]
         comparisons = self._replication.comparisons[partition]
         buckets = await self._differing_buckets(partition, replica, address)

@@ -55,6 +55,9 @@ This is less than `SUSPICION_MIN`, the shortest time in which others can declare
 backups.
 """
 
+MERGE_SECONDS: Final = 5.0
+"""Seconds that a member's entries may need to reach their owners after a stall."""
+
 
 class ReplicationService:
     """Holds this member's replicas, follows the partition table, and admits operations."""
@@ -193,6 +196,25 @@ class ReplicationService:
     def stalled(self) -> bool:
         """Whether the event loop has stalled and this member has not checked its table since."""
         return self.clock.monotonic() > self.validity.until
+
+    @property
+    def outliving_seconds(self) -> float:
+        """The length of a stall after which the tombstones of missed deletes may be gone at the merge."""
+        lifetime = self.config.tombstone_lifetime
+        return lifetime - min(MERGE_SECONDS, lifetime / 2)
+
+    @property
+    def stall_seconds(self) -> float:
+        """Seconds since this member's validity ended; negative unless it is `stalled`."""
+        return self.clock.monotonic() - self.validity.until
+
+    def check_not_outlived(self) -> None:
+        """Raise `OverloadedError` while `Upkeep` has yet to decide whether to discard the replicas.
+
+        No other member may compare or receive them meanwhile, because they could restore deleted keys.
+        """
+        if self.stall_seconds > self.outliving_seconds:
+            raise OverloadedError(f"{self.member} was stalled for long, and is checking its table")
 
     def set_quorum(self, *, reached: bool) -> None:
         """Serve only while enough members are in view."""

@@ -1,0 +1,115 @@
+"""A member that was paused for longer than `tombstone_lifetime` restores no deleted key."""
+
+from __future__ import annotations
+
+import pytest
+
+from cache.testing import TestCluster, run_cluster
+
+LIFETIME = 20.0
+KEYS = dict.fromkeys(range(60), "old")
+DELETED = range(0, 60, 2)
+KEPT = {key: value for key, value in KEYS.items() if key not in DELETED}
+
+
+async def read_all(cluster: TestCluster, member: int) -> object:
+    """Return the entries once the cluster has had time to merge and repair everything."""
+    await cluster.wait_for_convergence()
+    await cluster.sleep(2 * LIFETIME)
+    return await cluster.member(member).map("m").get_many(list(KEYS))
+
+
+@pytest.mark.parametrize("paused", [0, 2], ids=["coordinator", "other"])
+@pytest.mark.parametrize("size", [3, 4])
+@pytest.mark.parametrize("seconds", [LIFETIME - 8, LIFETIME - 3, LIFETIME + 10, 10 * LIFETIME])
+def test_deleted_keys_stay_deleted_after_a_pause(paused: int, size: int, seconds: float) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        entries = cluster.member(1).map("m")
+        await entries.set_many(KEYS)
+        await cluster.pause(paused)
+        resume_at = cluster.now() + seconds
+        await cluster.sleep(1.0)
+        await entries.delete_many(list(DELETED))
+        await cluster.sleep(resume_at - cluster.now())
+
+        await cluster.resume(paused)
+
+        assert KEPT == await read_all(cluster, paused)
+
+    run_cluster(scenario, size=size, seed=1, partition_count=16, tombstone_lifetime=LIFETIME)
+
+
+def test_deleted_keys_stay_deleted_after_a_pause_during_which_members_came_and_went() -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        entries = cluster.member(1).map("m")
+        await entries.set_many(KEYS)
+        await cluster.pause(0)
+        await cluster.sleep(10.0)
+        await entries.delete_many(list(DELETED))
+        for _ in range(30):
+            added = await cluster.add_member()
+            await cluster.sleep(2.0)
+            await cluster.remove_member(added.index)
+
+        await cluster.resume(0)
+
+        assert KEPT == await read_all(cluster, 0)
+
+    run_cluster(scenario, size=3, seed=1, partition_count=16, tombstone_lifetime=LIFETIME)
+
+
+@pytest.mark.parametrize("gap", [0.0, 6.0])
+def test_members_that_were_suspended_together_keep_their_entries(gap: float) -> None:
+    """The first one to resume declares the others dead, but it has not run for long without them."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await cluster.member(0).map("m").set_many(KEYS)
+        await cluster.sleep(2 * LIFETIME)
+        for member in range(3):
+            await cluster.pause(member)
+        await cluster.sleep(5 * LIFETIME)
+
+        for member in range(3):
+            await cluster.resume(member)
+            await cluster.sleep(gap)
+
+        assert KEYS == await read_all(cluster, 0)
+
+    run_cluster(scenario, size=3, seed=1, partition_count=16, tombstone_lifetime=LIFETIME)
+
+
+def test_a_member_without_data_outlives_nobody() -> None:
+    """It took no delete, so the only replicas stay."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await cluster.add_member(data=False)
+        await cluster.member(0).map("m").set_many(KEYS)
+        await cluster.pause(0)
+        await cluster.sleep(5 * LIFETIME)
+
+        await cluster.resume(0)
+
+        assert KEYS == await read_all(cluster, 0)
+
+    run_cluster(scenario, size=1, seed=1, partition_count=16, tombstone_lifetime=LIFETIME)
+
+
+@pytest.mark.parametrize("paused", [0, 2], ids=["coordinator", "other"])
+def test_a_member_that_leaves_as_it_resumes_restores_no_deleted_key(paused: int) -> None:
+    """A paused process receives its SIGTERM only when it resumes."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        entries = cluster.member(1).map("m")
+        await entries.set_many(KEYS)
+        await cluster.pause(paused)
+        await cluster.sleep(1.0)
+        await entries.delete_many(list(DELETED))
+        await cluster.sleep(3 * LIFETIME)
+
+        await cluster.resume(paused)
+        await cluster.remove_member(paused)
+        await cluster.restart(paused)
+
+        assert KEPT == await read_all(cluster, 1)
+
+    run_cluster(scenario, size=3, seed=1, partition_count=16, tombstone_lifetime=LIFETIME)
