@@ -24,13 +24,14 @@ from cache.cluster.config import ClusterConfig
 from cache.cluster.discovery.base import Discovery, Presence
 from cache.cluster.discovery.hosts import place_of, settings_of_host, settings_of_process
 from cache.cluster.discovery.private import network_namespace, runtime_folder
-from cache.cluster.discovery.register import Register, Registration, is_socket
+from cache.cluster.discovery.register import UNFINISHED, Register, Registration, is_socket
 from cache.cluster.dumps.file import TOO_OLD, age_of, dumps_in, is_dump, open_locked, records
 from cache.cluster.ids import Address
 from cache.cluster.transport.base import StreamPaths
 from cache.cluster.wire.messages import PROTOCOL_VERSION
 from cache.errors import ConfigError
 from cache.file_locks import HAS_FILE_LOCKS
+from cache.file_owners import check_owners
 from cache.forks import watch
 
 logger = logging.getLogger(__name__)
@@ -95,9 +96,23 @@ class Siblings(Discovery):
         return self.folder().with_name(f"{self.app}.consistent-link")
 
     def dump_folder(self, config: ClusterConfig) -> Path:
-        """Return the folder for this application's dumps. Other applications may share the configured one."""
-        given = config.dump_dir or config.data_dir
-        return self.folder() if given is None else Path(given) / self.app
+        """Return the folder for this application's dumps. Other applications may share the configured one.
+
+        A member without a setting uses the folder that a sibling has configured. A script would otherwise
+        take the entries from the last worker, and dump them where no worker looks.
+        """
+        if (given := config.dump_dir or config.data_dir) is not None:
+            return Path(given) / self.app
+        with suppress(OSError):
+            linked = self.dump_link().readlink()
+            check_owners(linked)
+            if linked.is_dir() and os.access(linked, os.R_OK | os.W_OK | os.X_OK):
+                return linked
+        return self.folder()
+
+    def dump_link(self) -> Path:
+        """Return the link to the folder for dumps that a sibling has configured last."""
+        return self.folder().with_name(f"{self.app}.dumps-link")
 
     def folder(self) -> Path:
         """Return the folder of this application's files.
@@ -202,6 +217,8 @@ class SiblingsPresence(Presence, StreamPaths):
         if not config.peers:  # The processes of a single host share a log and do not vote.
             config = config.with_changes(consistent=replace(config.consistent, votes=False))
         self._folder = self._siblings.dump_folder(config)
+        if config.data and config.dump_lifetime is not None and self._folder != register.folder:
+            self._link_dump_folder(self._folder, register)
         if place is None:
             return config
         if config.peers and not place.is_listed:
@@ -214,6 +231,13 @@ class SiblingsPresence(Presence, StreamPaths):
         config = settings_of_process(config, place)
         self._host_member = settings_of_host(config, place, self._log_folder)
         return config
+
+    def _link_dump_folder(self, folder: Path, register: Register) -> None:
+        """Point the link for dumps to `folder`, atomically."""
+        new = register.folder / f"{register.id}-link{UNFINISHED}"
+        with suppress(OSError):  # Only members without the setting need the link.
+            new.symlink_to(folder.absolute())
+            new.replace(self._siblings.dump_link())
 
     def _warn_if_all_were_killed(self, register: Register, config: ClusterConfig) -> None:
         """Report the loss that a killed process could not report. Other hosts may still have the entries."""
@@ -289,9 +313,10 @@ class SiblingsPresence(Presence, StreamPaths):
         return found if host is None else [host, *found]
 
     def _touch_log(self) -> None:
-        """Touch the link and the host member's log, because cleaners remove old temporary files."""
-        with suppress(OSError):
-            os.utime(self._siblings.log_link(), follow_symlinks=False)
+        """Touch the links and the host member's log, because cleaners remove old temporary files."""
+        for link in (self._siblings.log_link(), self._siblings.dump_link()):
+            with suppress(OSError):
+                os.utime(link, follow_symlinks=False)
         if self._host_member is not None and self._host_member.data_dir is not None:
             for path in Path(self._host_member.data_dir).glob("*"):
                 with suppress(FileNotFoundError):  # SQLite removes its journals by itself.

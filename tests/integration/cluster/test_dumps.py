@@ -6,6 +6,7 @@ import asyncio
 import errno
 import logging
 import os
+import shutil
 import signal
 import socket
 import sys
@@ -572,7 +573,7 @@ async def test_a_dump_whose_first_line_is_damaged_is_left_alone_with_a_warning(
 async def test_a_dump_of_a_sibling_without_the_configured_folder_is_left_alone_with_a_warning(
     folder: Path, field: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A script that lacks the setting takes all entries if it outlasts the workers."""
+    """The script ran before any member with the setting, so it could not learn the folder."""
     async with worker(folder) as script:
         await script.map("shop").set_many(KEYS)
     [stray] = dumps(folder)
@@ -583,6 +584,35 @@ async def test_a_dump_of_a_sibling_without_the_configured_folder_is_left_alone_w
     [warning] = [one.getMessage() for one in caplog.records if "dumps." in one.msg]
     assert f"dumps.ignored path={stray}" in warning
     assert stray.exists()
+
+
+@pytest.mark.parametrize("field", ["dump_dir", "data_dir"])
+async def test_a_script_without_the_configured_folder_uses_that_of_the_workers(
+    folder: Path, field: str
+) -> None:
+    """It outlasts one worker and takes all entries. Then it runs alone, and deletes one."""
+    setting: dict[str, Any] = {field: str(folder / "volume")}  # Any: a field of the settings
+    async with worker(folder, **setting) as before:
+        await before.map("shop").set_many({"kept": 1, "deleted": 2})
+        async with worker(folder):
+            await before.close()
+    async with worker(folder) as script:
+        assert await script.map("shop").delete("deleted")
+
+    async with worker(folder, **setting) as after:
+        assert {"kept": 1} == await after.map("shop").get_many(["kept", "deleted"])
+
+
+async def test_a_configured_folder_that_was_removed_is_not_used_again(folder: Path) -> None:
+    async with worker(folder, dump_dir=str(folder / "volume")):
+        pass
+    shutil.rmtree(folder / "volume")
+
+    async with worker(folder) as before:
+        await before.map("shop").set_many(KEYS)
+
+    assert dumps(folder)
+    assert not (folder / "volume").exists()
 
 
 async def test_a_dump_of_another_user_is_left_alone_with_a_warning(
