@@ -22,7 +22,6 @@ WRITERS: Final = 3
 READERS: Final = 2
 KEYS_PER_WRITER: Final = 12
 COUNTERS: Final = ("c0", "c1", "c2")
-FINAL_READ_TIMEOUT: Final = 30.0
 
 
 Caller = MemberHandle | ClientHandle

@@ -9,6 +9,9 @@ from cache.testing.history import Outcome
 from tests.simulations.campaign.load import MAP, Caller, Load, outcome_of
 
 CLIENTS: Final = 3
+TIMEOUT: Final = 5.0
+"""The `operation_timeout` of the clients, whatever that of the members."""
+
 LAST_KEYS: Final = tuple(f"last{number}" for number in range(24))
 """Keys that each client writes at the end: enough that its unreachable member owns some."""
 
@@ -22,7 +25,9 @@ class Outside(Load):
     async def run(self) -> None:
         """Let the clients work until `stop`."""
         rng = Random(f"outside/{self._seed}")
-        self._clients = [await self._cluster.client() for _ in range(CLIENTS)]
+        self._clients = [
+            await self._cluster.client(operation_timeout=TIMEOUT) for _ in range(CLIENTS)
+        ]
         for client in self._clients:
             member = rng.choice(self._cluster.members)
             self._cluster.link(client.index, member.index, latency=UNREACHABLE)
@@ -40,6 +45,15 @@ class Outside(Load):
             if refused := [key for key in writable if not await _can_write(client, key)]:
                 violations.append(f"{client} cannot write {len(refused)} of {len(writable)} keys")
         return violations
+
+
+class Impatient(Outside):
+    """External clients of members whose `operation_timeout` is much shorter than theirs."""
+
+    async def check(self) -> list[str]:
+        """See `Outside`. The members first get time to replace the connections that a cut has broken."""
+        await self._cluster.sleep(TIMEOUT)
+        return await super().check()
 
 
 async def _can_write(caller: Caller, key: str) -> bool:

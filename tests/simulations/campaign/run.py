@@ -22,6 +22,7 @@ from concurrent.futures import ProcessPoolExecutor
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from random import Random
 from types import MappingProxyType
 from typing import Any, Final
 
@@ -38,7 +39,7 @@ from tests.simulations.campaign.ledgers import SETUP, Ledgers
 from tests.simulations.campaign.load import Load
 from tests.simulations.campaign.near import NEAR, draw_near, run_near
 from tests.simulations.campaign.nemesis import Nemesis
-from tests.simulations.campaign.outside import Outside
+from tests.simulations.campaign.outside import Impatient, Outside
 from tests.simulations.campaign.raft import RAFT, draw_raft, run_raft
 from tests.simulations.campaign.result import Result
 from tests.simulations.campaign.schedule import Schedule, draw, draw_severed, parse
@@ -103,6 +104,13 @@ def _outside(schedule: Schedule) -> Work:
     return _clients(schedule, bind, {})
 
 
+def _impatient(schedule: Schedule) -> Work:
+    """The members time out long before their clients, so many writes become overdue."""
+    timeout = Random(f"impatient/{schedule.seed}").choice((0.1, 0.3, 0.75))
+    bind = partial(Impatient, seed=schedule.seed, pace=LOAD_PACE)
+    return _clients(schedule, bind, {"operation_timeout": timeout})
+
+
 def _tight(schedule: Schedule) -> Work:
     bind = partial(Tight, seed=schedule.seed, pace=LOAD_PACE)
     return _clients(schedule, bind, tight_settings(schedule.seed))
@@ -142,6 +150,7 @@ LOADS: Final[Mapping[str, Callable[[Schedule], Work]]] = MappingProxyType(
         "entries": _entries,
         "severed": _entries,
         "outside": _outside,
+        "impatient": _impatient,
         TIGHT: _tight,
         SIBLINGS: _siblings,
         "ledgers": _ledgers,
