@@ -665,6 +665,8 @@ class Node:
             steps.push_async_callback(self._abort_host_member)
             if self._http is not None:
                 steps.push_async_callback(self._http.close)
+            if self._built is not None:
+                steps.callback(self._services.upkeep.stop)
             steps.push_async_callback(self._scope.close)
             steps.push_async_callback(self._finder.withdraw)
             if self._built is not None:

@@ -44,6 +44,7 @@ class Upkeep:
         self._stalls = metrics.counter("replication.stalls")
         self._expired = metrics.counter("replication.expired")
         self._sweeps: list[Callable[[float], None]] = []
+        self._timer: asyncio.TimerHandle | None = None
         self.on_valid: Callable[[float], None] = lambda until: None
         """Called with each new end of the validity."""
         self._running_since = replication.clock.monotonic()
@@ -56,20 +57,26 @@ class Upkeep:
 
     def start(self) -> None:
         """Start expiring entries, timing out writes and watching for stalls."""
-        self._replication.scope.spawn(self._time_out_writes(), name="time_out_writes")
+        self._time_out_writes()
         self._replication.scope.spawn(self._sweep(), name="sweep")
         self._replication.scope.spawn(self._stay_valid(), name="stay_valid")
 
-    async def _time_out_writes(self) -> None:
-        """Time out the writes with one timer for all, because a timer for each would slow every write."""
-        try:
-            while True:
-                now = self._replication.clock.monotonic()
-                seconds = self._commits.time_out_writes(now) - now
-                await asyncio.sleep(min(max(seconds, TIMEOUT_RESOLUTION), SWEEP_INTERVAL))
-        except asyncio.CancelledError:  # The member stops, and nothing else would end the waiters.
-            self._commits.time_out_writes(math.inf)
-            raise
+    def stop(self) -> None:
+        """Time out all unconfirmed writes, because nothing else would end their waiters."""
+        if self._timer is not None:
+            self._timer.cancel()
+        self._commits.time_out_writes(math.inf)
+
+    def _time_out_writes(self) -> None:
+        """Time out the writes with one timer for all, because a timer for each would slow every write.
+
+        A task would not do. The end of `asyncio.run` cancels all tasks, and then waits for those that write
+        in a `finally` block.
+        """
+        now = self._replication.clock.monotonic()
+        seconds = self._commits.time_out_writes(now) - now
+        delay = min(max(seconds, TIMEOUT_RESOLUTION), SWEEP_INTERVAL)
+        self._timer = asyncio.get_running_loop().call_later(delay, self._time_out_writes)
 
     async def _stay_valid(self) -> None:
         """Extend the validity while the event loop runs. After a stall, check the table first.

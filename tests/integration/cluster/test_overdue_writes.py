@@ -7,6 +7,7 @@ from contextlib import suppress
 
 import pytest
 
+from cache.asyncio_cleanup import cancel_and_wait
 from cache.codec import encode_key
 from cache.errors import BatchError, CacheError, IndeterminateError, UnavailableError
 from cache.testing import TestCluster, run_cluster
@@ -155,3 +156,24 @@ def test_a_write_ends_when_its_member_stops() -> None:
         await cluster.resume(backup)
 
     run_cluster(scenario, size=3, seed=1, partition_count=1)
+
+
+def test_a_write_times_out_after_all_tasks_were_cancelled() -> None:
+    """The end of `asyncio.run` cancels them, and then waits for a write in a `finally` block."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        owner, backup = replicas_of_first(cluster)
+        node = node_of(cluster, owner)
+        await cluster.pause(backup)
+
+        async def cancel_and_write() -> None:
+            await cancel_and_wait(node._scope._tasks)
+            async with asyncio.timeout(10 * SHORT):
+                await node.map("m").set("n", 1)
+
+        with pytest.raises(IndeterminateError):
+            await run_on(cluster, owner, cancel_and_write)
+        await cluster.kill(owner)
+        await cluster.resume(backup)
+
+    run_cluster(scenario, size=2, seed=1, partition_count=1, operation_timeout=SHORT)
