@@ -34,7 +34,13 @@ from cache.cluster.stores.retries import Place
 from cache.cluster.stores.stores import Stores, queue_of, storing
 from cache.cluster.wire.messages import Done
 from cache.cluster.wire.registry import Reply
-from cache.errors import CacheError, IndeterminateError, StoreError, WrongTypeError
+from cache.errors import (
+    CacheError,
+    IndeterminateError,
+    StoreError,
+    UnavailableError,
+    WrongTypeError,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -156,10 +162,12 @@ class WriteThrough:
 
         Raises:
             StoreError, IndeterminateError: an earlier write of one of the keys cannot be finished yet.
+            UnavailableError: the replicas have yet to confirm the intent of such a write.
             OverloadedError: `deadline` has passed.
         """
         async with self._stores.locked(map_name, [key for _, key in places], deadline):
             if begun := self._begun(map_name, places):
+                _check_confirmed(map_name, begun)
                 try:
                     await self._store(map_name, begun)
                 except (CacheError, asyncio.CancelledError) as error:
@@ -384,6 +392,18 @@ class WriteThrough:
                     logger.warning("store.unfinished map=%s error=%s", map_name, error)
                     await asyncio.sleep(CHECK_INTERVAL)
             await asyncio.sleep(CHECK_INTERVAL)
+
+
+def _check_confirmed(map_name: str, writes: Sequence[Decided]) -> None:
+    """Raise `UnavailableError` if the replicas have yet to confirm the intent of one of `writes`.
+
+    The store must not receive such a write, because the map would then keep the old value:
+
+    1. The owner is cut off. The intent times out, and the background task finishes its write.
+    2. The owner dies, or rolls the write back. The next owner has neither the intent nor the new value.
+    """
+    if any(one.ownership.last_write(intents_of(map_name), one.key) for one in writes):
+        raise UnavailableError("a backup has yet to confirm an earlier write of the key")
 
 
 def _expired_intents(replica: PartitionReplica, map_name: str, now: float) -> list[bytes]:

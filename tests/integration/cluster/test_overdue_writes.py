@@ -8,9 +8,10 @@ from contextlib import suppress
 import pytest
 
 from cache.asyncio_cleanup import cancel_and_wait
+from cache.cluster import StoreConfig
 from cache.codec import encode_key
 from cache.errors import BatchError, CacheError, IndeterminateError, UnavailableError
-from cache.testing import TestCluster, run_cluster
+from cache.testing import RecordingStore, TestCluster, run_cluster
 from tests.integration.inside import node_of, replicas_of_first, run_on
 
 SHORT = 0.2
@@ -177,3 +178,40 @@ def test_a_write_times_out_after_all_tasks_were_cancelled() -> None:
         await cluster.resume(backup)
 
     run_cluster(scenario, size=2, seed=1, partition_count=1, operation_timeout=SHORT)
+
+
+def key_owned_by(cluster: TestCluster, member: int) -> int:
+    """Return a key of the map "m" that `member` owns."""
+    node = node_of(cluster, member)
+    owned = node._services.replication.owned
+    return next(key for key in range(100) if node.map("m")._access.locate(key)[1] in owned)
+
+
+@pytest.mark.parametrize("dies", [False, True])
+def test_a_store_receives_no_write_whose_intent_is_overdue(dies: bool) -> None:
+    store = RecordingStore()
+
+    async def scenario(cluster: TestCluster) -> None:
+        key, local = key_owned_by(cluster, 2), cluster.member(2).map("m")
+        await local.set(key, "old")
+        cluster.partition([0, 1], [2])
+        with pytest.raises(IndeterminateError):
+            await local.set(key, "new")
+        await cluster.sleep(20.0)
+
+        if dies:
+            await cluster.kill(2)
+        cluster.heal()
+        await cluster.wait_for_convergence()
+
+        assert store.rows[key] == await cluster.member(0).map("m").get(key)
+
+    run_cluster(
+        scenario,
+        size=3,
+        seed=1,
+        partition_count=8,
+        member_quorum=2,
+        operation_timeout=1.0,
+        stores={"m": StoreConfig(store=store)},
+    )
