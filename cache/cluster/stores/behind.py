@@ -28,7 +28,7 @@ from cache.cluster.replication.service import ReplicationService
 from cache.cluster.stores.retries import Place, Retries
 from cache.cluster.stores.stores import DELETED, Store, Stores, queue_of, storing
 from cache.codec import decode_key
-from cache.errors import CacheError
+from cache.errors import CacheError, IndeterminateError
 from cache.metrics import Metrics
 
 logger = logging.getLogger(__name__)
@@ -181,6 +181,8 @@ class WriteBehind:
     async def _empty(self, store: Store, deadline: float, *, is_last_chance: bool) -> None:
         clock, timestamp = self._replication.clock, self._replication.hlc.last
         while any(self._queues(store.map)) and clock.monotonic() < deadline:
+            if is_last_chance:
+                self._roll_back_overdue()
             try:
                 async with time_limit(deadline - clock.monotonic()):
                     is_idle = not await self._flush(store, math.inf)
@@ -190,6 +192,15 @@ class WriteBehind:
                 return
             if is_idle:
                 await asyncio.sleep(min(store.config.delay, CHECK_INTERVAL))
+
+    def _roll_back_overdue(self) -> None:
+        """Roll back overdue writes, because they hide the acknowledged writes of their keys in the queues.
+
+        A partition stays as it is while a backup lacks an acknowledged write, because the leave reports that.
+        """
+        for ownership in self._replication.owned.values():
+            if ownership.overdue_count and not any(one.is_over for one in ownership.pending):
+                ownership.abandon(IndeterminateError("the owner left during the write"))
 
     def _has_awaited_write(self, store: Store, timestamp: int) -> bool:
         """Return whether a write up to `timestamp` is queued, other than rows that the store rejects."""

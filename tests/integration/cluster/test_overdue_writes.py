@@ -215,3 +215,28 @@ def test_a_store_receives_no_write_whose_intent_is_overdue(dies: bool) -> None:
         operation_timeout=1.0,
         stores={"m": StoreConfig(store=store)},
     )
+
+
+def test_a_last_member_flushes_the_acknowledged_write_below_an_overdue_one() -> None:
+    store = RecordingStore()
+
+    async def scenario(cluster: TestCluster) -> None:
+        key, local = key_owned_by(cluster, 1), cluster.member(1).map("m")
+        await local.set(key, "acknowledged")
+        await cluster.kill(0)
+        with pytest.raises(IndeterminateError):
+            await local.set(key, "overdue")
+
+        await cluster.remove_member(1)
+
+        assert {key: "acknowledged"} == store.rows
+
+    run_cluster(
+        scenario,
+        size=2,
+        seed=1,
+        partition_count=8,
+        member_quorum=2,
+        dump_lifetime=None,
+        stores={"m": StoreConfig(store=store, write="behind", delay=10.0)},
+    )
