@@ -120,6 +120,8 @@ class PartitionService:
         """Whether this member starts or leaves with dumps. Then only the start shows what was lost."""
         self.is_stalled: Callable[[], bool] = lambda: False
         """Returns whether this member has stalled and not checked its table since. Replication sets it."""
+        self.may_be_outlived: Callable[[], bool] = lambda: False
+        """Returns whether the stall was so long that this member may have to discard its replicas."""
         self.uptime: Callable[[], float] = lambda: 0.0
         """Returns this member's `TableReply.uptime`. Replication sets it."""
         self._listeners: list[TableListener] = []
@@ -593,7 +595,9 @@ class PartitionService:
         members = self._membership.members()
         if self.coordinator_id() != self._me or self._is_minority(members):
             return
-        if len(members) == 1 and self.is_stalled():  # It may still find others; see `revalidate`.
+        # A lone member may still find others; see `revalidate`. After a long stall, a new epoch would let
+        # this member copy deleted keys to the others.
+        if (len(members) == 1 and self.is_stalled()) or self.may_be_outlived():
             await asyncio.sleep(RETRY_INTERVAL)
             self._wake.set()
             return

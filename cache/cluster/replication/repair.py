@@ -697,6 +697,9 @@ class Repair:
             for records in chunks(
                 replica, send, chunk_bytes, lambda: self._clock.monotonic() + round_trip
             ):
+                self._replication.check_not_outlived()  # A pause can interrupt an offer.
+                if self._replication.replicas.get(partition) is not replica:
+                    return
                 message = Offer(
                     partition=partition,
                     entries=records,

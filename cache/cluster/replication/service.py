@@ -126,6 +126,7 @@ class ReplicationService:
         self._register_gauges(metrics)
         partitions.subscribe(self._on_table)
         partitions.is_stalled = lambda: self.stalled
+        partitions.may_be_outlived = lambda: self.may_be_outlived
 
     def on_table(self, hook: Callable[[Table, Table], None]) -> None:
         """Call `hook(old, new)` after this service followed a new table."""
@@ -208,12 +209,17 @@ class ReplicationService:
         """Seconds since this member's validity ended; negative unless it is `stalled`."""
         return self.clock.monotonic() - self.validity.until
 
+    @property
+    def may_be_outlived(self) -> bool:
+        """Whether `Upkeep` has yet to decide whether to discard the replicas after a long stall."""
+        return self.stall_seconds > self.outliving_seconds
+
     def check_not_outlived(self) -> None:
-        """Raise `OverloadedError` while `Upkeep` has yet to decide whether to discard the replicas.
+        """Raise `OverloadedError` while this member `may_be_outlived`.
 
         No other member may compare or receive them meanwhile, because they could restore deleted keys.
         """
-        if self.stall_seconds > self.outliving_seconds:
+        if self.may_be_outlived:
             raise OverloadedError(f"{self.member} was stalled for long, and is checking its table")
 
     def set_quorum(self, *, reached: bool) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from cache.testing import TestCluster, run_cluster
+from tests.integration.inside import node_of
 
 LIFETIME = 20.0
 KEYS = dict.fromkeys(range(60), "old")
@@ -109,6 +110,51 @@ def test_a_member_that_leaves_as_it_resumes_restores_no_deleted_key(paused: int)
         await cluster.resume(paused)
         await cluster.remove_member(paused)
         await cluster.restart(paused)
+
+        assert KEPT == await read_all(cluster, 1)
+
+    run_cluster(scenario, size=3, seed=1, partition_count=16, tombstone_lifetime=LIFETIME)
+
+
+@pytest.mark.parametrize("offline", [1.0, 3.0])
+def test_a_coordinator_that_resumes_before_its_network_restores_no_deleted_key(
+    offline: float,
+) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        entries = cluster.member(1).map("m")
+        await entries.set_many(KEYS)
+        await cluster.pause(0)
+        await cluster.sleep(1.0)
+        await entries.delete_many(list(DELETED))
+        await cluster.sleep(5 * LIFETIME)
+
+        cluster.isolate(0)
+        await cluster.resume(0)
+        await cluster.sleep(offline)
+        cluster.heal()
+
+        assert KEPT == await read_all(cluster, 1)
+
+    run_cluster(scenario, size=3, seed=1, partition_count=16, tombstone_lifetime=LIFETIME)
+
+
+def test_a_member_that_was_paused_during_an_offer_restores_no_deleted_key() -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        entries, repair = cluster.member(1).map("m"), node_of(cluster, 2)._services.leaving._repair
+        cluster.isolate(2)
+        await cluster.sleep(10.0)
+        await cluster.member(2).map("m").set_many(KEYS)
+        cluster.heal()
+        while not repair.orphans():
+            await cluster.sleep(0.0002)
+        await cluster.sleep(0.001)
+        await cluster.pause(2)
+        await cluster.sleep(8.0)
+        await entries.set_many(KEYS)
+        await entries.delete_many(list(DELETED))
+        await cluster.sleep(5 * LIFETIME)
+
+        await cluster.resume(2)
 
         assert KEPT == await read_all(cluster, 1)
 
