@@ -334,7 +334,7 @@ class Commits:
         self._replication.unconfirmed.update(dict.fromkeys(parts))
 
     def time_out_writes(self, now: float) -> float:
-        """Make the writes past their deadline overdue; return the earliest deadline that can follow."""
+        """Make the writes past their deadline overdue; return the instant at which to call this again."""
         self._lag.trim()
         due_at = now + self._timeout
         late: list[Unconfirmed] = []

@@ -79,7 +79,7 @@ class Holder:
         self._awaited: dict[tuple[int, int], int] = {}
         """For each (partition, epoch): the timestamp of the rejected write that must come next."""
         self._awaits_until = -math.inf
-        """The instant at which `_awaited` ends, because an owner does not resend a write that has failed."""
+        """The instant at which `_awaited` ends, because the owner may have rolled the write back."""
         self._fenced = metrics.counter("replication.fenced")
         rpc = replication.rpc
         rpc.register(Replicate, self._on_replicate)

@@ -89,7 +89,7 @@ class _Batch:
 
 
 class _Bundle:
-    """Writes with operation records that wait to be sent to one holder."""
+    """Writes of removals that wait to be sent to one holder."""
 
     __slots__ = ("size", "writes")
 
@@ -494,7 +494,7 @@ class Sender:
             self._replication.request_repair(ownership.partition)
             return
         if not isinstance(error, (OverloadedError, ReroutedError)):
-            self.report_unreachable(holder)
+            self._report_unreachable(holder)
         self._send_later(holder, pending)
 
     def _note_delay(self, holder: MemberId, pending: PendingWrite) -> None:
@@ -541,7 +541,7 @@ class Sender:
             self._resent.add()
             self._send(pending, (holder,), transit, pending.evicted_since())
 
-    def report_unreachable(self, holder: MemberId) -> None:
+    def _report_unreachable(self, holder: MemberId) -> None:
         """Report `holder` to the coordinator as unreachable, at most once per `CONFIRM_TIMEOUT`."""
         now = self._clock.monotonic()
         if now - self._reported_at.get(holder, -CONFIRM_TIMEOUT) < CONFIRM_TIMEOUT:
