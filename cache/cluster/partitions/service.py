@@ -34,6 +34,7 @@ from cache.cluster.partitions.messages import (
     TableReply,
     Unreachable,
 )
+from cache.cluster.partitions.stalls import Stalls
 from cache.cluster.partitions.table import Table, TableVersion
 from cache.cluster.scope import Scope
 from cache.cluster.transport.rpc import Peer, RpcEndpoint
@@ -52,6 +53,9 @@ CALL_TIMEOUT: Final = 1.0
 
 RETRY_INTERVAL: Final = 0.1
 """Seconds between two attempts to reach a member that did not respond."""
+
+LONG_SEARCH_TIMEOUT: Final = 30.0
+"""Replaces `SEARCH_TIMEOUT` if the member may be outlived. The network of a resumed machine starts late."""
 
 SEARCH_TIMEOUT: Final = 3.0
 """Seconds after a stall in which a member may search for the successors of the members that it knew.
@@ -118,12 +122,8 @@ class PartitionService:
         """Partitions whose last replicas the latest table has given up."""
         self.expects_dumps = False
         """Whether this member starts or leaves with dumps. Then only the start shows what was lost."""
-        self.is_stalled: Callable[[], bool] = lambda: False
-        """Returns whether this member has stalled and not checked its table since. Replication sets it."""
-        self.may_be_outlived: Callable[[], bool] = lambda: False
-        """Returns whether the stall was so long that this member may have to discard its replicas."""
-        self.uptime: Callable[[], float] = lambda: 0.0
-        """Returns this member's `TableReply.uptime`. Replication sets it."""
+        self.stalls = Stalls(config, lambda: 0.0, lambda: 0.0)
+        """The stalls of this member. Replication replaces this, because it detects them."""
         self._listeners: list[TableListener] = []
         self._releaser: Releaser | None = None
         self._wake = asyncio.Event()
@@ -312,7 +312,7 @@ class PartitionService:
 
     def _on_fetch(self, message: FetchTable, peer: Peer) -> Reply:
         record = self.table.to_record()
-        return TableReply(not self.is_stalled(), self._table_id(), record, self.uptime())
+        return TableReply(not self.stalls.is_stalled, self._table_id(), record, self.stalls.uptime)
 
     def _on_caught_up(self, message: CaughtUp, peer: Peer) -> Reply:
         pairs = [
@@ -472,30 +472,34 @@ class PartitionService:
             logger.debug("partitions.fetch_failed member=%s error=%s", member.id, error)
             return None
 
-    async def revalidate(self) -> float:
-        """Bring the table up to date, after this member has stalled.
+    async def revalidate(self) -> bool:
+        """Bring the table up to date after a stall, and return whether the others have outlived this member.
 
         If all known members are gone, search for others, which may have replaced them during the stall.
-
-        Returns:
-            The longest `TableReply.uptime` of the members that responded.
         """
-        now = asyncio.get_running_loop().time
-        search_until, known = now() + SEARCH_TIMEOUT, self._membership.other_addresses()
-        uptime = await self._check_with_members()
-        if known and not self._membership.other_addresses():
+        now, is_long = asyncio.get_running_loop().time, self.stalls.may_be_outlived
+        search_until = now() + (LONG_SEARCH_TIMEOUT if is_long else SEARCH_TIMEOUT)
+        uptime_min = self.stalls.outliving_seconds if is_long else 0.0
+        known = self._membership.other_addresses()
+        uptime = await self._check_with_members(uptime_min)
+        while known and not self._membership.other_addresses():
             with suppress(TimeoutError):
                 async with time_limit(search_until - now()):
                     await self._membership.search(known)
-            uptime = await self._check_with_members()
-        return uptime
+                    if is_long:
+                        await asyncio.sleep(RETRY_INTERVAL)
+            uptime = await self._check_with_members(uptime_min)
+            if not is_long or now() >= search_until:
+                break
+        return is_long and uptime >= uptime_min
 
-    async def _check_with_members(self) -> float:
+    async def _check_with_members(self, uptime_min: float) -> float:
         """Request the table of every member, absorb the responses, and return the longest uptime among them.
 
         Waits until all others have responded or count as dead, because a missing response proves nothing. The
         member that would coordinate without this one suffices, unless it has stalled, too. Any other member
-        may have missed the same tables, so it suffices only after `operation_timeout`.
+        may have missed the same tables, so it suffices only after `operation_timeout`. Until then, some
+        response must also have `uptime_min`, because a restarted member may respond before an older one.
 
         No request waits for another, and each response counts until the end. Members that stall in turns
         would otherwise wait for each other whenever they run, and never serve.
@@ -512,6 +516,9 @@ class PartitionService:
         def vouches(member: Member | None) -> bool:
             return member is not None and member.id in fetched and not fetched[member.id].is_stalled
 
+        def uptime() -> float:
+            return max((one.uptime for one in fetched.values()), default=0.0)
+
         while others := [one for one in self._membership.members() if one.id != self._me]:
             for member in others:
                 last = fetching.get(member.id)
@@ -522,11 +529,12 @@ class PartitionService:
                     )
             await asyncio.wait(fetching.values(), timeout=RETRY_INTERVAL)
             is_complete = all(member.id in fetched for member in others)
-            if is_complete or vouches(elect(others)) or (fetched and now() >= deadline):
+            is_vouched = vouches(elect(others)) and uptime() >= uptime_min
+            if is_complete or is_vouched or (fetched and now() >= deadline):
                 break
             await asyncio.sleep(RETRY_INTERVAL)
         self._take_in(list(fetched.values()), mine=0)
-        return max((one.uptime for one in fetched.values()), default=0.0)
+        return uptime()
 
     async def _fetch_all(
         self, members: Iterable[Member], timeout: float = CALL_TIMEOUT
@@ -597,7 +605,7 @@ class PartitionService:
             return
         # A lone member may still find others; see `revalidate`. After a long stall, a new epoch would let
         # this member copy deleted keys to the others.
-        if (len(members) == 1 and self.is_stalled()) or self.may_be_outlived():
+        if (len(members) == 1 and self.stalls.is_stalled) or self.stalls.may_be_outlived:
             await asyncio.sleep(RETRY_INTERVAL)
             self._wake.set()
             return

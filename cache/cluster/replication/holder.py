@@ -283,7 +283,7 @@ class Holder:
         2. Both replicas are equal, so the new owner sends nothing and counts this one as complete.
         3. A client writes to this member, which accepts the write as the old owner. Now the replicas differ.
         """
-        self._replication.check_not_outlived()
+        self._replication.partitions.stalls.check_not_outlived()
         places = list(zip(message.partitions, message.epochs, strict=True))
         for partition, epoch in places:
             self._check_partition(partition)

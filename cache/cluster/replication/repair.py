@@ -683,7 +683,7 @@ class Repair:
         address = None if owner is None else table.addresses.get(owner)
         if owner is None or address is None or not self._strays(partition):
             return
-        self._replication.check_not_outlived()
+        self._replication.partitions.stalls.check_not_outlived()
         replica = self._replication.replicas[partition]
         comparisons = self._replication.comparisons[partition]
         buckets = await self._differing_buckets(partition, replica, address)
@@ -697,7 +697,7 @@ class Repair:
             for records in chunks(
                 replica, send, chunk_bytes, lambda: self._clock.monotonic() + round_trip
             ):
-                self._replication.check_not_outlived()  # A pause can interrupt an offer.
+                self._replication.partitions.stalls.check_not_outlived()  # A pause can interrupt an offer.
                 if self._replication.replicas.get(partition) is not replica:
                     return
                 message = Offer(

@@ -19,6 +19,7 @@ from cache.cluster.hlc import HybridClock, origin_hash
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.loop_guard import LoopGuard
 from cache.cluster.partitions.service import PartitionService
+from cache.cluster.partitions.stalls import Stalls
 from cache.cluster.partitions.table import Table
 from cache.cluster.replication.budget import MemoryBudget
 from cache.cluster.replication.digest import seed_of
@@ -54,9 +55,6 @@ STALL_LIMIT: Final = 1.0
 This is less than `SUSPICION_MIN`, the shortest time in which others can declare it dead and promote its
 backups.
 """
-
-MERGE_SECONDS: Final = 5.0
-"""Seconds that a member's entries may need to reach their owners after a stall."""
 
 
 class ReplicationService:
@@ -125,8 +123,7 @@ class ReplicationService:
         self._absurd = metrics.counter("replication.absurd_versions")
         self._register_gauges(metrics)
         partitions.subscribe(self._on_table)
-        partitions.is_stalled = lambda: self.stalled
-        partitions.may_be_outlived = lambda: self.may_be_outlived
+        partitions.stalls = Stalls(config, clock.monotonic, lambda: self.validity.until)
 
     def on_table(self, hook: Callable[[Table, Table], None]) -> None:
         """Call `hook(old, new)` after this service followed a new table."""
@@ -197,30 +194,6 @@ class ReplicationService:
     def stalled(self) -> bool:
         """Whether the event loop has stalled and this member has not checked its table since."""
         return self.clock.monotonic() > self.validity.until
-
-    @property
-    def outliving_seconds(self) -> float:
-        """The length of a stall after which the tombstones of missed deletes may be gone at the merge."""
-        lifetime = self.config.tombstone_lifetime
-        return lifetime - min(MERGE_SECONDS, lifetime / 2)
-
-    @property
-    def stall_seconds(self) -> float:
-        """Seconds since this member's validity ended; negative unless it is `stalled`."""
-        return self.clock.monotonic() - self.validity.until
-
-    @property
-    def may_be_outlived(self) -> bool:
-        """Whether `Upkeep` has yet to decide whether to discard the replicas after a long stall."""
-        return self.stall_seconds > self.outliving_seconds
-
-    def check_not_outlived(self) -> None:
-        """Raise `OverloadedError` while this member `may_be_outlived`.
-
-        No other member may compare or receive them meanwhile, because they could restore deleted keys.
-        """
-        if self.may_be_outlived:
-            raise OverloadedError(f"{self.member} was stalled for long, and is checking its table")
 
     def set_quorum(self, *, reached: bool) -> None:
         """Serve only while enough members are in view."""

@@ -47,9 +47,6 @@ class Upkeep:
         self._timer: asyncio.TimerHandle | None = None
         self.on_valid: Callable[[float], None] = lambda until: None
         """Called with each new end of the validity."""
-        self._running_since = replication.clock.monotonic()
-        """The instant at which this member started, or ended its last long stall."""
-        replication.partitions.uptime = self._uptime
 
     def on_sweep(self, sweep: Callable[[float], None]) -> None:
         """Call `sweep` with the current instant every `SWEEP_INTERVAL`, before any entry is swept."""
@@ -93,31 +90,15 @@ class Upkeep:
             # The member must not serve during the check, so a separate validity detects a further stall.
             awake = Validity(replication.clock.monotonic() + STALL_LIMIT)
             watch = replication.scope.spawn(self._extend(awake), name="stay_awake")
-            uptime = await replication.partitions.revalidate()
+            is_outlived = await replication.partitions.revalidate()
             watch.cancel()
-            if min(replication.stall_seconds, uptime) > replication.outliving_seconds:
+            if is_outlived:
                 self._discard_outlived()
-            if self._is_long_stall():
-                self._running_since = replication.clock.monotonic()
+            replication.partitions.stalls.mark_checked()
             replication.validity.until = awake.until
 
-    def _is_long_stall(self) -> bool:
-        return self._replication.stall_seconds > self._replication.outliving_seconds / 2
-
-    def _uptime(self) -> float:
-        """Return the seconds for which this member may have taken deletes without a long stall.
-
-        Members that were suspended together report little, so none of them discards its replicas.
-        """
-        if not self._replication.config.data or self._is_long_stall():
-            return 0.0
-        return self._replication.clock.monotonic() - self._running_since
-
     def _discard_outlived(self) -> None:
-        """Discard the replicas that others have replaced, because the cluster ran on for too long.
-
-        It may have discarded the tombstones of deletes that this member missed. Old dumps have the same rule.
-        """
+        """Discard the replicas that others have replaced, because they could restore deleted keys."""
         replication, count = self._replication, 0
         for partition, replica in list(replication.replicas.items()):
             if replication.member not in replication.partitions.table.rows[partition].replicas:
@@ -127,7 +108,7 @@ class Upkeep:
             logger.warning(
                 "replication.outlived entries=%d stalled=%.0f s: discarded, because the cluster ran without"
                 " this member for tombstone_lifetime, and they could restore deleted keys",
-                *(count, replication.stall_seconds),
+                *(count, replication.partitions.stalls.seconds),
             )
 
     async def _extend(

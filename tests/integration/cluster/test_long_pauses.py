@@ -159,3 +159,78 @@ def test_a_member_that_was_paused_during_an_offer_restores_no_deleted_key() -> N
         assert KEPT == await read_all(cluster, 1)
 
     run_cluster(scenario, size=3, seed=1, partition_count=16, tombstone_lifetime=LIFETIME)
+
+
+async def pause_and_delete(cluster: TestCluster, paused: int, writer: int) -> None:
+    """Delete keys during a pause, and return once their tombstones are gone."""
+    entries = cluster.member(writer).map("m")
+    await entries.set_many(KEYS)
+    await cluster.pause(paused)
+    await cluster.sleep(6.0)
+    await entries.delete_many(list(DELETED))
+    await cluster.sleep(3 * LIFETIME)
+
+
+@pytest.mark.parametrize("paused", [0, 1], ids=["coordinator", "other"])
+def test_a_restarted_coordinator_does_not_hide_a_member_that_ran_on(paused: int) -> None:
+    """The restarted member responds first, at its old address, and has run only briefly."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await pause_and_delete(cluster, paused, writer=2)
+        await cluster.remove_member(1 - paused)
+        await cluster.restart(1 - paused, peers=(cluster.member(2).address,))
+        await cluster.sleep(3.0)
+        cluster.link(2, paused, latency=0.1)
+
+        await cluster.resume(paused)
+
+        assert KEPT == await read_all(cluster, 2)
+
+    run_cluster(scenario, size=3, seed=1, partition_count=16, tombstone_lifetime=LIFETIME)
+
+
+@pytest.mark.parametrize("seed", [6, 7])
+def test_a_coordinator_that_resumes_as_its_substitute_dies_restores_nothing(seed: int) -> None:
+    """Its check waits for the substitute. A table that it published meanwhile would list its old replicas."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await pause_and_delete(cluster, paused=0, writer=2)
+        await cluster.kill(1)
+
+        await cluster.resume(0)
+
+        assert KEPT == await read_all(cluster, 2)
+
+    run_cluster(scenario, size=3, seed=seed, partition_count=8, tombstone_lifetime=LIFETIME)
+
+
+@pytest.mark.parametrize("paused", [0, 1], ids=["coordinator", "other"])
+@pytest.mark.parametrize("seconds", [6.0, 25.0])
+def test_a_member_whose_network_starts_late_restores_nothing(paused: int, seconds: float) -> None:
+    """It declares all others dead meanwhile."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await pause_and_delete(cluster, paused, writer=2)
+        cluster.isolate(paused)
+        await cluster.resume(paused)
+        await cluster.sleep(seconds)
+
+        cluster.heal()
+
+        assert KEPT == await read_all(cluster, 2)
+
+    run_cluster(scenario, size=3, seed=1, partition_count=16, tombstone_lifetime=LIFETIME)
+
+
+def test_a_member_that_finds_nobody_after_a_long_pause_serves_its_entries() -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        await cluster.member(0).map("m").set_many(KEYS)
+        await cluster.pause(0)
+        await cluster.kill(1)
+        await cluster.sleep(3 * LIFETIME)
+
+        await cluster.resume(0)
+
+        assert KEYS == await read_all(cluster, 0)
+
+    run_cluster(scenario, size=2, seed=1, partition_count=16, tombstone_lifetime=LIFETIME)

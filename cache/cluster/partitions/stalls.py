@@ -1,0 +1,74 @@
+"""Judges the stalls of this member by their length.
+
+After any stall, a member checks its table before it serves. After a stall of `tombstone_lifetime`, it may be
+*outlived*: the others may have discarded the tombstones of deletes that it missed. Its replicas could restore
+those keys, so it shares none of them until the check ends. It discards them if another member has run for as
+long. Members that were suspended together have not, so they lose nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from cache.cluster.config import ClusterConfig
+from cache.errors import OverloadedError
+
+MERGE_SECONDS: Final = 5.0
+"""Seconds that a member's entries may need to reach their owners after a stall."""
+
+
+class Stalls:
+    """The current stall of this member, which lasts until the member has checked its table.
+
+    Args:
+        now: returns the current instant, on a clock that counts suspended time.
+        valid_until: returns the instant until which the member may trust its table.
+    """
+
+    def __init__(
+        self, config: ClusterConfig, now: Callable[[], float], valid_until: Callable[[], float]
+    ) -> None:
+        lifetime = config.tombstone_lifetime
+        self.outliving_seconds = lifetime - min(MERGE_SECONDS, lifetime / 2)
+        """The length of a stall after which the tombstones of missed deletes may be gone at the merge."""
+        self._holds_data = config.data
+        self._now = now
+        self._valid_until = valid_until
+        self._running_since = now()
+
+    @property
+    def seconds(self) -> float:
+        """The length of the current stall; not positive if there is none."""
+        return self._now() - self._valid_until()
+
+    @property
+    def is_stalled(self) -> bool:
+        """Whether this member has stalled and has not checked its table since."""
+        return self.seconds > 0
+
+    @property
+    def may_be_outlived(self) -> bool:
+        """Whether the current stall is so long that the replicas could restore deleted keys."""
+        return self.seconds > self.outliving_seconds
+
+    @property
+    def uptime(self) -> float:
+        """Seconds for which this member may have taken deletes without a long stall."""
+        if not self._holds_data or self._is_long():
+            return 0.0
+        return self._now() - self._running_since
+
+    def check_not_outlived(self) -> None:
+        """Raise `OverloadedError`, which does not count as a failure, while this member `may_be_outlived`."""
+        if self.may_be_outlived:
+            raise OverloadedError("the member was stalled for long, and is checking its table")
+
+    def mark_checked(self) -> None:
+        """Record that the check of the table is over. Call this before the validity is extended."""
+        if self._is_long():
+            self._running_since = self._now()
+
+    def _is_long(self) -> bool:
+        """Half the limit counts as long, because members that were suspended together resume in turns."""
+        return self.seconds > self.outliving_seconds / 2
