@@ -233,11 +233,16 @@ class SiblingsPresence(Presence, StreamPaths):
         return config
 
     def _link_dump_folder(self, folder: Path, register: Register) -> None:
-        """Point the link for dumps to `folder`, atomically."""
-        new = register.folder / f"{register.id}-link{UNFINISHED}"
+        """Point the link for dumps to `folder`, atomically, unless the siblings' folder is in use for dumps.
+
+        Workers without the setting would otherwise follow a script, and miss their own dumps.
+        """
+        link, new = self._siblings.dump_link(), register.folder / f"{register.id}-link{UNFINISHED}"
         with suppress(OSError):  # Only members without the setting need the link.
+            if not link.exists() and (register.entries() or dumps_in(register.folder)):
+                return
             new.symlink_to(folder.absolute())
-            new.replace(self._siblings.dump_link())
+            new.replace(link)
 
     def _warn_if_all_were_killed(self, register: Register, config: ClusterConfig) -> None:
         """Report the loss that a killed process could not report. Other hosts may still have the entries."""

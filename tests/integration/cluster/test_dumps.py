@@ -603,6 +603,21 @@ async def test_a_script_without_the_configured_folder_uses_that_of_the_workers(
         assert {"kept": 1} == await after.map("shop").get_many(["kept", "deleted"])
 
 
+@pytest.mark.parametrize("is_worker_running", [True, False])
+async def test_workers_without_a_configured_folder_do_not_follow_a_script_with_one(
+    folder: Path, is_worker_running: bool
+) -> None:
+    async with worker(folder) as before:
+        await before.map("shop").set_many(KEYS)
+        if not is_worker_running:
+            await before.close()
+        async with worker(folder, dump_dir=str(folder / "volume")):
+            pass
+
+    async with worker(folder) as after:
+        assert KEYS == await after.map("shop").get_many(KEYS)
+
+
 async def test_a_configured_folder_that_was_removed_is_not_used_again(folder: Path) -> None:
     async with worker(folder, dump_dir=str(folder / "volume")):
         pass
