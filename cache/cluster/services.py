@@ -433,7 +433,7 @@ def _dumps(
 ) -> Dumps:
     folder = DumpFolder(
         config=context.config,
-        path=dump_folder(context.config, context.environment, context.finder),
+        locate=lambda: dump_folder(context.config, context.environment, context.finder),
         is_only_host=context.finder.is_only_host,
         boot=context.environment.clock_origin,
         clock=context.environment.clock,

@@ -159,7 +159,7 @@ class SiblingsPresence(Presence, StreamPaths):
     def __init__(self, siblings: Siblings) -> None:
         self._siblings = siblings
         self._register: Register | None = None
-        self._folder: Path | None = None
+        self._config: ClusterConfig | None = None
         self._host_member: ClusterConfig | None = None
         self._paths: dict[Address, Path] = {}
         self._log_folder: Path | None = None
@@ -169,8 +169,10 @@ class SiblingsPresence(Presence, StreamPaths):
 
     @property
     def dump_folder(self) -> Path | None:
-        """The folder for dumps, see `Siblings.dump_folder`."""
-        return None if self._register is None else self._folder
+        """The folder for dumps, see `Siblings.dump_folder`. It changes when another sibling sets the link."""
+        if self._register is None or self._config is None:
+            return None
+        return self._siblings.dump_folder(self._config)
 
     @property
     def host_member(self) -> ClusterConfig | None:
@@ -216,9 +218,10 @@ class SiblingsPresence(Presence, StreamPaths):
         config = config.with_changes(**missing)
         if not config.peers:  # The processes of a single host share a log and do not vote.
             config = config.with_changes(consistent=replace(config.consistent, votes=False))
-        self._folder = self._siblings.dump_folder(config)
-        if config.data and config.dump_lifetime is not None and self._folder != register.folder:
-            self._link_dump_folder(self._folder, register)
+        self._config = config
+        has_setting = (config.dump_dir or config.data_dir) is not None
+        if has_setting and config.data and config.dump_lifetime is not None:
+            self._link_dump_folder(self._siblings.dump_folder(config), register)
         if place is None:
             return config
         if config.peers and not place.is_listed:
@@ -233,13 +236,13 @@ class SiblingsPresence(Presence, StreamPaths):
         return config
 
     def _link_dump_folder(self, folder: Path, register: Register) -> None:
-        """Point the link for dumps to `folder`, atomically, unless the siblings' folder is in use for dumps.
+        """Point the link for dumps to `folder`, atomically, unless the siblings' folder has dumps.
 
-        Workers without the setting would otherwise follow a script, and miss their own dumps.
+        Stopped workers without the setting would otherwise follow a script, and miss their own dumps.
         """
         link, new = self._siblings.dump_link(), register.folder / f"{register.id}-link{UNFINISHED}"
         with suppress(OSError):  # Only members without the setting need the link.
-            if not link.exists() and (register.entries() or dumps_in(register.folder)):
+            if not link.exists() and dumps_in(register.folder):
                 return
             new.symlink_to(folder.absolute())
             new.replace(link)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import os
 import tempfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -115,7 +115,7 @@ class DumpFolder:
     A dump is `found`, then `kept` once it is loaded, and finally removed. Only one process locks it.
 
     Args:
-        path: the folder; None if this member has none.
+        locate: returns the current folder; None if this member has none.
         is_only_host: whether all members are siblings, because this host has no address for other hosts.
         boot: identifies the origin of the monotonic clock; see `Environment.clock_origin`.
         clock: the machine's clock, because the cluster's agreed time is unknown at the next start.
@@ -125,14 +125,15 @@ class DumpFolder:
         self,
         *,
         config: ClusterConfig,
-        path: Path | None,
+        locate: Callable[[], Path | None],
         is_only_host: bool,
         boot: str,
         clock: Clock,
         replication: ReplicationService,
         metrics: Metrics,
     ) -> None:
-        self.path = path
+        self._locate = locate
+        self.path = locate()
         self.is_only_host = is_only_host
         self.boot = boot
         self.clock = clock
@@ -172,8 +173,14 @@ class DumpFolder:
                     " this user may write to, or turn dumps off with dump_lifetime=None (in a URL: none)"
                 ) from error
 
+    def relocate(self) -> None:
+        """Follow a folder that a sibling has configured since, because the next members will look there."""
+        if self.path is not None:
+            self.path = self._locate() or self.path
+
     def find(self) -> None:
         """Lock the dumps that wait in the folder; remove those that are too old."""
+        self.relocate()
         if self.path is None:
             return
         try:

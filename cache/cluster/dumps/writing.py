@@ -140,6 +140,7 @@ class DumpWriter:
             history: the delete history to pass on.
             stage: `DUMPING` if this member has stopped serving, so that its replicas are final.
         """
+        self._folder.relocate()
         folder, clock, awaited = self._folder.path, self._folder.clock, self._folder.awaited
         assert folder is not None
         self._folder.discard()  # Older dumps must go even if the new one cannot be written.

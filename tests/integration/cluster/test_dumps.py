@@ -604,7 +604,7 @@ async def test_a_script_without_the_configured_folder_uses_that_of_the_workers(
 
 
 @pytest.mark.parametrize("is_worker_running", [True, False])
-async def test_workers_without_a_configured_folder_do_not_follow_a_script_with_one(
+async def test_workers_without_a_configured_folder_lose_nothing_to_a_script_with_one(
     folder: Path, is_worker_running: bool
 ) -> None:
     async with worker(folder) as before:
@@ -615,6 +615,18 @@ async def test_workers_without_a_configured_folder_do_not_follow_a_script_with_o
             pass
 
     async with worker(folder) as after:
+        assert KEYS == await after.map("shop").get_many(KEYS)
+
+
+async def test_a_running_sibling_without_a_folder_follows_one_that_is_configured_later(
+    folder: Path,
+) -> None:
+    """A script has started before the workers, and outlasts them."""
+    volume = str(folder / "volume")
+    async with worker(folder), worker(folder, dump_dir=volume) as before:
+        await before.map("shop").set_many(KEYS)
+
+    async with worker(folder, dump_dir=volume) as after:
         assert KEYS == await after.map("shop").get_many(KEYS)
 
 
