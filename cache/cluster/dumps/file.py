@@ -85,6 +85,8 @@ class Header(_Record, frozen=True, tag=1):
     """The runs of the cluster since `remembered` was last cut."""
     agreed: float = 0.0
     """The cluster's agreed time at the writing."""
+    may_be_outlived: bool = False
+    """Whether the writer had stalled for `tombstone_lifetime`, and not checked its table since."""
 
     def is_of_boot(self, boot: str) -> bool:
         """Return whether `monotonic` is known to count from the given boot."""

@@ -150,6 +150,8 @@ class DumpFolder:
         self.awaited = AwaitedDumps()
         self.last_run: list[str] = []
         """Names of the other dumps that the found ones mention."""
+        self.uptime = 0.0
+        """The longest `StartProgress.uptime` of this member and of those that it queried last."""
         self._ignored: set[Path] = set()
         """Files that this member cannot load. It examines each of them once."""
         self._config = config
@@ -262,7 +264,14 @@ class DumpFolder:
         return DeleteHistory(now, reach_at_start(one[:2] for one in found), downtime, runs)
 
     def is_outlived(self, dump: Dump, history: DeleteHistory) -> bool:
-        """Return whether a key of the dump may have lost its tombstone when an offer sent now arrives."""
+        """Return whether a key of the dump may have lost its tombstone when an offer sent now arrives.
+
+        A new dump can have old entries, if its writer ended right after a long pause. It is outlived if
+        another member kept running, like the replicas of a writer that had stayed.
+        """
+        stalls = self._replication.partitions.stalls
+        if dump.header.may_be_outlived and self.uptime >= stalls.outliving_seconds:
+            return True
         lifetime = self._config.tombstone_lifetime
         arrives_at = self.clock.monotonic() + min(CALL_TIMEOUT, lifetime / 2)
         return arrives_at - dump.written_at > history.reach(arrives_at, lifetime)

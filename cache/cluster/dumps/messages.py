@@ -72,3 +72,5 @@ class StartProgress(WireMessage, frozen=True, tag=56):
     """Version of the table at which the member began to leave. Partitions lost later may be in a dump."""
     joiners: tuple[MemberId, ...] = ()
     """The nodes that have just requested to join through the member."""
+    uptime: SecondsRemaining = 0.0
+    """Seconds for which the member has held data without a long stall."""

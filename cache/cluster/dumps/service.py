@@ -420,6 +420,7 @@ class Dumps:
             runs=history.runs,
             version_at_leave=int(self.writer.version_at_leave) if is_leaving else None,
             joiners=tuple(self._membership.joiners()),
+            uptime=self._replication.partitions.stalls.uptime,
         )
 
     def _on_fetch_progress(self, message: FetchProgress, peer: Peer) -> Reply:
@@ -449,6 +450,9 @@ class Dumps:
         responses = [
             one for one in await asyncio.gather(*map(self._query, others)) if one is not None
         ]
+        self.folder.uptime = max(
+            [self._replication.partitions.stalls.uptime, *(one.uptime for one in responses)]
+        )
         if not self._history.is_known:
             if history := _known_history(responses, self._clock.monotonic()):
                 self._history = history

@@ -163,6 +163,7 @@ class DumpWriter:
             hlc=timestamp,
             runs=runs,
             agreed=self._replication.clock.wall(),
+            may_be_outlived=self._replication.partitions.stalls.may_be_outlived,
         )
         try:
             with create(folder, name) as file:

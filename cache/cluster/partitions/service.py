@@ -54,6 +54,9 @@ CALL_TIMEOUT: Final = 1.0
 RETRY_INTERVAL: Final = 0.1
 """Seconds between two attempts to reach a member that did not respond."""
 
+UPTIME_TIMEOUT: Final = 5.0
+"""Minimum seconds for which a member that may be outlived waits for one that has run throughout."""
+
 LONG_SEARCH_TIMEOUT: Final = 30.0
 """Replaces `SEARCH_TIMEOUT` if the member may be outlived. The network of a resumed machine starts late."""
 
@@ -505,7 +508,7 @@ class PartitionService:
         would otherwise wait for each other whenever they run, and never serve.
         """
         limit, now = self._config.operation_timeout, asyncio.get_running_loop().time
-        deadline = now() + limit
+        deadline = now() + (max(limit, UPTIME_TIMEOUT) if uptime_min else limit)
         fetched: dict[MemberId, _Fetched] = {}
         fetching: dict[MemberId, asyncio.Task[None]] = {}
 
@@ -598,8 +601,8 @@ class PartitionService:
                 return
 
     async def _round(self) -> None:
-        members = self._membership.members()
-        await self._collect(members)
+        if not self.stalls.may_be_outlived:  # Its own table must not count when branches meet.
+            await self._collect(self._membership.members())
         members = self._membership.members()
         if self.coordinator_id() != self._me or self._is_minority(members):
             return

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Sequence
+from pathlib import Path
+
 import pytest
 
 from cache.testing import TestCluster, run_cluster
@@ -18,6 +22,18 @@ async def read_all(cluster: TestCluster, member: int) -> object:
     await cluster.wait_for_convergence()
     await cluster.sleep(2 * LIFETIME)
     return await cluster.member(member).map("m").get_many(list(KEYS))
+
+
+async def delete_during_pause(cluster: TestCluster, paused: Sequence[int]) -> None:
+    """Pause members, and let the last one delete keys until their tombstones are gone."""
+    entries = cluster.members[-1].map("m")
+    await entries.set_many(KEYS)
+    for member in paused:
+        await cluster.pause(member)
+    await cluster.sleep(10.0)
+    await entries.set_many(KEYS)
+    await entries.delete_many(list(DELETED))
+    await cluster.sleep(3 * LIFETIME)
 
 
 @pytest.mark.parametrize("paused", [0, 2], ids=["coordinator", "other"])
@@ -161,22 +177,12 @@ def test_a_member_that_was_paused_during_an_offer_restores_no_deleted_key() -> N
     run_cluster(scenario, size=3, seed=1, partition_count=16, tombstone_lifetime=LIFETIME)
 
 
-async def pause_and_delete(cluster: TestCluster, paused: int, writer: int) -> None:
-    """Delete keys during a pause, and return once their tombstones are gone."""
-    entries = cluster.member(writer).map("m")
-    await entries.set_many(KEYS)
-    await cluster.pause(paused)
-    await cluster.sleep(6.0)
-    await entries.delete_many(list(DELETED))
-    await cluster.sleep(3 * LIFETIME)
-
-
 @pytest.mark.parametrize("paused", [0, 1], ids=["coordinator", "other"])
 def test_a_restarted_coordinator_does_not_hide_a_member_that_ran_on(paused: int) -> None:
     """The restarted member responds first, at its old address, and has run only briefly."""
 
     async def scenario(cluster: TestCluster) -> None:
-        await pause_and_delete(cluster, paused, writer=2)
+        await delete_during_pause(cluster, [paused])
         await cluster.remove_member(1 - paused)
         await cluster.restart(1 - paused, peers=(cluster.member(2).address,))
         await cluster.sleep(3.0)
@@ -194,7 +200,7 @@ def test_a_coordinator_that_resumes_as_its_substitute_dies_restores_nothing(seed
     """Its check waits for the substitute. A table that it published meanwhile would list its old replicas."""
 
     async def scenario(cluster: TestCluster) -> None:
-        await pause_and_delete(cluster, paused=0, writer=2)
+        await delete_during_pause(cluster, [0])
         await cluster.kill(1)
 
         await cluster.resume(0)
@@ -210,7 +216,7 @@ def test_a_member_whose_network_starts_late_restores_nothing(paused: int, second
     """It declares all others dead meanwhile."""
 
     async def scenario(cluster: TestCluster) -> None:
-        await pause_and_delete(cluster, paused, writer=2)
+        await delete_during_pause(cluster, [paused])
         cluster.isolate(paused)
         await cluster.resume(paused)
         await cluster.sleep(seconds)
@@ -234,3 +240,117 @@ def test_a_member_that_finds_nobody_after_a_long_pause_serves_its_entries() -> N
         assert KEYS == await read_all(cluster, 0)
 
     run_cluster(scenario, size=2, seed=1, partition_count=16, tombstone_lifetime=LIFETIME)
+
+
+@pytest.mark.parametrize("seconds", [1.0, 3.0])
+def test_a_coordinator_whose_network_returns_late_restores_no_deleted_key(seconds: float) -> None:
+    """It declares a member dead in that time. Its own table must not win over that of the others."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await delete_during_pause(cluster, [0])
+        cluster.isolate(0)
+
+        await cluster.resume(0)
+        await cluster.sleep(seconds)
+        cluster.heal()
+
+        assert KEPT == await read_all(cluster, 0)
+
+    run_cluster(scenario, size=4, seed=1, partition_count=16, tombstone_lifetime=LIFETIME)
+
+
+def test_a_paused_member_also_waits_for_the_members_that_respond_slowly() -> None:
+    """The coordinator responds first, but it has been paused, too."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await delete_during_pause(cluster, [0])
+        await cluster.pause(1)
+        await cluster.sleep(0.6 * LIFETIME)
+        await cluster.resume(1)
+        await cluster.sleep(3.0)
+        for other in (2, 3):
+            cluster.link(0, other, latency=0.1)
+
+        await cluster.resume(0)
+
+        assert KEPT == await read_all(cluster, 0)
+
+    run_cluster(scenario, size=4, seed=1, partition_count=16, tombstone_lifetime=LIFETIME)
+
+
+def test_a_short_operation_timeout_does_not_end_the_wait_for_the_member_that_kept_running() -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        await delete_during_pause(cluster, [0, 1])
+        cluster.isolate(2)
+
+        await asyncio.gather(cluster.resume(0), cluster.resume(1))
+        await cluster.sleep(1.0)
+        cluster.heal()
+
+        assert KEPT == await read_all(cluster, 0)
+
+    run_cluster(
+        scenario,
+        size=3,
+        seed=1,
+        partition_count=16,
+        tombstone_lifetime=LIFETIME,
+        operation_timeout=0.3,
+    )
+
+
+def test_a_member_that_dumps_as_it_resumes_restores_no_deleted_key(tmp_path: Path) -> None:
+    """Its `leave_timeout` has passed during the pause, so it dumps before it has checked its table."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        entries = cluster.member(1).map("m")
+        await entries.set_many(KEYS)
+        leave = asyncio.ensure_future(cluster.remove_member(0))
+        await cluster.sleep(0.002)
+        await cluster.pause(0)
+        await cluster.sleep(10.0)
+        await entries.delete_many(list(DELETED))
+        await cluster.sleep(3 * LIFETIME)
+
+        await cluster.resume(0)
+
+        assert (await leave)["dumped"]
+        assert KEPT == await read_all(cluster, 1)
+
+    run_cluster(
+        scenario,
+        size=3,
+        seed=1,
+        partition_count=16,
+        tombstone_lifetime=LIFETIME,
+        dump_dir=str(tmp_path),
+    )
+
+
+def test_the_dump_of_a_member_that_was_suspended_with_the_others_is_loaded(tmp_path: Path) -> None:
+    """It has the only replicas of its entries, and nobody has run without it."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await cluster.member(1).map("m").set_many(KEYS)
+        await cluster.sleep(2 * LIFETIME)
+        leave = asyncio.ensure_future(cluster.remove_member(0))
+        await cluster.sleep(0.002)
+        for member in range(2):
+            await cluster.pause(member)
+        await cluster.sleep(3 * LIFETIME)
+
+        for member in range(2):
+            await cluster.resume(member)
+
+        assert (await leave)["dumped"]
+        assert KEYS == await read_all(cluster, 1)
+
+    run_cluster(
+        scenario,
+        size=2,
+        seed=1,
+        partition_count=16,
+        replica_count=1,
+        tombstone_lifetime=LIFETIME,
+        dump_dir=str(tmp_path),
+    )
