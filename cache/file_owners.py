@@ -32,7 +32,8 @@ def check_owners(folder: Path, files: Iterable[Path] = ()) -> None:
             continue  # Another process has just removed it, as SQLite does with a journal.
         if owner not in (0, os.geteuid()):
             raise PermissionError(
-                f"{path} belongs to user {owner}, who could read or replace the data; give it to user"
+                f"{path} belongs to user {owner}, who could read or replace the data. If your application"
+                " runs as that user, run this process as that user, too. Otherwise give it to user"
                 f" {os.geteuid()} with chown, or choose another folder"
             )
 

@@ -800,7 +800,7 @@ async def test_a_folder_that_another_user_created_first_stops_the_start(
     shared.chmod(0o1777)
     os.chown(shared / "theirs", 65534, 65534)
 
-    with pytest.raises(ConfigError, match="belongs to user 65534"):
+    with pytest.raises(ConfigError, match=r"belongs to user 65534.* run this process as that user"):
         async with worker(folder, **{field: str(shared / "theirs")}):
             pass
 
