@@ -17,7 +17,7 @@ from typing import Final, NamedTuple, TypeVar
 
 from cache.asyncio_cleanup import FutureWaiters, time_limit
 from cache.cluster.config import ClusterConfig
-from cache.cluster.ids import MemberId
+from cache.cluster.ids import MemberId, parse_address
 from cache.cluster.membership.members import Member, MemberState, quorum_count
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.partitions.coordinator import Coordinator, elect
@@ -58,7 +58,9 @@ UPTIME_TIMEOUT: Final = 5.0
 """Minimum seconds for which a member that may be outlived waits for one that has run throughout."""
 
 LONG_SEARCH_TIMEOUT: Final = 30.0
-"""Replaces `SEARCH_TIMEOUT` if the member may be outlived. The network of a resumed machine starts late."""
+"""Replaces `SEARCH_TIMEOUT` if other hosts may have outlived the member, whose network may start late.
+A short `tombstone_lifetime` shortens it, because the dumps of members that have just left expire meanwhile.
+"""
 
 SEARCH_TIMEOUT: Final = 3.0
 """Seconds after a stall in which a member may search for the successors of the members that it knew.
@@ -481,18 +483,21 @@ class PartitionService:
         If all known members are gone, search for others, which may have replaced them during the stall.
         """
         now, is_long = asyncio.get_running_loop().time, self.stalls.may_be_outlived
-        search_until = now() + (LONG_SEARCH_TIMEOUT if is_long else SEARCH_TIMEOUT)
         uptime_min = self.stalls.outliving_seconds if is_long else 0.0
         known = self._membership.other_addresses()
+        hosts = {parse_address(one.address)[0] for one in self._membership.members()}
+        awaits_network = is_long and len(hosts) > 1
+        longest = min(LONG_SEARCH_TIMEOUT, uptime_min / 2) if awaits_network else 0.0
+        search_until = now() + max(SEARCH_TIMEOUT, longest)
         uptime = await self._check_with_members(uptime_min)
         while known and not self._membership.other_addresses():
             with suppress(TimeoutError):
                 async with time_limit(search_until - now()):
                     await self._membership.search(known)
-                    if is_long:
+                    if awaits_network:
                         await asyncio.sleep(RETRY_INTERVAL)
             uptime = await self._check_with_members(uptime_min)
-            if not is_long or now() >= search_until:
+            if not awaits_network or now() >= search_until:
                 break
         return is_long and uptime >= uptime_min
 

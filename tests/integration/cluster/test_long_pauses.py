@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from cache.cluster.ids import parse_address
 from cache.testing import TestCluster, run_cluster
 from tests.integration.inside import node_of
 
@@ -217,6 +218,7 @@ def test_a_member_whose_network_starts_late_restores_nothing(paused: int, second
 
     async def scenario(cluster: TestCluster) -> None:
         await delete_during_pause(cluster, [paused])
+        await cluster.sleep(LIFETIME)
         cluster.isolate(paused)
         await cluster.resume(paused)
         await cluster.sleep(seconds)
@@ -225,7 +227,7 @@ def test_a_member_whose_network_starts_late_restores_nothing(paused: int, second
 
         assert KEPT == await read_all(cluster, 2)
 
-    run_cluster(scenario, size=3, seed=1, partition_count=16, tombstone_lifetime=LIFETIME)
+    run_cluster(scenario, size=3, seed=1, partition_count=16, tombstone_lifetime=3.5 * LIFETIME)
 
 
 def test_a_member_that_finds_nobody_after_a_long_pause_serves_its_entries() -> None:
@@ -354,3 +356,21 @@ def test_the_dump_of_a_member_that_was_suspended_with_the_others_is_loaded(tmp_p
         tombstone_lifetime=LIFETIME,
         dump_dir=str(tmp_path),
     )
+
+
+def test_a_member_does_not_wait_for_the_network_if_it_knew_only_its_own_host() -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        host = parse_address(cluster.member(0).address)[0]
+        sibling = await cluster.add_member(bind=f"{host}:0")
+        assert host == parse_address(sibling.address)[0]
+        await cluster.wait_for_convergence()
+        await cluster.member(0).map("m").set_many(KEYS)
+        await cluster.pause(0)
+        await cluster.kill(sibling.index)
+        await cluster.sleep(3 * LIFETIME)
+
+        await cluster.resume(0)
+
+        assert KEYS == await cluster.member(0).map("m").get_many(list(KEYS))
+
+    run_cluster(scenario, size=1, seed=1, partition_count=16, tombstone_lifetime=LIFETIME)

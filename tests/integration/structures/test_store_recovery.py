@@ -11,6 +11,7 @@ import pytest
 
 from cache.cluster import MapStore
 from cache.cluster.config import LimitsConfig, StoreConfig
+from cache.cluster.partitions.service import LONG_SEARCH_TIMEOUT
 from cache.errors import CacheError, IndeterminateError
 from cache.keys import Key
 from cache.testing import RecordingStore, TestCluster, run_cluster
@@ -334,7 +335,7 @@ def test_no_old_value_outlives_an_unfinished_write_while_the_members_are_paused(
         for index in [1] if is_killed else [0, 1]:
             await cluster.resume(index)
         await calls
-        await cluster.sleep(20)
+        await cluster.sleep(LONG_SEARCH_TIMEOUT + 20)
 
         assert dict.fromkeys(keys, 2) == table.rows
         assert table.rows == await cluster.member(1).map("users").get_many(keys)
