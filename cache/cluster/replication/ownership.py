@@ -175,6 +175,10 @@ class PendingWrite:
                 return not self.merging
         return False
 
+    def replace_before(self, index: int, entry: Entry) -> None:
+        """Let a rollback restore `entry` for the change at `index`."""
+        self.before = [*self.before[:index], entry, *self.before[index + 1 :]]
+
     def discards(self, map_name: str, key: bytes | None) -> bool:
         """Return whether this write evicts or expires `key`. None stands for any key of the map."""
         for victim in self.evicted:

@@ -3,7 +3,8 @@
 Delivery is at least once. After the store accepts a write, the owner dequeues it on all replicas, unless the
 key was written again. If the owner dies in between, the next owner repeats the write. Each map has one call
 at a time, so that the writes of a key reach the store in order. The owner flushes only writes that the
-replicas have confirmed. `retries.py` handles failed calls.
+replicas have confirmed. An overdue write may stay unconfirmed throughout a split, so the owner flushes the
+write that it replaced instead. `retries.py` handles failed calls.
 
 A write-through map has a queue only if it inherits one from a member or a dump with write-behind.
 """
@@ -28,7 +29,7 @@ from cache.cluster.replication.service import ReplicationService
 from cache.cluster.stores.retries import Place, Retries
 from cache.cluster.stores.stores import DELETED, Store, Stores, queue_of, storing
 from cache.codec import decode_key
-from cache.errors import CacheError, IndeterminateError
+from cache.errors import CacheError
 from cache.metrics import Metrics
 
 logger = logging.getLogger(__name__)
@@ -37,6 +38,9 @@ CHECK_INTERVAL: Final = 0.05
 """Maximum seconds between checks for a full batch or queue."""
 
 Waiting = tuple[Ownership, bytes, Entry]
+
+_Overdue = dict[bytes, tuple[PendingWrite, int]]
+"""For each key of a queue: its first overdue write, and the index of the key among that write's changes."""
 
 
 class WriteBehind:
@@ -81,8 +85,13 @@ class WriteBehind:
         queue = queue_of(map_name)
         for ownership in self._replication.owned.values():
             bookkeeping = ownership.replica.bookkeeping.get(queue) if ownership.serving else None
-            if bookkeeping is not None and bookkeeping.pending:
-                yield ownership, bookkeeping.pending
+            if bookkeeping is None or not bookkeeping.pending:
+                continue
+            keys: Collection[bytes] = bookkeeping.pending
+            if overdue := _overdue(ownership, queue):
+                keys = [key for key in keys if _queued(ownership, queue, key, overdue)]
+            if keys:
+                yield ownership, keys
 
     def _places(self, map_name: str) -> Iterator[Place]:
         return ((owned.partition, key) for owned, keys in self._queues(map_name) for key in keys)
@@ -114,11 +123,13 @@ class WriteBehind:
     def _find(self, map_name: str, places: Sequence[Place]) -> list[Waiting]:
         """Return the writes of these keys that still wait here."""
         found: list[Waiting] = []
+        queue, overdue = queue_of(map_name), dict[Ownership, _Overdue]()
         for partition, key in places:
             ownership = self._replication.owned.get(partition)
             if ownership is not None and ownership.serving:
-                entry = ownership.replica.entry(queue_of(map_name), key)
-                if entry is not None and entry.value is not None:
+                if ownership not in overdue:
+                    overdue[ownership] = _overdue(ownership, queue)
+                if (entry := _queued(ownership, queue, key, overdue[ownership])) is not None:
                     found.append((ownership, key, entry))
         return found
 
@@ -181,8 +192,6 @@ class WriteBehind:
     async def _empty(self, store: Store, deadline: float, *, is_last_chance: bool) -> None:
         clock, timestamp = self._replication.clock, self._replication.hlc.last
         while any(self._queues(store.map)) and clock.monotonic() < deadline:
-            if is_last_chance:
-                self._roll_back_overdue()
             try:
                 async with time_limit(deadline - clock.monotonic()):
                     is_idle = not await self._flush(store, math.inf)
@@ -192,15 +201,6 @@ class WriteBehind:
                 return
             if is_idle:
                 await asyncio.sleep(min(store.config.delay, CHECK_INTERVAL))
-
-    def _roll_back_overdue(self) -> None:
-        """Roll back overdue writes, because they hide the acknowledged writes of their keys in the queues.
-
-        A partition stays as it is while a backup lacks an acknowledged write, because the leave reports that.
-        """
-        for ownership in self._replication.owned.values():
-            if ownership.overdue_count and not any(one.is_over for one in ownership.pending):
-                ownership.abandon(IndeterminateError("the owner left during the write"))
 
     def _has_awaited_write(self, store: Store, timestamp: int) -> bool:
         """Return whether a write up to `timestamp` is queued, other than rows that the store rejects."""
@@ -288,6 +288,9 @@ class WriteBehind:
         """
         queue = queue_of(map_name)
         by_owner = {o: o.unconfirmed(queue) for o in dict.fromkeys(o for o, _, _ in found)}
+        for ownership, unconfirmed in by_owner.items():
+            for key in _overdue(ownership, queue):  # `found` has their confirmed writes.
+                del unconfirmed[key]
         writes = [by_owner[ownership].get(key) for ownership, key, _ in found]
         if waited := [write.future for write in dict.fromkeys(writes) if write is not None]:
             await asyncio.wait(waited, timeout=max(0.0, timeout))
@@ -302,15 +305,45 @@ class WriteBehind:
         queue = queue_of(store.map)
         changes: dict[Ownership, list[Change]] = {}
         ends_at = self._replication.clock.monotonic() + self._replication.config.tombstone_lifetime
+        overdue = {o: _overdue(o, queue) for o in dict.fromkeys(o for o, _, _ in batch)}
         for ownership, key, entry in batch:
             if self._replication.owned.get(ownership.partition) is not ownership:
                 continue  # The next owner repeats the write.
-            held = ownership.replica.entry(queue, key)
-            if held is not None and held.version == entry.version:
-                tombstone = Entry(None, entry.hlc, entry.origin, ends_at)
+            held = _queued(ownership, queue, key, overdue[ownership])
+            if held is None or held.version != entry.version:
+                continue
+            tombstone = Entry(None, entry.hlc, entry.origin, ends_at)
+            if key in overdue[ownership]:
+                write, index = overdue[ownership][key]
+                write.replace_before(index, tombstone)
+            else:
                 changes.setdefault(ownership, []).append((queue, key, tombstone))
         for ownership, done in changes.items():
             self._commits.commit(ownership, done, merging=True)
+
+
+def _overdue(ownership: Ownership, queue: str) -> _Overdue:
+    """Return the overdue writes to a queue that no acknowledged write of their key has followed."""
+    found: _Overdue = {}
+    for write in ownership.writes() if ownership.overdue_count else ():
+        for index, (name, key, entry) in enumerate(write.changes):
+            if name != queue or entry.value is None:
+                continue
+            if write.is_overdue:
+                found.setdefault(key, (write, index))
+            elif write.is_over:
+                found.pop(key, None)
+    return found
+
+
+def _queued(ownership: Ownership, queue: str, key: bytes, overdue: _Overdue) -> Entry | None:
+    """Return the write that waits for a key, disregarding overdue ones."""
+    if key in overdue:
+        write, index = overdue[key]
+        entry = write.before[index]
+    else:
+        entry = ownership.replica.entry(queue, key)
+    return None if entry is None or entry.value is None else entry
 
 
 def _calls(store: Store, batch: list[Waiting]) -> list[list[Waiting]]:

@@ -180,11 +180,11 @@ def test_a_write_times_out_after_all_tasks_were_cancelled() -> None:
     run_cluster(scenario, size=2, seed=1, partition_count=1, operation_timeout=SHORT)
 
 
-def key_owned_by(cluster: TestCluster, member: int) -> int:
+def key_owned_by(cluster: TestCluster, member: int, *, start: int = 0) -> int:
     """Return a key of the map "m" that `member` owns."""
     node = node_of(cluster, member)
     owned = node._services.replication.owned
-    return next(key for key in range(100) if node.map("m")._access.locate(key)[1] in owned)
+    return next(key for key in range(start, 100) if node.map("m")._access.locate(key)[1] in owned)
 
 
 @pytest.mark.parametrize("dies", [False, True])
@@ -240,3 +240,27 @@ def test_a_last_member_flushes_the_acknowledged_write_below_an_overdue_one() -> 
         dump_lifetime=None,
         stores={"m": StoreConfig(store=store, write="behind", delay=10.0)},
     )
+
+
+@pytest.mark.parametrize("is_hidden", [True, False], ids=["hidden", "dequeued"])
+def test_an_isolated_member_that_leaves_late_overwrites_no_newer_row(is_hidden: bool) -> None:
+    """The overdue write is a later one of the same key, or the key's removal from the queue."""
+    store = RecordingStore()
+
+    async def scenario(cluster: TestCluster) -> None:
+        key, local = key_owned_by(cluster, 2), cluster.member(2).map("m")
+        other = key_owned_by(cluster, 2, start=key + 1)
+        await local.set(key, "old")
+        cluster.partition([0, 1], [2])
+        with pytest.raises(IndeterminateError):
+            await local.set(key if is_hidden else other, "overdue")
+        await cluster.sleep(30.0)
+        await cluster.member(0).map("m").set(key, "new")
+        await cluster.sleep(5.0)
+
+        receipt = await cluster.remove_member(2)
+
+        assert ({key: "new"}, 0) == (store.rows, receipt["queued"])
+
+    stores = {"m": StoreConfig(store=store, write="behind")}
+    run_cluster(scenario, size=3, seed=1, partition_count=8, member_quorum=2, stores=stores)
