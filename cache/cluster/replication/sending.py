@@ -487,7 +487,8 @@ class Sender:
         ownership.deactivate(holder)
         if holder not in pending.waiting:
             return  # The ownership keeps the write until no other holder is awaited.
-        if isinstance(error, UNSENDABLE):
+        # `_reconcile` may send a write that is no longer pending. No table would end its resending.
+        if isinstance(error, UNSENDABLE) or pending not in ownership.pending:
             # The partition keeps accepting writes, because the repair might never succeed.
             ownership.pending.pop(pending, None)
             pending.fail(IndeterminateError(f"the replica on {holder} did not confirm: {error}"))

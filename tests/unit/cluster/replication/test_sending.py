@@ -509,3 +509,17 @@ async def test_a_gathered_write_does_not_pass_the_backlog(kind: str) -> None:
     scene.sender._send_backlog(B)
 
     assert [[b"a"], [b"a"], [b"b"]] == scene.sent_keys()
+
+
+async def test_a_write_that_is_no_longer_pending_is_not_resent_without_end() -> None:
+    """A late response revives it, but no table would release it from a dead holder."""
+    scene = Scene()
+    pending = scene.remove(0, b"a")
+    await turn()
+    scene.owned[0].abandon(IndeterminateError("rolled back"))
+    held = to_record("m", b"a", Entry(b"other", 2**40, 2, math.inf), scene.now)
+    await scene.answer(0, ReplicatedEach([], [(0, Replicated([held], []))]))
+
+    await scene.answer(1, ConnectionLostError("lost"))
+
+    assert ({}, [0]) == (pending.waiting, list(scene.doubtful))
