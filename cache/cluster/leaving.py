@@ -177,6 +177,8 @@ class Leaving:
         is_safe = is_last and (dumped is not None or not self._has_live_entries())
         remaining = 0 if is_safe else self._remaining_with_data()
         queued = 0 if is_safe else self._behind.waiting()
+        if is_last and not is_safe:
+            queued += self._queued_for_dead_owners()
         voting = len(self._consensus.voting(with_state=True))
         await self._consensus.close_sessions(SESSIONS_TIMEOUT)
         remaining = max(remaining, relied_on, await self._until_replicated(deadline))
@@ -185,6 +187,11 @@ class Leaving:
             logger.warning(
                 "leaving.incomplete partitions=%d queued=%d: not handed over %s",
                 *(remaining, queued, in_time if self.has_tasks else "before the event loop ended"),
+            )
+        elif queued:
+            logger.warning(
+                "leaving.incomplete partitions=%d queued=%d: no store, member or dump has taken these writes",
+                *(remaining, queued),
             )
         await self._finder.withdraw()
         await self._membership.leave()
@@ -356,6 +363,19 @@ class Leaving:
         """Return whether a replica here has an entry. Tombstones matter only to members that stay."""
         now = self._replication.clock.monotonic()
         return any(replica.live_total(now) for replica in self._replication.replicas.values())
+
+    def _queued_for_dead_owners(self) -> int:
+        """Count the queued writes in backups whose owner has died. Only an owner flushes a queue.
+
+        The table keeps such an owner below the member quorum, and while this member checks it after a stall.
+        """
+        rows, count = self._replication.partitions.table.rows, 0
+        for partition, replica in self._replication.replicas.items():
+            if (owner_id := rows[partition].owner) is not None:
+                owner = self._membership.member(owner_id)
+                if owner is None or owner.state is MemberState.DEAD:
+                    count += self._behind.queued_in(replica)
+        return count
 
     def _is_needed(self) -> bool:
         return bool(self._remaining() or self._consensus.voting())

@@ -24,6 +24,7 @@ from cache.asyncio_cleanup import time_limit
 from cache.cluster.replication.commits import Commits
 from cache.cluster.replication.entries import Entry
 from cache.cluster.replication.ownership import Change, Ownership, PendingWrite
+from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.sending import CONFIRM_TIMEOUT
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.stores.retries import Place, Retries
@@ -79,6 +80,11 @@ class WriteBehind:
     def waiting(self) -> int:
         """Return how many writes wait in partitions that this member owns."""
         return sum(len(keys) for name in self._stores.writing for _, keys in self._queues(name))
+
+    def queued_in(self, replica: PartitionReplica) -> int:
+        """Return how many writes are queued in one replica."""
+        queues = (replica.bookkeeping.get(queue_of(name)) for name in self._stores.writing)
+        return sum(len(one.pending or ()) for one in queues if one is not None)
 
     def _queues(self, map_name: str) -> Iterator[tuple[Ownership, Collection[bytes]]]:
         """Yield the keys that wait in each partition served here."""

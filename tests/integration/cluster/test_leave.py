@@ -8,13 +8,13 @@ from unittest.mock import patch
 
 import pytest
 
-from cache.cluster import ClusterConfig, ConsistentConfig, GossipConfig, LimitsConfig
+from cache.cluster import ClusterConfig, ConsistentConfig, GossipConfig, LimitsConfig, StoreConfig
 from cache.cluster.membership.swim import SECOND_EXCHANGE_DELAY
 from cache.cluster.partitions.service import RELEASE_BATCH
 from cache.cluster.partitions.table import Table
 from cache.cluster.replication.handover import THAW_TIMEOUT
 from cache.errors import CacheError, NotOwnerError
-from cache.testing import TestCluster, cluster_test, run_cluster
+from cache.testing import RecordingStore, TestCluster, cluster_test, run_cluster
 from tests.integration.inside import node_of, run_on
 
 KEYS = {f"key-{number}": number for number in range(1000)}
@@ -451,4 +451,38 @@ def test_a_repair_after_a_timeout_waits_for_no_round_over_all_partitions(
         replica_count=3,
         write_quorum=write_quorum,
         operation_timeout=0.5,
+    )
+
+
+@pytest.mark.parametrize("obstacle", ["quorum", "pause", "store"])
+def test_a_last_member_without_a_dump_reports_every_queued_write_that_is_lost(
+    obstacle: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Below the quorum or after a long pause, it is still a backup of the dead member's queues."""
+    store, keys = RecordingStore(), dict.fromkeys(range(40), 1)
+    store.is_down = obstacle == "store"
+
+    async def scenario(cluster: TestCluster) -> None:
+        await cluster.member(0).map("m").set_many(keys)
+        if obstacle == "pause":
+            await cluster.pause(0)
+        await cluster.kill(1)
+        await cluster.sleep(30.0)
+        if obstacle == "pause":
+            await cluster.resume(0)
+
+        receipt = await cluster.remove_member(0)
+
+        assert 0 < len(keys) - len(store.rows) == receipt["queued"]
+        assert f"leaving.incomplete partitions=8 queued={receipt['queued']}" in caplog.text
+
+    run_cluster(
+        scenario,
+        size=2,
+        seed=1,
+        partition_count=8,
+        member_quorum=2 if obstacle == "quorum" else 1,
+        tombstone_lifetime=30.0,
+        leave_timeout=8.0,
+        stores={"m": StoreConfig(store=store, write="behind")},
     )
