@@ -630,6 +630,18 @@ async def test_a_running_sibling_without_a_folder_follows_one_that_is_configured
         assert KEYS == await after.map("shop").get_many(KEYS)
 
 
+async def test_removing_the_link_returns_the_dumps_to_the_siblings_folder(folder: Path) -> None:
+    async with worker(folder, dump_dir=str(folder / "volume")) as configured:
+        await configured.map("shop").set_many(KEYS)
+
+    async with worker(folder):
+        Siblings("shop", str(folder)).dump_link().unlink()
+    shutil.rmtree(folder / "volume")
+
+    async with worker(folder) as after:
+        assert KEYS == await after.map("shop").get_many(KEYS)
+
+
 async def test_a_configured_folder_that_was_removed_is_not_used_again(folder: Path) -> None:
     async with worker(folder, dump_dir=str(folder / "volume")):
         pass
