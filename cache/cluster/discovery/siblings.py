@@ -267,8 +267,8 @@ class SiblingsPresence(Presence, StreamPaths):
         for path in dumps_in(register.folder):
             logger.warning(
                 "dumps.ignored path=%s: not loaded, because its writer had no data_dir or dump_dir, and this"
-                " member uses %s. Give every member the same setting, including scripts. Remove the file, or"
-                " a member without the setting restores its old entries",
+                " member uses %s. Give every member the same setting, including scripts. If the application"
+                " has the setting, remove the file, or a member without it restores the old entries",
                 path,
                 folder,
             )
