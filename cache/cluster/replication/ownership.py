@@ -318,7 +318,7 @@ class PendingBatch:
         self.is_full = False
         """Whether the next write needs another batch."""
         self.is_over = False
-        """Whether the outcome of every write is known."""
+        """Whether every write is over or overdue."""
         self.parts: Sequence[PendingWrite] | None = None
         """The individual writes, once the batch has been split."""
         self._left = 0

@@ -564,7 +564,8 @@ class Sender:
         changes: dict[tuple[str, bytes], Entry] = {
             (name, key): entry for name, key, entry in pending.changes
         }
-        if pending.merging or self._clock.monotonic() >= pending.deadline:
+        is_old = pending.is_over and self._clock.monotonic() >= pending.deadline
+        if pending.merging or pending.is_overdue or is_old:
             replica, overtaken = ownership.replica, []
             for name, key, entry in self._replication.screened(
                 replica, newer, self._clock.monotonic()

@@ -414,7 +414,7 @@ async def test_a_leaver_is_not_declared_dead_if_its_packets_are_not_read(
 def test_a_repair_after_a_timeout_waits_for_no_round_over_all_partitions(
     write_quorum: int | None,
 ) -> None:
-    """Steady writes make all digests differ, so a round is long. Writes or handovers await the repair."""
+    """Steady writes make all digests differ, so a round is long. Writes and handovers must not await it."""
 
     async def write(cluster: TestCluster) -> None:
         with suppress(CacheError):

@@ -326,7 +326,7 @@ async def test_a_write_past_its_deadline_loses_to_a_later_version() -> None:
     scene = Scene()
     batch = scene.write(b"a")
     await turn()
-    scene.now = batch.deadline
+    batch.take_apart()[0].time_out(IndeterminateError("late"))
     held = to_record("m", b"a", Entry(b"other", 2**40, 2, math.inf), scene.now)
 
     await scene.answer(0, ReplicatedEach([], [(0, Replicated([held], []))]))
