@@ -2,8 +2,8 @@
 
 After any stall, a member checks its table before it serves. After a stall of `tombstone_lifetime`, it may be
 *outlived*: the others may have discarded the tombstones of deletes that it missed. Its replicas could restore
-those keys, so it shares none of them until the check ends. It discards them if another member has run for as
-long. Members that were suspended together have not, so they lose nothing.
+those keys, so it shares none of them until the check ends. If another member has run for as long, it then
+discards the replicas whose partitions the others have kept.
 """
 
 from __future__ import annotations

@@ -47,6 +47,8 @@ class Upkeep:
         self._timer: asyncio.TimerHandle | None = None
         self.on_valid: Callable[[float], None] = lambda until: None
         """Called with each new end of the validity."""
+        self._valid_version = 0
+        """The version of the table when the validity was last extended."""
 
     def on_sweep(self, sweep: Callable[[float], None]) -> None:
         """Call `sweep` with the current instant every `SWEEP_INTERVAL`, before any entry is swept."""
@@ -85,7 +87,7 @@ class Upkeep:
         """
         replication = self._replication
         while True:
-            await self._extend(replication.validity, self.on_valid)
+            await self._extend(replication.validity, self._note_valid)
             self._stalls.add()
             # The member must not serve during the check, so a separate validity detects a further stall.
             awake = Validity(replication.clock.monotonic() + STALL_LIMIT)
@@ -97,17 +99,25 @@ class Upkeep:
             replication.partitions.stalls.mark_checked()
             replication.validity.until = awake.until
 
+    def _note_valid(self, until: float) -> None:
+        self._valid_version = self._replication.partitions.table.id.version
+        self.on_valid(until)
+
     def _discard_outlived(self) -> None:
-        """Discard the replicas that others have replaced, because they could restore deleted keys."""
+        """Discard the replicas that others have replaced, because they could restore deleted keys.
+
+        A replica stays if its partition was lost during the stall, because nobody else has its entries.
+        """
         replication, count = self._replication, 0
         for partition, replica in list(replication.replicas.items()):
-            if replication.member not in replication.partitions.table.rows[partition].replicas:
+            row = replication.partitions.table.rows[partition]
+            if replication.member not in row.replicas and row.lost <= self._valid_version:
                 count += replica.value_count
                 replication.drop_replica(partition)
         if count:
             logger.warning(
-                "replication.outlived entries=%d stalled=%.0f s: discarded, because the cluster ran without"
-                " this member for tombstone_lifetime, and they could restore deleted keys",
+                "replication.outlived entries=%d stalled=%.0f s: discarded, because they could restore"
+                " deleted keys. Other members have kept these partitions for over tombstone_lifetime",
                 *(count, replication.partitions.stalls.seconds),
             )
 

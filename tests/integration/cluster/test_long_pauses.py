@@ -297,6 +297,7 @@ def test_a_short_operation_timeout_does_not_end_the_wait_for_the_member_that_kep
         seed=1,
         partition_count=16,
         tombstone_lifetime=LIFETIME,
+        replica_count=3,
         operation_timeout=0.3,
     )
 
@@ -374,3 +375,35 @@ def test_a_member_does_not_wait_for_the_network_if_it_knew_only_its_own_host() -
         assert KEYS == await cluster.member(0).map("m").get_many(list(KEYS))
 
     run_cluster(scenario, size=1, seed=1, partition_count=16, tombstone_lifetime=LIFETIME)
+
+
+@pytest.mark.parametrize(
+    ("size", "member_quorum", "paused"),
+    [(3, 1, (1, 2)), (3, 2, (0, 1)), (3, 2, (1, 2)), (5, 3, (0, 1, 2)), (5, 3, (2, 3, 4))],
+)
+@pytest.mark.parametrize("gap", [0.0, 1.0, 6.0])
+def test_no_entry_is_lost_if_all_its_replicas_were_paused(
+    size: int, member_quorum: int, paused: tuple[int, ...], gap: float
+) -> None:
+    """The members that ran on never had these entries."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await cluster.member(0).map("m").set_many(KEYS)
+        for member in paused:
+            await cluster.pause(member)
+        await cluster.sleep(2 * LIFETIME)
+
+        for member in paused:
+            await cluster.resume(member)
+            await cluster.sleep(gap)
+
+        assert KEYS == await read_all(cluster, 0)
+
+    run_cluster(
+        scenario,
+        size=size,
+        seed=1,
+        partition_count=16,
+        member_quorum=member_quorum,
+        tombstone_lifetime=LIFETIME,
+    )
