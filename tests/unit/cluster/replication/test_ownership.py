@@ -102,6 +102,28 @@ async def test_whoever_watches_a_write_is_told_once_also_if_it_is_over() -> None
     assert [None, ERROR, None, ERROR] == told
 
 
+def test_a_new_waiter_of_an_overdue_write_fails_at_once() -> None:
+    """No timeout would end its wait, because a write times out only once."""
+    outcomes: list[object] = []
+    pending = write(owning(B))
+    pending.time_out(ERROR)
+
+    pending.watch(outcomes.append)
+
+    assert [ERROR] == outcomes
+
+
+def test_a_partition_admits_writes_again_when_its_overdue_write_has_failed() -> None:
+    ownership = owning(B)
+    pending = write(ownership, needed=1)
+    pending.time_out(ERROR)
+    assert 1 == ownership.overdue_count
+
+    ownership.release(B)
+
+    assert 0 == ownership.overdue_count
+
+
 async def test_a_write_can_be_awaited_before_and_after_it_is_over() -> None:
     """A waiter gets the original error, and a cancelled waiter does not affect the others."""
     pending = write(owning(B))

@@ -306,6 +306,7 @@ async def test_a_holder_is_struck_for_its_own_failures_only(
 
     assert (struck, doubtful) == (scene.struck, list(scene.doubtful))
     assert batch.is_over == (calls == 1)
+    assert batch.is_over != bool(scene.owned[0].pending)
 
 
 async def test_writes_past_their_deadline_are_still_resent() -> None:
@@ -319,6 +320,22 @@ async def test_writes_past_their_deadline_are_still_resent() -> None:
 
     await scene.wait_for_calls(3)
     assert [False, False] == over(batch)
+
+
+async def test_the_backlog_of_a_stranded_holder_is_discarded_when_no_write_needs_it() -> None:
+    scene = Scene()
+    replication: Any = scene.sender._replication  # Any: the stand-in of `Scene`
+    replication.is_stranded = lambda holder: True
+    scene.write(b"a")
+    await turn()
+    await scene.answer(0, UnavailableError("silent"))
+    assert B in replication.backlog
+
+    scene.owned[0].release(B)
+
+    async with asyncio.timeout(WAIT_MAX):
+        while replication.backlog:
+            await turn()
 
 
 async def test_a_write_past_its_deadline_loses_to_a_later_version() -> None:
