@@ -24,7 +24,7 @@ from cache.cluster.consistent.shared_group import SharedGroup
 from cache.cluster.discovery.finder import Finder
 from cache.cluster.discovery.hosts import majority_of
 from cache.cluster.discovery.siblings import Siblings, host_label
-from cache.cluster.dumps.folder import DumpFolder, dump_folder
+from cache.cluster.dumps.folder import DumpFolder, dump_folders
 from cache.cluster.dumps.loading import DumpLoader
 from cache.cluster.dumps.service import Dumps
 from cache.cluster.dumps.writing import DumpWriter
@@ -433,7 +433,7 @@ def _dumps(
 ) -> Dumps:
     folder = DumpFolder(
         config=context.config,
-        locate=lambda: dump_folder(context.config, context.environment, context.finder),
+        locate=lambda: dump_folders(context.config, context.environment, context.finder),
         is_only_host=context.finder.is_only_host,
         boot=context.environment.clock_origin,
         clock=context.environment.clock,

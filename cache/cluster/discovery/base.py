@@ -36,12 +36,12 @@ class Presence(ABC):
         return None
 
     @property
-    def dump_folder(self) -> Path | None:
-        """Folder for the dumps of all processes of this application on this host, or None.
+    def dump_folders(self) -> Sequence[Path]:
+        """Folders with the dumps of all processes of this application on this host, if it has any.
 
-        Its files outlive the processes. Available from `enter` until `withdraw`.
+        A member writes to the first, and loads from all. Available after `enter`.
         """
-        return None
+        return ()
 
     @property
     def host_member(self) -> ClusterConfig | None:

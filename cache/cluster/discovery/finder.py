@@ -75,9 +75,9 @@ class Finder:
         return self._presence.stream_paths
 
     @property
-    def dump_folder(self) -> Path | None:
-        """Folder for the dumps of the application's processes on this host, or None."""
-        return self._presence.dump_folder
+    def dump_folders(self) -> Sequence[Path]:
+        """See `Presence.dump_folders`."""
+        return self._presence.dump_folders
 
     @property
     def host_member(self) -> ClusterConfig | None:

@@ -95,23 +95,31 @@ class Siblings(Discovery):
         """Return the link to the log folder in use. All siblings see it, whatever their `data_dir`."""
         return self.folder().with_name(f"{self.app}.consistent-link")
 
-    def dump_folder(self, config: ClusterConfig) -> Path:
-        """Return the folder for this application's dumps. Other applications may share the configured one.
+    def dump_folders(self, config: ClusterConfig) -> list[Path]:
+        """Return the folders for this application's dumps. A member writes to the first, and loads from all.
 
-        A member without a setting uses the folder that a sibling has configured. A script would otherwise
-        take the entries from the last worker, and dump them where no worker looks.
+        They are the configured folder, the one that `dump_link` names, and the siblings' folder. Members with
+        different settings, such as the workers and a script, therefore find each other's dumps. Other
+        applications may share the configured folder.
         """
-        if (given := config.dump_dir or config.data_dir) is not None:
-            return Path(given) / self.app
+        given = config.dump_dir or config.data_dir
+        folders = [] if given is None else [Path(given) / self.app]
         with suppress(OSError):
             linked = self.dump_link().readlink()
             check_owners(linked)
             if linked.is_dir() and os.access(linked, os.R_OK | os.W_OK | os.X_OK):
-                return linked
-        return self.folder()
+                folders.append(linked)
+        distinct: dict[str, Path] = {}
+        for folder in (*folders, self.folder()):
+            distinct.setdefault(os.path.realpath(folder), folder)
+        return list(distinct.values())
+
+    def has_dumps(self, config: ClusterConfig) -> bool:
+        """Return whether one of the `dump_folders` has a dump."""
+        return any(map(dumps_in, self.dump_folders(config)))
 
     def dump_link(self) -> Path:
-        """Return the link to the folder for dumps that a sibling has configured last."""
+        """Return the link to the configured folder that has received dumps last."""
         return self.folder().with_name(f"{self.app}.dumps-link")
 
     def folder(self) -> Path:
@@ -168,11 +176,9 @@ class SiblingsPresence(Presence, StreamPaths):
         return f"<SiblingsPresence {self._siblings.app} {self._register}>"
 
     @property
-    def dump_folder(self) -> Path | None:
-        """The folder for dumps, see `Siblings.dump_folder`. It changes when another sibling sets the link."""
-        if self._register is None or self._config is None:
-            return None
-        return self._siblings.dump_folder(self._config)
+    def dump_folders(self) -> Sequence[Path]:
+        """See `Siblings.dump_folders`. They change when another sibling sets the link."""
+        return () if self._config is None else self._siblings.dump_folders(self._config)
 
     @property
     def host_member(self) -> ClusterConfig | None:
@@ -206,7 +212,6 @@ class SiblingsPresence(Presence, StreamPaths):
                 if config.dump_lifetime is not None:
                     self._siblings.remove_old_dumps(config.dump_lifetime)
                     self._warn_if_all_were_killed(register, config)
-                    self._warn_of_stray_dumps(register, config)
             else:
                 # A stalled process holds the lock. If two clusters form now, they will find each other.
                 logger.warning("siblings.lock_busy folder=%s: starting without it", register.folder)
@@ -219,9 +224,6 @@ class SiblingsPresence(Presence, StreamPaths):
         if not config.peers:  # The processes of a single host share a log and do not vote.
             config = config.with_changes(consistent=replace(config.consistent, votes=False))
         self._config = config
-        has_setting = (config.dump_dir or config.data_dir) is not None
-        if has_setting and config.data and config.dump_lifetime is not None:
-            self._link_dump_folder(self._siblings.dump_folder(config), register)
         if place is None:
             return config
         if config.peers and not place.is_listed:
@@ -235,42 +237,28 @@ class SiblingsPresence(Presence, StreamPaths):
         self._host_member = settings_of_host(config, place, self._log_folder)
         return config
 
-    def _link_dump_folder(self, folder: Path, register: Register) -> None:
-        """Point the link for dumps to `folder`, atomically, unless the siblings' folder has dumps.
-
-        Stopped workers without the setting would otherwise follow a script, and miss their own dumps.
-        """
-        link, new = self._siblings.dump_link(), register.folder / f"{register.id}-link{UNFINISHED}"
-        with suppress(OSError):  # Only members without the setting need the link.
-            if not link.exists() and dumps_in(register.folder):
-                return
-            new.symlink_to(folder.absolute())
-            new.replace(link)
+    def _link_dump_folder(self, register: Register) -> None:
+        """Point the link to this member's configured folder, if that has dumps or there is no valid link."""
+        config, link = self._config, self._siblings.dump_link()
+        if config is None or not config.data or config.dump_lifetime is None:
+            return
+        folder, new = self.dump_folders[0], register.folder / f"{register.id}-link{UNFINISHED}"
+        with suppress(OSError):  # Only members with other settings need the link.
+            is_configured = (config.dump_dir or config.data_dir) is not None and folder.is_dir()
+            if is_configured and (dumps_in(folder) or not link.exists()):
+                new.symlink_to(folder.absolute())
+                new.replace(link)
 
     def _warn_if_all_were_killed(self, register: Register, config: ClusterConfig) -> None:
         """Report the loss that a killed process could not report. Other hosts may still have the entries."""
         if not register.dead_count or config.peers or register.entries():
             return
-        if not dumps_in(self._siblings.dump_folder(config)):
+        if not self._siblings.has_dumps(config):
             logger.warning(
                 "dumps.missing app=%s killed=%d: the last members ended without writing a dump, so the cache"
                 " starts empty; stop them with SIGTERM and give them time, or close the cache first",
                 self._siblings.app,
                 register.dead_count,
-            )
-
-    def _warn_of_stray_dumps(self, register: Register, config: ClusterConfig) -> None:
-        """Report the dumps in the siblings' folder if this member loads its dumps from another one."""
-        folder = self._siblings.dump_folder(config)
-        if folder == register.folder:
-            return
-        for path in dumps_in(register.folder):
-            logger.warning(
-                "dumps.ignored path=%s: not loaded, because its writer had no data_dir or dump_dir, and this"
-                " member uses %s. Give every member the same setting, including scripts. If the application"
-                " has the setting, remove the file, or a member without it restores the old entries",
-                path,
-                folder,
             )
 
     async def _may_start(self, register: Register, config: ClusterConfig) -> bool:
@@ -283,7 +271,7 @@ class SiblingsPresence(Presence, StreamPaths):
             return True
         if register.try_lock(shared=True):
             register.unlock()  # The holder is leaving: a starting process does not share the lock.
-        elif config.dump_lifetime is None or not dumps_in(self._siblings.dump_folder(config)):
+        elif config.dump_lifetime is None or not self._siblings.has_dumps(config):
             return False
         return await self._locked(register, config.leave_timeout)
 
@@ -358,6 +346,7 @@ class SiblingsPresence(Presence, StreamPaths):
         if register is None:
             return
         try:
+            self._link_dump_folder(register)
             register.withdraw()
             if register.is_lock_shared:
                 register.unlock()

@@ -96,17 +96,17 @@ def _read(path: Path, file: BinaryIO) -> Iterator[Record]:
     )
 
 
-def dump_folder(config: ClusterConfig, environment: Environment, finder: Finder) -> Path | None:
-    """Return the folder for a member's dumps, or None if the member uses no dumps."""
+def dump_folders(config: ClusterConfig, environment: Environment, finder: Finder) -> Sequence[Path]:
+    """Return the folders from which a member loads dumps, if any. It writes its own to the first."""
     if config.dump_lifetime is None or not config.data:
-        return None
-    if finder.dump_folder is not None:
-        return finder.dump_folder
+        return ()
+    if folders := finder.dump_folders:
+        return folders
     if config.dump_dir is not None:
-        return Path(config.dump_dir)
+        return (Path(config.dump_dir),)
     if config.data_dir is not None and environment.has_folders:
-        return Path(config.data_dir)
-    return None
+        return (Path(config.data_dir),)
+    return ()
 
 
 class DumpFolder:
@@ -115,7 +115,7 @@ class DumpFolder:
     A dump is `found`, then `kept` once it is loaded, and finally removed. Only one process locks it.
 
     Args:
-        locate: returns the current folder; None if this member has none.
+        locate: returns the current `dump_folders`.
         is_only_host: whether all members are siblings, because this host has no address for other hosts.
         boot: identifies the origin of the monotonic clock; see `Environment.clock_origin`.
         clock: the machine's clock, because the cluster's agreed time is unknown at the next start.
@@ -125,7 +125,7 @@ class DumpFolder:
         self,
         *,
         config: ClusterConfig,
-        locate: Callable[[], Path | None],
+        locate: Callable[[], Sequence[Path]],
         is_only_host: bool,
         boot: str,
         clock: Clock,
@@ -133,7 +133,8 @@ class DumpFolder:
         metrics: Metrics,
     ) -> None:
         self._locate = locate
-        self.path = locate()
+        self.path = next(iter(locate()), None)
+        """The folder for this member's own dump; None if it has none."""
         self.is_only_host = is_only_host
         self.boot = boot
         self.clock = clock
@@ -176,20 +177,20 @@ class DumpFolder:
                 ) from error
 
     def relocate(self) -> None:
-        """Follow a folder that a sibling has configured since, because the next members will look there."""
-        if self.path is not None:
-            self.path = self._locate() or self.path
+        """Follow a folder that a sibling has configured since, because it may survive a reboot."""
+        self.path = next(iter(self._locate()), None)
 
     def find(self) -> None:
-        """Lock the dumps that wait in the folder; remove those that are too old."""
-        self.relocate()
-        if self.path is None:
-            return
+        """Lock the dumps that wait in the folders; remove those that are too old."""
+        for folder in self._locate():
+            self._find_in(folder)
+
+    def _find_in(self, folder: Path) -> None:
         try:
-            paths = sorted(self.path.iterdir())
+            paths = sorted(folder.iterdir())
         except OSError as error:
-            if not isinstance(error, FileNotFoundError) and self.path not in self._ignored:
-                self._ignore(self.path, error)
+            if not isinstance(error, FileNotFoundError) and folder not in self._ignored:
+                self._ignore(folder, error)
             return
         for path in paths:
             if path.suffix not in (WAITING, READ) or path in self._ignored:
@@ -243,9 +244,9 @@ class DumpFolder:
         logger.warning("dumps.ignored path=%s: not loaded, because %s", path, reason)
 
     def is_busy(self) -> bool:
-        """Return whether another process of this folder has dumps that it loads, or has loaded."""
+        """Return whether another process of these folders has dumps that it loads, or has loaded."""
         mine = {*self._ignored, *(dump.path for dump in self.found)}
-        return self.path is not None and any(one not in mine for one in dumps_in(self.path))
+        return any(one not in mine for folder in self._locate() for one in dumps_in(folder))
 
     def members_needed(self) -> int:
         """Return the number of members that held the dumped entries, or 1 if they fit into this one."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import itertools
 import logging
 import os
 import shutil
@@ -79,7 +80,7 @@ def worker(folder: Path, **settings: Any) -> Node:  # Any: field values
 
 
 def dumps(folder: Path) -> list[Path]:
-    return sorted(folder.rglob("*.dump*"))
+    return sorted(one for one in folder.rglob("*.dump*") if not one.is_symlink())
 
 
 @dataclass(frozen=True)
@@ -569,65 +570,53 @@ async def test_a_dump_whose_first_line_is_damaged_is_left_alone_with_a_warning(
     assert content == damaged.read_bytes()
 
 
-@pytest.mark.parametrize("field", ["dump_dir", "data_dir"])
-async def test_a_dump_of_a_sibling_without_the_configured_folder_is_left_alone_with_a_warning(
-    folder: Path, field: str, caplog: pytest.LogCaptureFixture
+SETTINGS: Final = (None, "one", "other")
+"""The `dump_dir` of a sibling."""
+
+
+def with_folder(folder: Path, name: str | None) -> Node:
+    return worker(folder, dump_dir=name and str(folder / name))
+
+
+@pytest.mark.parametrize(("first", "second", "third"), list(itertools.product(SETTINGS, repeat=3)))
+async def test_entries_survive_restarts_with_any_folders(
+    folder: Path, first: str | None, second: str | None, third: str | None
 ) -> None:
-    """The script ran before any member with the setting, so it could not learn the folder."""
-    async with worker(folder) as script:
-        await script.map("shop").set_many(KEYS)
-    [stray] = dumps(folder)
+    """No dump stays behind that could restore the deleted key."""
+    async with with_folder(folder, first) as node:
+        await node.map("shop").set_many({"kept": 1, "deleted": 2})
+    async with with_folder(folder, second) as node:
+        assert await node.map("shop").delete("deleted")
 
-    async with worker(folder, **{field: str(folder / "volume")}) as after:
-        assert 0 == await after.map("shop").size()
-
-    [warning] = [one.getMessage() for one in caplog.records if "dumps." in one.msg]
-    assert f"dumps.ignored path={stray}" in warning
-    assert stray.exists()
+    async with with_folder(folder, third) as node:
+        assert {"kept": 1} == await node.map("shop").get_many(["kept", "deleted"])
+        assert not dumps(folder)
 
 
-@pytest.mark.parametrize("field", ["dump_dir", "data_dir"])
-async def test_a_script_without_the_configured_folder_uses_that_of_the_workers(
-    folder: Path, field: str
+@pytest.mark.parametrize(("workers", "script"), list(itertools.product(SETTINGS, repeat=2)))
+@pytest.mark.parametrize("is_script_last", [False, True])
+async def test_entries_survive_a_script_with_any_folder(
+    folder: Path, workers: str | None, script: str | None, is_script_last: bool
 ) -> None:
-    """It outlasts one worker and takes all entries. Then it runs alone, and deletes one."""
-    setting: dict[str, Any] = {field: str(folder / "volume")}  # Any: a field of the settings
-    async with worker(folder, **setting) as before:
-        await before.map("shop").set_many({"kept": 1, "deleted": 2})
-        async with worker(folder):
-            await before.close()
-    async with worker(folder) as script:
-        assert await script.map("shop").delete("deleted")
-
-    async with worker(folder, **setting) as after:
-        assert {"kept": 1} == await after.map("shop").get_many(["kept", "deleted"])
-
-
-@pytest.mark.parametrize("is_worker_running", [True, False])
-async def test_workers_without_a_configured_folder_lose_nothing_to_a_script_with_one(
-    folder: Path, is_worker_running: bool
-) -> None:
-    async with worker(folder) as before:
+    async with with_folder(folder, workers) as before:
         await before.map("shop").set_many(KEYS)
-        if not is_worker_running:
-            await before.close()
-        async with worker(folder, dump_dir=str(folder / "volume")):
-            pass
+        async with with_folder(folder, script):
+            if is_script_last:
+                await before.close()
 
-    async with worker(folder) as after:
+    async with with_folder(folder, workers) as after:
         assert KEYS == await after.map("shop").get_many(KEYS)
 
 
 async def test_a_running_sibling_without_a_folder_follows_one_that_is_configured_later(
     folder: Path,
 ) -> None:
-    """A script has started before the workers, and outlasts them."""
+    """A script has started before the workers, and outlasts them. Its dump must survive a reboot."""
     volume = str(folder / "volume")
     async with worker(folder), worker(folder, dump_dir=volume) as before:
         await before.map("shop").set_many(KEYS)
 
-    async with worker(folder, dump_dir=volume) as after:
-        assert KEYS == await after.map("shop").get_many(KEYS)
+    assert dumps(Path(volume))
 
 
 async def test_removing_the_link_returns_the_dumps_to_the_siblings_folder(folder: Path) -> None:
@@ -652,6 +641,37 @@ async def test_a_configured_folder_that_was_removed_is_not_used_again(folder: Pa
 
     assert dumps(folder)
     assert not (folder / "volume").exists()
+
+
+async def test_a_script_that_recreates_a_removed_folder_hides_no_dump(folder: Path) -> None:
+    async with worker(folder, dump_dir=str(folder / "volume")):
+        pass
+    shutil.rmtree(folder / "volume")
+    async with worker(folder) as before:
+        await before.map("shop").set_many(KEYS)
+
+    async with worker(folder, dump_dir=str(folder / "volume")):
+        pass
+
+    async with worker(folder) as after:
+        assert KEYS == await after.map("shop").get_many(KEYS)
+
+
+@pytest.mark.parametrize("name", ["file/dumps", "other"], ids=["unwritable", "refused"])
+async def test_a_start_that_fails_does_not_change_the_folder_of_other_siblings(
+    folder: Path, name: str
+) -> None:
+    volume = str(folder / "volume")
+    (folder / "file").touch()
+    async with worker(folder, dump_dir=volume) as before:
+        await before.map("shop").set_many(KEYS)
+        with pytest.raises(CacheError):
+            await worker(folder, dump_dir=str(folder / name), cluster_name="other").start()
+        async with worker(folder):
+            await before.close()
+
+    async with worker(folder, dump_dir=volume) as after:
+        assert KEYS == await after.map("shop").get_many(KEYS)
 
 
 async def test_a_dump_of_another_user_is_left_alone_with_a_warning(
@@ -2185,6 +2205,7 @@ async def test_a_dump_reaches_its_owners_although_a_block_exceeds_a_frame(
             for number in range(1, count + 1)
         ]
         old._services.replication.remember(old._services.replication.replicas[0], done)
+    Siblings("shop", folder).dump_link().unlink()
 
     async with worker(folder, **settings) as first, worker(folder, **settings) as second:
         (path,) = dumps(folder)
