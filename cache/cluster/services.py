@@ -441,7 +441,9 @@ def _dumps(
         metrics=context.metrics,
     )
     loader = DumpLoader(folder, replication, repair)
-    writer = DumpWriter(folder, membership, replication, context.metrics)
+    writer = DumpWriter(
+        folder, membership, replication, context.metrics, announce=context.finder.announce_dump
+    )
     return Dumps(folder, loader, writer, membership, replication, repair)
 
 

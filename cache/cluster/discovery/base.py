@@ -64,7 +64,7 @@ class Presence(ABC):
     def log_folder(self) -> Path | None:
         """Private folder for the log of consistent structures that the processes of this host share.
 
-        Unlike `dump_folder`, it depends on neither the network namespace nor the protocol version. It
+        Unlike `dump_folders`, it depends on neither the network namespace nor the protocol version. It
         therefore stays the same across a reboot and during a rolling upgrade.
         """
         return None
@@ -89,6 +89,9 @@ class Presence(ABC):
 
     async def announce(self) -> None:  # noqa: B027  (optional)
         """Called when the node is in the cluster, so that others may join through it."""
+
+    def announce_dump(self) -> None:  # noqa: B027  (optional)
+        """Called when the node has created a dump in the first of the `dump_folders`. Must not raise."""
 
     async def withdraw(self) -> None:  # noqa: B027  (optional)
         """Deregister the node. Called before it leaves, and whenever its start fails. Idempotent."""

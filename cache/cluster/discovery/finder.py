@@ -145,6 +145,10 @@ class Finder:
         """Notify the discovery that the node is in the cluster."""
         await self._presence.announce()
 
+    def announce_dump(self) -> None:
+        """Notify the discovery that the node has created a dump."""
+        self._presence.announce_dump()
+
     async def withdraw(self) -> None:
         """Deregister the node. Errors are only logged, because the shutdown must go on."""
         if self._standbys is not None:

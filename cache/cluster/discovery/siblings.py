@@ -323,7 +323,14 @@ class SiblingsPresence(Presence, StreamPaths):
         assert self._register is not None, "enter comes first"
         with _starting(self._register):
             self._register.promote()
+        if not os.path.exists(self._siblings.dump_link()):  # noqa: ASYNC240, PTH110  # It never raises.
+            self._link_dump_folder(self._register)
         self._register.unlock()
+
+    def announce_dump(self) -> None:
+        """Link the folder at once, because the process may end without `withdraw`."""
+        if self._register is not None:
+            self._link_dump_folder(self._register)
 
     def hold_starts(self, known: Collection[Address]) -> bool:
         """Take the lock in shared mode.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from itertools import islice
 from typing import Final
@@ -33,7 +33,11 @@ BLOCK_BYTES: Final = 256 * 1024
 
 
 class DumpWriter:
-    """Follows the table while this member leaves, and writes its replicas to `folder`."""
+    """Follows the table while this member leaves, and writes its replicas to `folder`.
+
+    Args:
+        announce: lets the next members of this host find a new dump.
+    """
 
     def __init__(
         self,
@@ -41,6 +45,8 @@ class DumpWriter:
         membership: MembershipService,
         replication: ReplicationService,
         metrics: Metrics,
+        *,
+        announce: Callable[[], None],
     ) -> None:
         self.is_urgent = False
         """Whether a dump must be written without suspending, for example because the event loop ends."""
@@ -50,6 +56,7 @@ class DumpWriter:
         """Names of the dumps of the other members since this one began to leave."""
         self._config = replication.config
         self._folder = folder
+        self._announce = announce
         self._membership = membership
         self._replication = replication
         self._footprint = Footprint()
@@ -167,6 +174,7 @@ class DumpWriter:
         )
         try:
             with create(folder, name) as file:
+                self._announce()
                 append(file, header)
                 for partition, replica in list(replicas.items()):
                     for block in _blocks(partition, replica, now):

@@ -674,6 +674,29 @@ async def test_a_start_that_fails_does_not_change_the_folder_of_other_siblings(
         assert KEYS == await after.map("shop").get_many(KEYS)
 
 
+@pytest.mark.parametrize("earlier", SETTINGS)
+async def test_a_dump_is_found_although_its_writer_never_withdrew(
+    folder: Path, earlier: str | None
+) -> None:
+    """The writer's event loop was closed, or it was killed right after its dump."""
+    async with with_folder(folder, earlier):
+        pass
+    async with with_folder(folder, "one") as before:
+        await before.map("shop").set_many(KEYS)
+        assert before._services is not None
+        await before._services.dumps.write()
+
+        assert Siblings("shop", folder).has_dumps(ClusterConfig.local())
+
+
+async def test_a_script_follows_the_folder_of_workers_that_have_never_stopped(folder: Path) -> None:
+    """They may be killed, and the script's dump must survive a reboot."""
+    async with with_folder(folder, "one"):
+        found = Siblings("shop", folder).dump_folders(ClusterConfig.local())
+
+    assert (folder / "one/shop").resolve() == found[0].resolve()
+
+
 async def test_a_dump_of_another_user_is_left_alone_with_a_warning(
     folder: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
