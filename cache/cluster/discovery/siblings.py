@@ -205,6 +205,8 @@ class SiblingsPresence(Presence, StreamPaths):
                 " environment variable that has it"
             )
         place = await place_of(config)
+        # The default directory depends on environment variables, which may change before the dump.
+        self._siblings = replace(self._siblings, directory=self._siblings.folder().parent)
         register = Register(self._siblings.folder())
         with _starting(register):
             if await self._may_start(register, config):

@@ -697,6 +697,22 @@ async def test_a_script_follows_the_folder_of_workers_that_have_never_stopped(fo
     assert (folder / "one/shop").resolve() == found[0].resolve()
 
 
+async def test_a_sibling_dumps_to_its_folder_although_the_environment_has_changed(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv("XDG_RUNTIME_DIR", raising=False)
+    monkeypatch.setenv("TMPDIR", str(folder))
+    config = ClusterConfig.local(discovery=Siblings("shop"))
+    (folder / "other").mkdir()
+    async with Node(config) as before:
+        await before.map("shop").set_many(KEYS)
+        monkeypatch.setenv("TMPDIR", str(folder / "other"))
+
+    monkeypatch.setenv("TMPDIR", str(folder))
+    async with Node(config) as after:
+        assert KEYS == await after.map("shop").get_many(KEYS)
+
+
 async def test_a_dump_of_another_user_is_left_alone_with_a_warning(
     folder: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
