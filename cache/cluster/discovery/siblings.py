@@ -248,7 +248,7 @@ class SiblingsPresence(Presence, StreamPaths):
         with suppress(OSError):  # Only members with other settings need the link.
             is_configured = (config.dump_dir or config.data_dir) is not None and folder.is_dir()
             if is_configured and (dumps_in(folder) or not link.exists()):
-                new.symlink_to(folder.absolute())
+                new.symlink_to(os.path.realpath(folder))  # A deploy may change a link in the path.
                 new.replace(link)
 
     def _warn_if_all_were_killed(self, register: Register, config: ClusterConfig) -> None:

@@ -713,6 +713,20 @@ async def test_a_sibling_dumps_to_its_folder_although_the_environment_has_change
         assert KEYS == await after.map("shop").get_many(KEYS)
 
 
+async def test_entries_survive_a_change_of_the_link_to_the_current_release(folder: Path) -> None:
+    for release in ("first", "second"):
+        (folder / release).mkdir()
+    (folder / "current").symlink_to("first")
+    async with with_folder(folder, "current/dumps") as before:
+        await before.map("shop").set_many(KEYS)
+
+    (folder / "current").unlink()
+    (folder / "current").symlink_to("second")
+
+    async with with_folder(folder, "current/dumps") as after:
+        assert KEYS == await after.map("shop").get_many(KEYS)
+
+
 async def test_a_dump_of_another_user_is_left_alone_with_a_warning(
     folder: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
