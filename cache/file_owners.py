@@ -22,7 +22,7 @@ def check_owners(folder: Path, files: Iterable[Path] = ()) -> None:
     """
     if sys.platform == "win32":
         return
-    real = folder.resolve()
+    real = Path(os.path.realpath(folder))  # Before 3.13, `resolve` raises RuntimeError for a loop.
     for path in (*files, real, *real.parents, folder, *folder.absolute().parents):
         if not any(above.stat().st_mode & stat.S_IWOTH for above in path.absolute().parents):
             continue  # An administrator chose the owner, as with a volume of a container.

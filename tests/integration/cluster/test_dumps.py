@@ -727,6 +727,17 @@ async def test_entries_survive_a_change_of_the_link_to_the_current_release(folde
         assert KEYS == await after.map("shop").get_many(KEYS)
 
 
+async def test_a_previous_folder_that_became_a_loop_of_links_stops_no_start(folder: Path) -> None:
+    async with with_folder(folder, "one") as before:
+        await before.map("shop").set_many(KEYS)
+
+    (folder / "one").rename(folder / "other")
+    (folder / "one").symlink_to("one")
+
+    async with with_folder(folder, "other") as after:
+        assert KEYS == await after.map("shop").get_many(KEYS)
+
+
 async def test_a_dump_of_another_user_is_left_alone_with_a_warning(
     folder: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
