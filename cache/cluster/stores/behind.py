@@ -295,8 +295,9 @@ class WriteBehind:
         queue = queue_of(map_name)
         by_owner = {o: o.unconfirmed(queue) for o in dict.fromkeys(o for o, _, _ in found)}
         for ownership, unconfirmed in by_owner.items():
-            for key in _overdue(ownership, queue):  # `found` has their confirmed writes.
-                del unconfirmed[key]
+            timed_out = [key for key, write in unconfirmed.items() if write.is_overdue]
+            for key in (*_overdue(ownership, queue), *timed_out):  # `found` has confirmed writes.
+                unconfirmed.pop(key, None)
         writes = [by_owner[ownership].get(key) for ownership, key, _ in found]
         if waited := [write.future for write in dict.fromkeys(writes) if write is not None]:
             await asyncio.wait(waited, timeout=max(0.0, timeout))
@@ -329,13 +330,17 @@ class WriteBehind:
 
 
 def _overdue(ownership: Ownership, queue: str) -> _Overdue:
-    """Return the overdue writes to a queue that no acknowledged write of their key has followed."""
+    """Return the overdue writes to a queue that no acknowledged write of their key has followed.
+
+    The repetition for a retry does not count, because it replaces nothing. `Ownership.abandon` recognizes it
+    by its unchanged `before`, and would otherwise discard the record of an acknowledged operation.
+    """
     found: _Overdue = {}
     for write in ownership.writes() if ownership.overdue_count else ():
         for index, (name, key, entry) in enumerate(write.changes):
             if name != queue or entry.value is None:
                 continue
-            if write.is_overdue:
+            if write.is_overdue and entry is not write.before[index]:
                 found.setdefault(key, (write, index))
             elif write.is_over:
                 found.pop(key, None)

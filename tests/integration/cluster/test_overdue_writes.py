@@ -264,3 +264,28 @@ def test_an_isolated_member_that_leaves_late_overwrites_no_newer_row(is_hidden: 
 
     stores = {"m": StoreConfig(store=store, write="behind")}
     run_cluster(scenario, size=3, seed=1, partition_count=8, member_quorum=2, stores=stores)
+
+
+def test_the_rollback_of_a_flushed_repetition_keeps_the_record_of_its_operation() -> None:
+    """The acknowledged increment stays in the replica, so a further retry must find its record."""
+    store = RecordingStore()
+
+    async def scenario(cluster: TestCluster) -> None:
+        owner, backup = replicas_of_first(cluster)
+        services = node_of(cluster, owner)._services
+        ownership, maps = services.replication.owned[0], services.map_owner
+        await (await cluster.client()).map("m").incr("n")
+        [done] = ownership.replica.operations.to_pass_on(services.replication.clock.monotonic())
+        keys = maps.stores.keys("m", encode_key("n"))
+        await cluster.pause(backup)
+        await run_on(cluster, owner, lambda: maps._commits.repeat(ownership, done, *keys))
+        await cluster.sleep(0.8)
+        assert ({"n": 1}, 0) == (store.rows, maps.behind.waiting())
+
+        await run_on(cluster, owner, lambda: ownership.abandon(IndeterminateError("fenced")))
+
+        assert ownership.replica.operations.get(done.id) is not None
+        await cluster.resume(backup)
+
+    stores = {"m": StoreConfig(store=store, write="behind", delay=0.5)}
+    run_cluster(scenario, size=3, seed=1, partition_count=1, operation_timeout=SHORT, stores=stores)
