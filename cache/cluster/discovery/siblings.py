@@ -119,8 +119,11 @@ class Siblings(Discovery):
         return any(map(dumps_in, self.dump_folders(config)))
 
     def dump_link(self) -> Path:
-        """Return the link to the configured folder that has received dumps last."""
-        return self.folder().with_name(f"{self.app}.dumps-link")
+        """Return the link to the configured folder that has received dumps last.
+
+        Each siblings' folder has its own link, because another cluster would otherwise take these dumps.
+        """
+        return Path(f"{self.folder()}.dumps-link")
 
     def folder(self) -> Path:
         """Return the folder of this application's files.

@@ -619,6 +619,22 @@ async def test_a_running_sibling_without_a_folder_follows_one_that_is_configured
     assert dumps(Path(volume))
 
 
+async def test_a_cluster_in_another_network_namespace_does_not_follow_the_link(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Both clusters have the same name and temporary directory, but each has its own folder for dumps."""
+    async with with_folder(folder, "one") as before:
+        await before.map("shop").set_many(KEYS)
+
+    with monkeypatch.context() as patch:
+        patch.setattr("cache.cluster.discovery.siblings.network_namespace", lambda: ".1")
+        async with with_folder(folder, "other") as stranger:
+            assert 0 == await stranger.map("shop").size()
+
+    async with with_folder(folder, "one") as after:
+        assert KEYS == await after.map("shop").get_many(KEYS)
+
+
 async def test_removing_the_link_returns_the_dumps_to_the_siblings_folder(folder: Path) -> None:
     async with worker(folder, dump_dir=str(folder / "volume")) as configured:
         await configured.map("shop").set_many(KEYS)
