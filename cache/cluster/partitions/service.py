@@ -243,8 +243,8 @@ class PartitionService:
         elected = elect(self._membership.members())
         return self._me if elected is None else elected.id  # None once this one left.
 
-    def is_live(self, member: MemberId) -> bool:
-        """Return whether `member` is in this member's view, whatever the table says."""
+    def is_in_view(self, member: MemberId) -> bool:
+        """Return whether `member` is live in this member's view, whatever the table says."""
         return any(one.id == member for one in self._membership.members())
 
     def replica_count(self) -> int:
@@ -681,7 +681,7 @@ class PartitionService:
                 current = self._membership.member(member.id)
                 if current is None or self.coordinator_id() != self._me:
                     return
-                if not any(live.id == member.id for live in self._membership.members()):
+                if not self.is_in_view(member.id):
                     return
                 if not await self._push_once(current):
                     await asyncio.sleep(RETRY_INTERVAL)

@@ -153,7 +153,7 @@ class ReplicationService:
 
     def is_stranded(self, holder: MemberId) -> bool:
         """Return whether `holder` is dead or has left, and no table can remove it for lack of a quorum."""
-        return not self._has_quorum and not self.partitions.is_live(holder)
+        return not self._has_quorum and not self.partitions.is_in_view(holder)
 
     def is_alive(self, caller: str) -> bool:
         """Return whether a caller is this member or in the table. A client, whose id is empty, counts too."""
