@@ -183,6 +183,11 @@ class Copier:
         try:
             while not cutter.is_done:
                 await window.open()
+                if self._replication.partitions.stalls.may_be_outlived:
+                    window.pass_on()  # Epochs are no fence here, because a restarted cluster has lower ones.
+                    raise UnavailableError(
+                        "this member has not checked its table after a long stall"
+                    )
                 if self._would_overtake(ownership, address):
                     window.pass_on()
                     raise UnavailableError(f"{address} has yet to receive an earlier write")

@@ -407,3 +407,37 @@ def test_no_entry_is_lost_if_all_its_replicas_were_paused(
         member_quorum=member_quorum,
         tombstone_lifetime=LIFETIME,
     )
+
+
+@pytest.mark.parametrize("seed", [1, 2, 3])
+def test_a_paused_owner_copies_nothing_to_a_cluster_that_has_restarted(
+    tmp_path: Path, seed: int
+) -> None:
+    """The new cluster has lower epochs, so a member at the address of the backup would accept the copy."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        for other in (1, 2):
+            await cluster.remove_member(other)
+            await cluster.restart(other)
+            await cluster.wait_for_convergence()
+        await cluster.member(0).map("m").set_many(KEYS)
+        addresses = (cluster.member(1).address, cluster.member(2).address)
+        await cluster.pause(0)
+        await cluster.sleep(10.0)
+        await asyncio.gather(cluster.remove_member(1), cluster.remove_member(2))
+        await asyncio.gather(*(cluster.restart(other, peers=addresses) for other in (1, 2)))
+        await cluster.member(1).map("m").delete_many(list(DELETED))
+        await cluster.sleep(3 * LIFETIME)
+
+        await cluster.resume(0)
+
+        assert KEPT == await read_all(cluster, 1)
+
+    run_cluster(
+        scenario,
+        size=3,
+        seed=seed,
+        partition_count=16,
+        tombstone_lifetime=LIFETIME,
+        dump_dir=str(tmp_path),
+    )
