@@ -635,6 +635,32 @@ async def test_a_cluster_in_another_network_namespace_does_not_follow_the_link(
         assert KEYS == await after.map("shop").get_many(KEYS)
 
 
+async def test_a_linked_folder_that_fails_the_check_of_its_owners_gets_no_dump(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def reject(path: Path) -> None:
+        raise PermissionError(f"another user owns {path}")
+
+    async with with_folder(folder, "one"):
+        pass
+    monkeypatch.setattr("cache.cluster.discovery.siblings.check_owners", reject)
+
+    async with with_folder(folder, None) as node:
+        await node.map("shop").set_many(KEYS)
+
+    assert [Siblings("shop", folder).folder()] == [path.parent for path in dumps(folder)]
+
+
+async def test_a_sibling_that_writes_no_dump_leaves_the_link_alone(folder: Path) -> None:
+    async with with_folder(folder, "one"):
+        pass
+
+    async with with_folder(folder, "other"):
+        pass
+
+    assert folder / "one" / "shop" == Siblings("shop", folder).dump_link().readlink()
+
+
 async def test_removing_the_link_returns_the_dumps_to_the_siblings_folder(folder: Path) -> None:
     async with worker(folder, dump_dir=str(folder / "volume")) as configured:
         await configured.map("shop").set_many(KEYS)

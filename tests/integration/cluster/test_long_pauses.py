@@ -441,3 +441,18 @@ def test_a_paused_owner_copies_nothing_to_a_cluster_that_has_restarted(
         tombstone_lifetime=LIFETIME,
         dump_dir=str(tmp_path),
     )
+
+
+def test_a_loss_before_the_pause_keeps_no_outlived_replica() -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        await asyncio.gather(cluster.kill(3), cluster.kill(4))
+        await cluster.wait_for_convergence()
+        await cluster.sleep(1.0)
+        assert any(row.lost for row in node_of(cluster, 0).partition_table().rows)
+        await delete_during_pause(cluster, [0])
+
+        await cluster.resume(0)
+
+        assert KEPT == await read_all(cluster, 1)
+
+    run_cluster(scenario, size=5, seed=1, partition_count=32, tombstone_lifetime=LIFETIME)
