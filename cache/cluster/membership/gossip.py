@@ -2,7 +2,7 @@
 
 The rules are those of SWIM and Lifeguard, with four additions:
 
-- A newer instance at an address proves the older one dead.
+- A newer instance at an address proves the older one dead. `Swim` first checks what others report about it.
 - A member declared dead that still sends packets is notified, so that it can refute.
 - A death learnt by push-pull counts only as a suspicion.
 - A wrong update about this member is refuted at once.

@@ -108,6 +108,8 @@ class _Verification:
 
     member: MemberId
     address: Address
+    successor: MemberUpdate | None = None
+    """News of another instance at the address, which applies unless the member responds."""
 
 
 class Swim:
@@ -151,7 +153,8 @@ class Swim:
             case StreamProbed(token, alive, gone):
                 self._on_stream(token, alive=alive, gone=gone, now=now)
             case Exchanged(records):
-                self.view.merge(records, now)
+                updates = (MemberUpdate(record, record.id) for record in records)
+                self.view.merge([one.record for one in updates if not self._withhold(one)], now)
             case Refused(address):
                 self._on_refused(address, now)
             case LoopStalled(seconds):
@@ -256,7 +259,7 @@ class Swim:
                     if record.id == self.view.local.id and record.state != MemberState.ALIVE:
                         is_doubted = True
                     new_count += self.view.members.get(MemberId(record.id)) is None
-                    if new_count <= NEW_MEMBERS_MAX:
+                    if new_count <= NEW_MEMBERS_MAX and not self._withhold(part, sender):
                         self.view.receive(part, now)
                 case Ping():
                     if part is pings[0]:
@@ -268,6 +271,32 @@ class Swim:
                 case Nack():
                     self._on_nack(part, sender)
         self._correct_sender(sender, source, is_doubted=is_doubted)
+
+    def _withhold(self, update: MemberUpdate, sender: MemberId | None = None) -> bool:
+        """Return whether an update must not apply now, because it may report a former instance as alive.
+
+        Seniorities restart with a cluster, so they cannot order the instances at one address. Otherwise:
+
+        1. A member is paused, and all others restart at their addresses.
+        2. It resumes, and reports their former instances as alive.
+        3. These count as newer, so the running members declare each other dead.
+        4. The resumed member ignores the running ones, because they count as older.
+
+        So a probe of the known instance decides, unless a newer one reports itself.
+        """
+        members, record = self.view.members, update.record
+        if members.get(MemberId(record.id)) is not None or record.state > MemberState.SUSPECT:
+            return False
+        if record.address == members.local.address:
+            return True
+        known = members.at(Address(record.address))
+        if known is None or (record.id == sender and record.seniority > known.seniority):
+            return False
+        if not any(one.member == known.id and one.successor for one in self._streams.values()):
+            token = self._next_sequence()
+            self._probe_by_stream(known, token, self._gossip.probe_timeout)
+            self._streams[token].successor = update
+        return True
 
     def _correct_sender(self, sender: MemberId, source: Address, *, is_doubted: bool) -> None:
         """Notify a sender that it is suspect or dead here, and refute its accusation of this member.
@@ -441,10 +470,15 @@ class Swim:
             elif probe is not None:
                 probe.note_response(verification.member)
             return
+        successor = verification.successor
+        if successor is not None:
+            self.view.receive(successor, now)
         member = self.view.members.get(verification.member)
         if gone and member is not None and member.live:
             if self.view.trusts_refusals(member.id, now):
                 self.view.declare_dead_on_refusal(member, now)
+                if successor is not None:  # It counted as the older instance.
+                    self.view.receive(successor, now)
 
     def _on_refused(self, address: Address, now: float) -> None:
         """Probe a member whose stream was refused. A second refusal declares it dead."""

@@ -456,3 +456,36 @@ def test_a_loss_before_the_pause_keeps_no_outlived_replica() -> None:
         assert KEPT == await read_all(cluster, 1)
 
     run_cluster(scenario, size=5, seed=1, partition_count=32, tombstone_lifetime=LIFETIME)
+
+
+@pytest.mark.parametrize("secret", [None, "s" * 32], ids=["open", "secret"])
+@pytest.mark.parametrize("seed", range(3))
+def test_a_resumed_member_does_not_split_a_cluster_that_has_restarted(
+    seed: int, secret: str | None
+) -> None:
+    """It reports their former instances as alive, and those have higher seniorities."""
+    others = [0, 1, 3]
+
+    async def scenario(cluster: TestCluster) -> None:
+        addresses = [cluster.member(one).address for one in others]
+        for one in others:
+            await cluster.remove_member(one)
+            await cluster.restart(one)
+            await cluster.wait_for_convergence()
+        await cluster.pause(2)
+        await cluster.sleep(6.0)
+        await asyncio.gather(*map(cluster.remove_member, others))
+        await asyncio.gather(*(cluster.restart(one, peers=tuple(addresses)) for one in others))
+        await cluster.sleep(3.0)
+        events: list[str] = []
+        for one in others:
+            listeners = node_of(cluster, one)._services.membership.note_listeners
+            listeners.append(lambda event, _: events.append(event))
+
+        await cluster.resume(2)
+        await cluster.sleep(5.0)
+        await cluster.wait_for_convergence()
+
+        assert ["member.joined"] * len(others) == events
+
+    run_cluster(scenario, size=4, seed=seed, partition_count=8, secret=secret)
