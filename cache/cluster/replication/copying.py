@@ -188,6 +188,9 @@ class Copier:
                     raise UnavailableError(
                         "this member has not checked its table after a long stall"
                     )
+                if self._replication.replicas.get(ownership.partition) is not ownership.replica:
+                    window.pass_on()  # The check after a long stall discards replicas with deleted keys.
+                    raise UnavailableError("this member has discarded the replica")
                 if self._would_overtake(ownership, address):
                     window.pass_on()
                     raise UnavailableError(f"{address} has yet to receive an earlier write")

@@ -489,3 +489,31 @@ def test_a_resumed_member_does_not_split_a_cluster_that_has_restarted(
         assert ["member.joined"] * len(others) == events
 
     run_cluster(scenario, size=4, seed=seed, partition_count=8, secret=secret)
+
+
+@pytest.mark.parametrize("delay", [0.0002, 0.001])
+@pytest.mark.parametrize("seed", range(4))
+def test_a_transfer_that_a_long_pause_interrupted_restores_no_deleted_key(
+    seed: int, delay: float
+) -> None:
+    """The others have restarted at their addresses, so they accept the old, higher epochs."""
+    others = [0, 1, 3]
+
+    async def scenario(cluster: TestCluster) -> None:
+        addresses = tuple(cluster.member(one).address for one in others)
+        await cluster.member(0).map("m").set_many(KEYS)
+        await cluster.sleep(1.0)
+        leave = asyncio.ensure_future(cluster.remove_member(2))
+        await cluster.sleep(delay)
+        await cluster.pause(2)
+        await cluster.sleep(10.0)
+        await asyncio.gather(*map(cluster.remove_member, others))
+        await asyncio.gather(*(cluster.restart(one, peers=addresses) for one in others))
+        await cluster.sleep(2 * LIFETIME)
+
+        await cluster.resume(2)
+        await leave
+
+        assert {} == await read_all(cluster, 0)
+
+    run_cluster(scenario, size=4, seed=seed, partition_count=8, tombstone_lifetime=LIFETIME)
