@@ -448,6 +448,7 @@ class Ownership:
         "fence",
         "former_owner",
         "frozen",
+        "has_rolled_back",
         "held_by",
         "holders",
         "joined",
@@ -476,6 +477,8 @@ class Ownership:
         """The owner in this member's previous table, until the partition is first served."""
         self.frozen = False
         """True during a handover, when the partition is not served."""
+        self.has_rolled_back = False
+        """Whether backups may have writes that this owner rolled back when its epoch was rejected."""
         self.settled = True
         """False after a promotion, until the surviving replicas have been compared."""
         self.skipped: tuple[MemberId, ...] = ()

@@ -288,7 +288,14 @@ class Repair:
     # -- settling ----------------------------------------------------------------------------
 
     def _settle(self, old: Table, new: Table) -> None:
-        """Query the other replicas after a promotion, and stop waiting for those that are gone."""
+        """Query the other replicas after a promotion, and stop waiting for those that are gone.
+
+        An owner that has rolled writes back queries them, too. Otherwise:
+
+        1. An increment reaches one backup. Another holder rejects the epoch, so the owner rolls it back.
+        2. The owner gets a later epoch, and a second increment reaches the same sum.
+        3. Repair fetches the record of the first one, so its retry returns that sum, too.
+        """
         owned, fresh = self._replication.owned, dict[MemberId, list[Ownership]]()
         self._settling = {o: s for o, s in self._settling.items() if owned.get(o.partition) is o}
         for ownership, settling in list(self._settling.items()):
@@ -296,9 +303,15 @@ class Repair:
                 ownership.skipped += (holder,)
                 self._mark_queried(ownership, holder)
         for ownership in owned.values():
-            if not ownership.settled and ownership not in self._settling:
+            if not ownership.settled and (
+                ownership.has_rolled_back or ownership not in self._settling
+            ):
                 ahead = self._replication.holders_ahead(ownership.partition, old, new)
-                self._settling[ownership] = Settling(ahead)
+                if ownership.has_rolled_back:
+                    ahead, ownership.has_rolled_back = ownership.row.holders[1:], False
+                self._settling[ownership] = settling = Settling(ahead)
+                if not ahead:
+                    self._finish_settling(ownership, settling)
                 for holder in ahead:
                     fresh.setdefault(holder, []).append(ownership)
         for holder, batch in fresh.items():

@@ -459,6 +459,8 @@ class ReplicationService:
                         # Another member may have owned the partition in between, and served reads.
                         ownership.replica.take_over(self.clock.monotonic())
                         ownership.replica.operations.discard_unsent()
+                        if ownership.has_rolled_back and row.holders[1:]:
+                            ownership.settled = False
                     ownership.update(row)
             elif ownership is not None:
                 del self.owned[partition]

@@ -667,6 +667,31 @@ async def test_an_owner_whose_epoch_is_refused_gets_a_later_one(cluster: TestClu
     assert [3, 3, 3] == [await member.map("users").get(KEY) for member in cluster.members]
 
 
+@pytest.mark.parametrize("seed", range(6))
+def test_increments_are_exact_while_one_backup_rejects_the_epoch(seed: int) -> None:
+    """The other backup keeps the increments that the owner rolls back."""
+
+    async def scene(cluster: TestCluster) -> None:
+        partition, owner, rejecting = await _placed(cluster)
+        node = node_of(cluster, owner)
+        epoch = node.partition_table().rows[partition].epoch
+        vanished = FetchDigests(partitions=[partition], epochs=[epoch + (8 << 20)])
+        handler = node_of(cluster, rejecting)._rpc._handlers[FetchDigests]
+        await cluster.member(owner).map("users").delete(KEY)
+        await run_on(cluster, rejecting, lambda: handler(vanished, Peer(node.id, None)))
+
+        async def increment(turn: int) -> int:
+            await cluster.sleep(0.002 * turn)
+            return int(await cluster.member(turn % 3).map("users").incr(KEY))
+
+        cluster.link(3 - owner - rejecting, owner, latency=0.01)
+        sums = await asyncio.gather(*map(increment, range(30)))
+
+        assert list(range(1, 31)) == sorted(sums)
+
+    run_cluster(scene, size=3, seed=seed, replica_count=3, partition_count=8)
+
+
 def test_a_backup_that_rejects_an_acknowledged_write_gets_it_with_the_later_epoch() -> None:
     """The quorum is met before the rejection arrives, and no periodic comparison is due."""
 
