@@ -482,11 +482,11 @@ class PartitionService:
 
         If all known members are gone, search for others, which may have replaced them during the stall.
         """
-        now, is_long = asyncio.get_running_loop().time, self.stalls.may_be_outlived
-        uptime_min = self.stalls.outliving_seconds if is_long else 0.0
+        now, may_be_outlived = asyncio.get_running_loop().time, self.stalls.may_be_outlived
+        uptime_min = self.stalls.outliving_seconds if may_be_outlived else 0.0
         known = self._membership.other_addresses()
         hosts = {parse_address(one.address)[0] for one in self._membership.members()}
-        awaits_network = is_long and len(hosts) > 1
+        awaits_network = may_be_outlived and len(hosts) > 1
         longest = min(LONG_SEARCH_TIMEOUT, uptime_min / 2) if awaits_network else 0.0
         search_until = now() + max(SEARCH_TIMEOUT, longest)
         uptime = await self._check_with_members(uptime_min)
@@ -499,7 +499,7 @@ class PartitionService:
             uptime = await self._check_with_members(uptime_min)
             if not awaits_network or now() >= search_until:
                 break
-        return is_long and uptime >= uptime_min
+        return may_be_outlived and uptime >= uptime_min
 
     async def _check_with_members(self, uptime_min: float) -> float:
         """Request the table of every member, absorb the responses, and return the longest uptime among them.

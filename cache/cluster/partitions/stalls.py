@@ -54,8 +54,8 @@ class Stalls:
 
     @property
     def uptime(self) -> float:
-        """Seconds for which this member may have taken deletes without a long stall."""
-        if not self._holds_data or self._is_long():
+        """Seconds for which this member has held data since its start, or since a stall reset the count."""
+        if not self._holds_data or self._ends_uptime():
             return 0.0
         return self._now() - self._running_since
 
@@ -66,9 +66,12 @@ class Stalls:
 
     def mark_checked(self) -> None:
         """Record that the check of the table is over. Call this before the validity is extended."""
-        if self._is_long():
+        if self._ends_uptime():
             self._running_since = self._now()
 
-    def _is_long(self) -> bool:
-        """Half the limit counts as long, because members that were suspended together resume in turns."""
+    def _ends_uptime(self) -> bool:
+        """Return whether the current stall resets `uptime`.
+
+        Half of `outliving_seconds` suffices, because members that were suspended together resume in turns.
+        """
         return self.seconds > self.outliving_seconds / 2
