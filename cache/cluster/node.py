@@ -768,7 +768,7 @@ class Node:
             ttl: the default time to live of writes. Rows that `get` loads from a store use `MapPolicy.ttl`.
             serializer: converts values to bytes; MessagePack by default, see `SignedPickle`.
             near_cache: caches entries that other members own, see `NearCache`. The handles of one map on
-                this node share the near cache.
+                this node share the near cache, if they have this option.
 
         Raises:
             ClosedError: the node is not running.
