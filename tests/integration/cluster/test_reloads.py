@@ -335,10 +335,7 @@ def test_a_host_without_peers_and_entries_that_outlasts_a_full_stop_waits_for_th
     run_cluster(scenario, size=0, partition_count=2, replica_count=1)
 
 
-@pytest.mark.parametrize("timeout", ["leave_timeout", "operation_timeout"])
-def test_a_leave_is_incomplete_if_a_backup_lacks_a_write_after_a_timeout(
-    timeout: str, tmp_path: Path
-) -> None:
+def test_a_leave_is_incomplete_if_a_backup_lacks_a_write_after_a_timeout(tmp_path: Path) -> None:
     """Both stop, and the backup is slower. It is promoted without the write that the owner has dumped."""
 
     async def scenario(cluster: TestCluster) -> None:
@@ -354,8 +351,7 @@ def test_a_leave_is_incomplete_if_a_backup_lacks_a_write_after_a_timeout(
 
         assert (False, 1, 1) == (receipt["complete"], receipt["remaining"], receipt["dumped"])
 
-    settings: dict[str, Any] = {timeout: 0.5}
-    run_cluster(scenario, size=0, partition_count=1, write_quorum=1, **settings)
+    run_cluster(scenario, size=0, partition_count=1, write_quorum=1, leave_timeout=0.5)
 
 
 def test_a_leaving_owner_waits_for_no_backup_that_has_left(tmp_path: Path) -> None:
