@@ -225,7 +225,7 @@ def build_services(context: NodeContext) -> Services:
     rpc.on_refused, rpc.on_lost = membership.report_refused, membership.report_lost
     rpc.detours.members = membership.other_addresses
     partitions = PartitionService(
-        config=config, membership=membership, rpc=rpc, metrics=metrics, scope=scope
+        config=config, membership=membership, rpc=rpc, clock=clock, metrics=metrics, scope=scope
     )
     agreed = AgreedClock(clock)
     replicating = _replicating(context, partitions, agreed)

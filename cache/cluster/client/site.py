@@ -22,8 +22,8 @@ from cache.cluster.discovery.finder import Finder
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.loop_guard import LoopGuard
 from cache.cluster.partitions.messages import TableId
+from cache.cluster.partitions.stalls import Validity
 from cache.cluster.partitions.table import Table, empty_table
-from cache.cluster.replication.owned_reads import Validity
 from cache.cluster.replication.recent import RecentReads
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.usage import MapUsage

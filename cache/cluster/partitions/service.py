@@ -16,6 +16,7 @@ from contextlib import suppress
 from typing import Final, NamedTuple, TypeVar
 
 from cache.asyncio_cleanup import FutureWaiters, time_limit
+from cache.clock import Clock
 from cache.cluster.config import ClusterConfig
 from cache.cluster.ids import MemberId, parse_address
 from cache.cluster.membership.members import Member, MemberState, quorum_count
@@ -108,6 +109,7 @@ class PartitionService:
         config: ClusterConfig,
         membership: MembershipService,
         rpc: RpcEndpoint,
+        clock: Clock,
         metrics: Metrics,
         scope: Scope,
     ) -> None:
@@ -127,8 +129,7 @@ class PartitionService:
         """Partitions whose last replicas the latest table has given up."""
         self.expects_dumps = False
         """Whether this member starts or leaves with dumps. Then only the start shows what was lost."""
-        self.stalls = Stalls(config, lambda: 0.0, lambda: 0.0)
-        """The stalls of this member. Replication replaces this, because it detects them."""
+        self.stalls = Stalls(config, clock.monotonic)
         self._listeners: list[TableListener] = []
         self._releaser: Releaser | None = None
         self._wake = asyncio.Event()

@@ -14,8 +14,23 @@ from typing import Final
 from cache.cluster.config import ClusterConfig
 from cache.errors import OverloadedError
 
+STALL_LIMIT: Final = 1.0
+"""Seconds that the event loop may stall before the member must check its ownership again.
+This is less than `SUSPICION_MIN`, the shortest time in which others can declare it dead and promote its
+backups.
+"""
+
 MERGE_SECONDS: Final = 5.0
 """Seconds that a member's entries may need to reach their owners after a stall."""
+
+
+class Validity:
+    """The instant until which local reads are allowed. A stalled member may have been replaced as owner."""
+
+    __slots__ = ("until",)
+
+    def __init__(self, until: float) -> None:
+        self.until = until
 
 
 class Stalls:
@@ -23,24 +38,22 @@ class Stalls:
 
     Args:
         now: returns the current instant, on a clock that counts suspended time.
-        valid_until: returns the instant until which the member may trust its table.
     """
 
-    def __init__(
-        self, config: ClusterConfig, now: Callable[[], float], valid_until: Callable[[], float]
-    ) -> None:
+    def __init__(self, config: ClusterConfig, now: Callable[[], float]) -> None:
+        self.validity = Validity(now() + STALL_LIMIT)
+        """The instant until which this member may trust its table. `Upkeep` extends it."""
         lifetime = config.tombstone_lifetime
         self.outliving_seconds = lifetime - min(MERGE_SECONDS, lifetime / 2)
         """The length of a stall after which the tombstones of missed deletes may be gone at the merge."""
         self._holds_data = config.data
         self._now = now
-        self._valid_until = valid_until
         self._running_since = now()
 
     @property
     def seconds(self) -> float:
         """The length of the current stall; not positive if there is none."""
-        return self._now() - self._valid_until()
+        return self._now() - self.validity.until
 
     @property
     def is_stalled(self) -> bool:

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar, cast, overload
 
+from cache.cluster.partitions.stalls import Validity
 from cache.cluster.replication.entries import Entry
 from cache.cluster.replication.recent import SHARED
 from cache.errors import CodecError
@@ -23,15 +24,6 @@ Hit = Entry | bytes
 
 KeyPlace = tuple[int, bytes]
 """The partition and the encoding of a key."""
-
-
-class Validity:
-    """The instant until which local reads are allowed. A stalled member may have been replaced as owner."""
-
-    __slots__ = ("until",)
-
-    def __init__(self, until: float) -> None:
-        self.until = until
 
 
 class Counts:

@@ -8,7 +8,6 @@ and `upkeep.py` expires entries.
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence
-from typing import Final
 
 from xxhash import xxh3_64_intdigest
 
@@ -19,14 +18,12 @@ from cache.cluster.hlc import HybridClock, origin_hash
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.loop_guard import LoopGuard
 from cache.cluster.partitions.service import PartitionService
-from cache.cluster.partitions.stalls import Stalls
 from cache.cluster.partitions.table import Table
 from cache.cluster.replication.budget import MemoryBudget
 from cache.cluster.replication.digest import seed_of
 from cache.cluster.replication.entries import Entry, Stamper, entry_of, shared_origin
 from cache.cluster.replication.messages import EntryRecord, OperationRecord
 from cache.cluster.replication.operations import DROPPED, SPAN_BITS, Callers, Unsorted
-from cache.cluster.replication.owned_reads import Validity
 from cache.cluster.replication.ownership import (
     Change,
     Ownership,
@@ -49,12 +46,6 @@ from cache.errors import (
     UnavailableError,
 )
 from cache.metrics import Metrics
-
-STALL_LIMIT: Final = 1.0
-"""Seconds that the event loop may stall before the member must check its ownership again.
-This is less than `SUSPICION_MIN`, the shortest time in which others can declare it dead and promote its
-backups.
-"""
 
 
 class ReplicationService:
@@ -102,8 +93,7 @@ class ReplicationService:
         self.owned: dict[int, Ownership] = {}
         self.serving: list[PartitionReplica | None] = [None] * config.partition_count
         """For each partition: its replica if this member serves it now, otherwise None. Hot path."""
-        self.validity = Validity(self.clock.monotonic() + STALL_LIMIT)
-        """The instant until which this member may trust its table. `Upkeep` extends it."""
+        self.validity = partitions.stalls.validity
         self.recent = RecentReads(config.limits.recent_bytes_max, self._guard.is_here)
         """Decoded values of recently read keys in the served partitions."""
         self._has_quorum, self.has_retired, self.awaits_dumps = True, False, False
@@ -123,7 +113,6 @@ class ReplicationService:
         self._absurd = metrics.counter("replication.absurd_versions")
         self._register_gauges(metrics)
         partitions.subscribe(self._on_table)
-        partitions.stalls = Stalls(config, clock.monotonic, lambda: self.validity.until)
 
     def on_table(self, hook: Callable[[Table, Table], None]) -> None:
         """Call `hook(old, new)` after this service followed a new table."""

@@ -9,11 +9,11 @@ import math
 from collections.abc import Callable
 from typing import Final
 
+from cache.cluster.partitions.stalls import STALL_LIMIT, Validity
 from cache.cluster.replication.commits import Commits
 from cache.cluster.replication.operations import KEPT_SECONDS
-from cache.cluster.replication.owned_reads import Validity
 from cache.cluster.replication.replica import PartitionReplica
-from cache.cluster.replication.service import STALL_LIMIT, ReplicationService
+from cache.cluster.replication.service import ReplicationService
 from cache.metrics import Metrics
 
 logger = logging.getLogger(__name__)

@@ -11,8 +11,8 @@ from typing import Protocol
 
 from cache.clock import Clock
 from cache.cluster.ids import Address, MemberId
+from cache.cluster.partitions.stalls import Validity
 from cache.cluster.partitions.table import Table
-from cache.cluster.replication.owned_reads import Validity
 from cache.cluster.replication.recent import RecentReads
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.usage import MapUsage

@@ -13,7 +13,7 @@ from cache.cluster.membership.suspicion import (
     remaining_suspicion,
     suspicion_timeout,
 )
-from cache.cluster.replication.service import STALL_LIMIT
+from cache.cluster.partitions.stalls import STALL_LIMIT
 
 FIRST, SECOND, THIRD, FOURTH, FIFTH = (MemberId(f"{name}#1") for name in "abcde")
 

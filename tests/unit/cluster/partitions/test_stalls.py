@@ -15,7 +15,8 @@ def stalled_for(seconds: float) -> Stalls:
     """Return the stalls of a member that ran for `RUN_SECONDS`, and has just resumed."""
     now = 0.0
     config = ClusterConfig.local(tombstone_lifetime=LIFETIME)
-    stalls = Stalls(config, lambda: now, lambda: RUN_SECONDS)
+    stalls = Stalls(config, lambda: now)
+    stalls.validity.until = RUN_SECONDS
     now = RUN_SECONDS + seconds
     return stalls
 

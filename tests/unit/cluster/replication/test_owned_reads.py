@@ -10,8 +10,9 @@ from typing import Any, Final
 
 import pytest
 
+from cache.cluster.partitions.stalls import Validity
 from cache.cluster.replication.entries import Entry
-from cache.cluster.replication.owned_reads import Counts, OwnedReads, Validity
+from cache.cluster.replication.owned_reads import Counts, OwnedReads
 from cache.codec import decode_value, encode_value
 from cache.errors import CodecError
 
