@@ -29,7 +29,7 @@ from cache.cluster.replication.service import ReplicationService
 from cache.cluster.replication.transit import TRANSIT_MAX, expiring_keys, is_expiring
 from cache.cluster.wire.messages import NEVER
 from cache.cluster.wire.registry import Reply
-from cache.errors import UnavailableError
+from cache.errors import CacheError, UnavailableError
 from cache.metrics import Metrics
 
 CHUNK_TIMEOUT: Final = 5.0
@@ -183,17 +183,13 @@ class Copier:
         try:
             while not cutter.is_done:
                 await window.open()
-                if self._replication.partitions.stalls.may_be_outlived:
-                    window.pass_on()  # Epochs are no fence here, because a restarted cluster has lower ones.
-                    raise UnavailableError(
-                        "this member has not checked its table after a long stall"
-                    )
-                if self._replication.replicas.get(ownership.partition) is not ownership.replica:
-                    window.pass_on()  # The check after a long stall discards replicas with deleted keys.
-                    raise UnavailableError("this member has discarded the replica")
-                if self._would_overtake(ownership, address):
+                try:
+                    self._replication.check_may_share(ownership.partition, ownership.replica)
+                    if self._would_overtake(ownership, address):
+                        raise UnavailableError(f"{address} has yet to receive an earlier write")
+                except CacheError:
                     window.pass_on()
-                    raise UnavailableError(f"{address} has yet to receive an earlier write")
+                    raise
                 now = self._clock.monotonic()
                 message = cutter.cut(ownership.partition, ownership.epoch, now + round_trip)
                 if message is None:

@@ -696,8 +696,8 @@ class Repair:
         address = None if owner is None else table.addresses.get(owner)
         if owner is None or address is None or not self._strays(partition):
             return
-        self._replication.partitions.stalls.check_not_outlived()
         replica = self._replication.replicas[partition]
+        self._replication.check_may_share(partition, replica)
         comparisons = self._replication.comparisons[partition]
         buckets = await self._differing_buckets(partition, replica, address)
         round_trip = self._replication.round_trips.to(address)
@@ -710,9 +710,7 @@ class Repair:
             for records in chunks(
                 replica, send, chunk_bytes, lambda: self._clock.monotonic() + round_trip
             ):
-                self._replication.partitions.stalls.check_not_outlived()  # A pause can interrupt an offer.
-                if self._replication.replicas.get(partition) is not replica:
-                    return
+                self._replication.check_may_share(partition, replica)
                 message = Offer(
                     partition=partition,
                     entries=records,

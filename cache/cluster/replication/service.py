@@ -136,6 +136,16 @@ class ReplicationService:
         if replica is not None:
             replica.close()
 
+    def check_may_share(self, partition: int, replica: PartitionReplica) -> None:
+        """Raise a `CacheError` if entries of `replica` could restore deleted keys on another member.
+
+        Call this before each message, because a long stall can interrupt a transfer (see `stalls.py`).
+        Epochs are no fence here, because a restarted cluster has lower ones.
+        """
+        self.partitions.stalls.check_not_outlived()
+        if self.replicas.get(partition) is not replica:
+            raise UnavailableError("this member has discarded the replica")
+
     def address_of(self, member: MemberId) -> Address | None:
         """Return where a holder listens, if the table knows it."""
         return self.partitions.table.addresses.get(member)
