@@ -661,6 +661,27 @@ async def test_a_sibling_that_writes_no_dump_leaves_the_link_alone(folder: Path)
     assert folder / "one" / "shop" == Siblings("shop", folder).dump_link().readlink()
 
 
+@pytest.mark.parametrize("settings", [{"data": False}, {"dump_lifetime": None}], ids=str)
+async def test_a_sibling_that_never_dumps_sets_no_link(
+    folder: Path, settings: dict[str, object]
+) -> None:
+    (folder / "other" / "shop").mkdir(parents=True)
+
+    async with worker(folder), worker(folder, dump_dir=str(folder / "other"), **settings):
+        assert not Siblings("shop", folder).dump_link().is_symlink()
+
+
+async def test_a_dump_outside_the_configured_folder_counts_as_a_siblings_dump(folder: Path) -> None:
+    """A start must wait for the sibling that loads it, and must not report the entries as missing."""
+    async with with_folder(folder, "one") as node:
+        assert node._services is not None
+        siblings, ours = Siblings("shop", folder), node._services.dumps.folder
+        assert (False, False) == (siblings.has_dumps(node.config), ours.is_busy())
+
+        with file.create(siblings.folder(), "loading"):
+            assert (True, True) == (siblings.has_dumps(node.config), ours.is_busy())
+
+
 async def test_removing_the_link_returns_the_dumps_to_the_siblings_folder(folder: Path) -> None:
     async with worker(folder, dump_dir=str(folder / "volume")) as configured:
         await configured.map("shop").set_many(KEYS)
