@@ -251,6 +251,10 @@ class PendingWrite:
             self._end(error)
 
 
+Overdue = dict[bytes, tuple[PendingWrite, int]]
+"""For each key of a map: its first overdue write, and the index of the key among that write's changes."""
+
+
 class PendingBatch:
     """Plain writes to one map that the owner has applied and that wait for the same holders.
 
@@ -655,6 +659,23 @@ class Ownership:
             if keys and not pending.is_over:
                 latest |= dict.fromkeys(keys, pending)
         return latest
+
+    def overdue(self, map_name: str) -> Overdue:
+        """Return the overdue writes of values to a map that no acknowledged write of their key has followed.
+
+        The repetition for a retry does not count, because it replaces nothing. `abandon` recognizes it by
+        its unchanged `before`, and would otherwise discard the record of an acknowledged operation.
+        """
+        found: Overdue = {}
+        for write in self.writes() if self.overdue_count else ():
+            for index, (name, key, entry) in enumerate(write.changes):
+                if name != map_name or entry.value is None:
+                    continue
+                if write.is_overdue and entry is not write.before[index]:
+                    found.setdefault(key, (write, index))
+                elif write.is_over:
+                    found.pop(key, None)
+        return found
 
     def abandon(self, error: CacheError) -> None:
         """Roll back and fail all unconfirmed writes, because the partition has moved or its epoch is over.

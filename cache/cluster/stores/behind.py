@@ -23,7 +23,7 @@ from typing import Final
 from cache.asyncio_cleanup import time_limit
 from cache.cluster.replication.commits import Commits
 from cache.cluster.replication.entries import Entry
-from cache.cluster.replication.ownership import Change, Ownership, PendingWrite
+from cache.cluster.replication.ownership import Change, Overdue, Ownership, PendingWrite
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.sending import CONFIRM_TIMEOUT
 from cache.cluster.replication.service import ReplicationService
@@ -39,9 +39,6 @@ CHECK_INTERVAL: Final = 0.05
 """Maximum seconds between checks for a full batch or queue."""
 
 Waiting = tuple[Ownership, bytes, Entry]
-
-_Overdue = dict[bytes, tuple[PendingWrite, int]]
-"""For each key of a queue: its first overdue write, and the index of the key among that write's changes."""
 
 
 class WriteBehind:
@@ -94,7 +91,7 @@ class WriteBehind:
             if bookkeeping is None or not bookkeeping.pending:
                 continue
             keys: Collection[bytes] = bookkeeping.pending
-            if overdue := _overdue(ownership, queue):
+            if overdue := ownership.overdue(queue):
                 keys = [key for key in keys if _queued(ownership, queue, key, overdue)]
             if keys:
                 yield ownership, keys
@@ -129,12 +126,12 @@ class WriteBehind:
     def _find(self, map_name: str, places: Sequence[Place]) -> list[Waiting]:
         """Return the writes of these keys that still wait here."""
         found: list[Waiting] = []
-        queue, overdue = queue_of(map_name), dict[Ownership, _Overdue]()
+        queue, overdue = queue_of(map_name), dict[Ownership, Overdue]()
         for partition, key in places:
             ownership = self._replication.owned.get(partition)
             if ownership is not None and ownership.serving:
                 if ownership not in overdue:
-                    overdue[ownership] = _overdue(ownership, queue)
+                    overdue[ownership] = ownership.overdue(queue)
                 if (entry := _queued(ownership, queue, key, overdue[ownership])) is not None:
                     found.append((ownership, key, entry))
         return found
@@ -296,7 +293,7 @@ class WriteBehind:
         by_owner = {o: o.unconfirmed(queue) for o in dict.fromkeys(o for o, _, _ in found)}
         for ownership, unconfirmed in by_owner.items():
             timed_out = [key for key, write in unconfirmed.items() if write.is_overdue]
-            for key in (*_overdue(ownership, queue), *timed_out):  # `found` has confirmed writes.
+            for key in (*ownership.overdue(queue), *timed_out):  # `found` has confirmed writes.
                 unconfirmed.pop(key, None)
         writes = [by_owner[ownership].get(key) for ownership, key, _ in found]
         if waited := [write.future for write in dict.fromkeys(writes) if write is not None]:
@@ -312,7 +309,7 @@ class WriteBehind:
         queue = queue_of(store.map)
         changes: dict[Ownership, list[Change]] = {}
         ends_at = self._replication.clock.monotonic() + self._replication.config.tombstone_lifetime
-        overdue = {o: _overdue(o, queue) for o in dict.fromkeys(o for o, _, _ in batch)}
+        overdue = {o: o.overdue(queue) for o in dict.fromkeys(o for o, _, _ in batch)}
         for ownership, key, entry in batch:
             if self._replication.owned.get(ownership.partition) is not ownership:
                 continue  # The next owner repeats the write.
@@ -329,25 +326,7 @@ class WriteBehind:
             self._commits.commit(ownership, done, merging=True)
 
 
-def _overdue(ownership: Ownership, queue: str) -> _Overdue:
-    """Return the overdue writes to a queue that no acknowledged write of their key has followed.
-
-    The repetition for a retry does not count, because it replaces nothing. `Ownership.abandon` recognizes it
-    by its unchanged `before`, and would otherwise discard the record of an acknowledged operation.
-    """
-    found: _Overdue = {}
-    for write in ownership.writes() if ownership.overdue_count else ():
-        for index, (name, key, entry) in enumerate(write.changes):
-            if name != queue or entry.value is None:
-                continue
-            if write.is_overdue and entry is not write.before[index]:
-                found.setdefault(key, (write, index))
-            elif write.is_over:
-                found.pop(key, None)
-    return found
-
-
-def _queued(ownership: Ownership, queue: str, key: bytes, overdue: _Overdue) -> Entry | None:
+def _queued(ownership: Ownership, queue: str, key: bytes, overdue: Overdue) -> Entry | None:
     """Return the write that waits for a key, disregarding overdue ones."""
     if key in overdue:
         write, index = overdue[key]

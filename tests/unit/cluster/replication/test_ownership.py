@@ -124,6 +124,19 @@ def test_a_partition_admits_writes_again_when_its_overdue_write_has_failed() -> 
     assert 0 == ownership.overdue_count
 
 
+def test_an_acknowledged_write_hides_an_earlier_overdue_one_of_its_key() -> None:
+    """Write-behind would otherwise flush the value from before both."""
+    ownership = owning(B, C)
+    first = write(ownership)
+    later = write(ownership, ("m", b"k", Entry(b"later", 6, 1, math.inf)), needed=1)
+    first.time_out(ERROR)
+    assert {b"k": (first, 0)} == ownership.overdue("m")
+
+    later.confirm(B)
+
+    assert {} == ownership.overdue("m")
+
+
 async def test_a_write_can_be_awaited_before_and_after_it_is_over() -> None:
     """A waiter gets the original error, and a cancelled waiter does not affect the others."""
     pending = write(owning(B))
