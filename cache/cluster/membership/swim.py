@@ -38,6 +38,7 @@ from cache.cluster.membership.outputs import (
     StreamProbe,
     StreamProbed,
 )
+from cache.cluster.membership.suspicion import SUSPICION_MIN
 from cache.cluster.wire.packets import Ack, MemberUpdate, Nack, PacketCodec, Part, Ping, PingRequest
 
 JOIN_EXCHANGES: Final = 2
@@ -294,7 +295,8 @@ class Swim:
             return False
         if not any(one.member == known.id and one.successor for one in self._streams.values()):
             token = self._next_sequence()
-            self._probe_by_stream(known, token, self._gossip.probe_timeout)
+            # Silence ends the known instance without a suspicion, so the probe must last as long as one.
+            self._probe_by_stream(known, token, SUSPICION_MIN)
             self._streams[token].successor = update
         return True
 

@@ -517,3 +517,48 @@ def test_a_transfer_that_a_long_pause_interrupted_restores_no_deleted_key(
         assert {} == await read_all(cluster, 0)
 
     run_cluster(scenario, size=4, seed=seed, partition_count=8, tombstone_lifetime=LIFETIME)
+
+
+async def restart_during_pause(cluster: TestCluster, others: Sequence[int]) -> None:
+    """Pause member 2, and restart the others together, so that their seniorities are lower than before."""
+    addresses = tuple(cluster.member(one).address for one in others)
+    for one in others:
+        await cluster.remove_member(one)
+        await cluster.restart(one)
+        await cluster.wait_for_convergence()
+    await cluster.pause(2)
+    await cluster.sleep(6.0)
+    await asyncio.gather(*map(cluster.remove_member, others))
+    await asyncio.gather(*(cluster.restart(one, peers=addresses) for one in others))
+    await cluster.sleep(3.0)
+
+
+def watch_deaths(cluster: TestCluster, running: Sequence[int]) -> list[str]:
+    """Return a list that receives each of these members that one of them declares dead."""
+    ids, deaths = {cluster.member(one).id for one in running}, list[str]()
+
+    def note(event: str, member: str) -> None:
+        if event == "member.dead" and member in ids:
+            deaths.append(member)
+
+    for one in running:
+        node_of(cluster, one)._services.membership.note_listeners.append(note)
+    return deaths
+
+
+def test_a_member_that_stalls_briefly_is_not_replaced_by_its_former_instance() -> None:
+    """The stall outlasts `probe_timeout`, but is too short for the member to check its table."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await restart_during_pause(cluster, [0, 1, 3])
+        deaths = watch_deaths(cluster, [0, 1, 3])
+
+        await cluster.pause(3)
+        await cluster.resume(2)
+        await cluster.sleep(0.7)
+        await cluster.resume(3)
+        await cluster.wait_for_convergence()
+
+        assert [] == deaths
+
+    run_cluster(scenario, size=4, seed=0, partition_count=8)
