@@ -154,8 +154,7 @@ class Swim:
             case StreamProbed(token, alive, gone):
                 self._on_stream(token, alive=alive, gone=gone, now=now)
             case Exchanged(records):
-                updates = (MemberUpdate(record, record.id) for record in records)
-                self.view.merge([one.record for one in updates if not self._withhold(one)], now)
+                self._merge(records, now)
             case Refused(address):
                 self._on_refused(address, now)
             case LoopStalled(seconds):
@@ -233,7 +232,7 @@ class Swim:
         self.start(now)
         if lists:
             view.adopt(lists[0], now)
-        view.merge(records, now)  # Gossip the records in which the lists differ.
+        self._merge(records, now)  # Gossip the records in which the lists differ.
         view.announce(now)
         for member in view.members.others()[:JOIN_EXCHANGES]:
             view.outputs.append(StartExchange(member.address))
@@ -272,6 +271,12 @@ class Swim:
                 case Nack():
                     self._on_nack(part, sender)
         self._correct_sender(sender, source, is_doubted=is_doubted)
+
+    def _merge(self, records: Sequence[MemberRecord], now: float) -> None:
+        """Merge member lists one record at a time, because two lists may disagree about an address."""
+        for record in records:
+            if not self._withhold(MemberUpdate(record, record.id)):
+                self.view.merge([record], now)
 
     def _withhold(self, update: MemberUpdate, sender: MemberId | None = None) -> bool:
         """Return whether an update must not apply now, because it may report a former instance as alive.

@@ -562,3 +562,25 @@ def test_a_member_that_stalls_briefly_is_not_replaced_by_its_former_instance() -
         assert [] == deaths
 
     run_cluster(scenario, size=4, seed=0, partition_count=8)
+
+
+def test_a_node_that_joins_through_a_resumed_member_declares_no_running_one_dead() -> None:
+    """It adopts the longest list, which is the running members', and then merges the outdated one."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await restart_during_pause(cluster, [0, 1, 3])
+        running = tuple(cluster.member(one).address for one in (0, 1, 3))
+        for _ in range(6):
+            await cluster.remove_member((await cluster.add_member(peers=running)).index)
+        deaths = watch_deaths(cluster, [0, 1, 3])
+
+        peers = (*running, cluster.member(2).address)
+        join = asyncio.ensure_future(cluster.add_member(peers=peers))
+        await cluster.sleep(0.5)
+        await cluster.resume(2)
+        await join
+        await cluster.wait_for_convergence()
+
+        assert [] == deaths
+
+    run_cluster(scenario, size=4, seed=0, partition_count=8)
