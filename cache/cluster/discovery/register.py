@@ -69,6 +69,8 @@ class Registration:
     """Whether others may join the cluster through the process."""
     host_address: Address | None = None
     """Address at which other hosts look for this application, if they do."""
+    cluster_digest: str | None = None
+    """Hash of the cluster's name and secret. Processes with equal ones admit each other."""
 
 
 class Register:
@@ -171,11 +173,19 @@ class Register:
         """Return where the process of that entry accepts streams, if it does."""
         return self.folder / f"{entry.id}{SOCKET}"
 
-    def enrol(self, address: Address, host_address: Address | None = None) -> None:
+    def enrol(
+        self,
+        address: Address,
+        host_address: Address | None = None,
+        *,
+        cluster_digest: str | None = None,
+    ) -> None:
         """Create this process's entry, marked as joining."""
         entry = {"address": address, "pid": os.getpid(), "started": time.time()}
         if host_address is not None:
             entry["host_address"] = host_address
+        if cluster_digest is not None:
+            entry["cluster_digest"] = cluster_digest
         self._text = json.dumps(entry) + "\n"
         self._suffix = JOINING
         self._write_entry()
@@ -312,6 +322,7 @@ def _parse(path: Path, content: bytes) -> Registration | None:
             started=float(data["started"]),
             has_joined=path.suffix == MEMBER,
             host_address=data.get("host_address"),
+            cluster_digest=data.get("cluster_digest"),
         )
     except (CacheError, ValueError, KeyError, TypeError) as error:
         logger.warning("siblings.bad_entry path=%s error=%r", path, error)

@@ -293,15 +293,17 @@ class SiblingsPresence(Presence, StreamPaths):
         """Publish this node's address for streams. Siblings do not join through it yet.
 
         Raises:
-            ConfigError: another application uses the address of the host member.
+            ConfigError: another application on this host could merge with this one.
         """
         assert self._register is not None, "enter comes first"
+        assert self._config is not None, "enter comes first"
         host = None if self._host_member is None else self._host_member.advertise
+        digest = _cluster_digest(self._config)
         with _starting(self._register):
             # Enrol first, so that one of two applications that start together sees the other.
-            self._register.enrol(address, host)
+            self._register.enrol(address, host, cluster_digest=digest)
             if host is not None:
-                _reject_other_apps(self._register.folder, host)
+                _reject_other_apps(self._register.folder, host, digest)
 
     async def find(self) -> Sequence[Address]:
         """Return the siblings that are in the cluster, and the host member."""
@@ -410,13 +412,29 @@ class SiblingsPresence(Presence, StreamPaths):
         return entries
 
 
-def _reject_other_apps(folder: Path, host: Address) -> None:
-    """Raise `ConfigError` if live siblings of a folder beside `folder` use `host` as their host's address."""
+def _cluster_digest(config: ClusterConfig) -> str:
+    """Return a hash of the cluster's name and of the secret with which this member sends."""
+    secret = config.secret[0] if isinstance(config.secret, tuple) else config.secret
+    return hashlib.blake2b(repr((config.cluster_name, secret)).encode(), digest_size=8).hexdigest()
+
+
+def _reject_other_apps(folder: Path, host: Address, digest: str) -> None:
+    """Raise `ConfigError` if live siblings of a folder beside `folder` have the same `host` or `digest`.
+
+    Different ports do not keep two clusters apart, because members keep contacting a dead member's address.
+    """
     for other in folder.parent.glob(f"*.v{PROTOCOL_VERSION}{network_namespace()}/"):
-        if other != folder and any(one.host_address == host for one in Register(other).entries()):
+        entries = [] if other == folder else Register(other).entries()
+        if any(one.host_address == host for one in entries):
             raise ConfigError(
                 f"peers: the siblings in {other} already use {host}; the two applications would become one"
                 " cluster with two logs. Give each its own port, or use one name: siblings/APP/MAP"
+            )
+        if any(one.cluster_digest == digest for one in entries):
+            raise ConfigError(
+                f"secret: the siblings in {other} have the same secret and cluster_name; the two applications"
+                " would become one cluster if a worker got the port of the other's dead worker. Give each its"
+                " own secret or cluster_name, or use one name: siblings/APP/MAP"
             )
 
 

@@ -25,6 +25,23 @@ async def test_a_port_taken_by_another_cluster_mixes_nothing(cluster: TestCluste
     assert 1 == await cluster.member(1).map("users").get("ada")
 
 
+@cluster_test("simulated", size=2, secret="the secret of shop")
+async def test_a_port_taken_by_a_cluster_with_another_secret_mixes_nothing(
+    cluster: TestCluster,
+) -> None:
+    """Two applications usually both have the default `cluster_name`."""
+    address = cluster.member(1).address
+    await cluster.kill(1)
+    await cluster.wait_for_convergence(1)
+
+    stranger = await cluster.add_member(bind=address, secret="the secret of sessions", peers=())
+    await cluster.sleep(10)
+
+    assert (await stranger.inspect("stats"))["rpc.refused_handshakes"] >= 1
+    assert [stranger.id] == await stranger.members()
+    assert [cluster.member(0).id] == await cluster.member(0).members()
+
+
 @cluster_test("simulated", "processes", size=3)
 async def test_a_new_life_at_an_old_address_replaces_the_old_one_at_once(
     cluster: TestCluster,

@@ -391,7 +391,7 @@ async def test_a_log_that_recreates_the_outer_folder_keeps_it_private(folder: Pa
 async def test_a_start_on_a_full_disk_names_the_folder(
     folder: Path, monkeypatch: pytest.MonkeyPatch, step: str
 ) -> None:
-    def refuse(*_: object) -> None:
+    def refuse(*_: object, **_keywords: object) -> None:
         raise OSError("No space left on device")
 
     monkeypatch.setattr(f"cache.cluster.discovery.register.Register.{step}", refuse)

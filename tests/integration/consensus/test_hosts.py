@@ -115,9 +115,25 @@ async def test_two_applications_cannot_share_the_address_of_a_host(folder: Path)
 
     async with shop:
         with pytest.raises(ConfigError, match=r"shop.*already use 127\.0\.0\.1"):
-            async with Node(other):
-                pass
-        async with Node(other.with_changes(peers=[f"127.0.0.1:{free_port()}"])) as beside:
+            await Node(other).start()
+
+
+@pytest.mark.parametrize(
+    "remedy", [{"secret": "another secret"}, {"cluster_name": "sessions"}], ids=str
+)
+async def test_an_application_does_not_start_beside_one_that_would_admit_its_workers(
+    folder: Path, remedy: dict[str, str]
+) -> None:
+    """The two clusters would merge once a worker gets the port of the other's dead worker."""
+    shop = worker(folder, 1, [f"127.0.0.1:{free_port()}"])
+    other = shop.config.with_changes(
+        discovery=Siblings("sessions", folder / "1"), peers=[f"127.0.0.1:{free_port()}"]
+    )
+
+    async with shop:
+        with pytest.raises(ConfigError, match="own secret or cluster_name"):
+            await Node(other).start()
+        async with Node(other.with_changes(**remedy)) as beside:
             assert shop.id not in [member.id for member in beside.members()]
 
 
