@@ -109,7 +109,7 @@ class _Verification:
 
     member: MemberId
     address: Address
-    successor: MemberUpdate | None = None
+    rival: MemberUpdate | None = None
     """News of another instance at the address, which applies unless the member responds."""
 
 
@@ -298,11 +298,11 @@ class Swim:
         known = members.at(Address(record.address))
         if known is None or (record.id == sender and record.seniority > known.seniority):
             return False
-        if not any(one.member == known.id and one.successor for one in self._streams.values()):
+        if not any(one.member == known.id and one.rival for one in self._streams.values()):
             token = self._next_sequence()
             # Silence ends the known instance without a suspicion, so the probe must last as long as one.
             self._probe_by_stream(known, token, SUSPICION_MIN)
-            self._streams[token].successor = update
+            self._streams[token].rival = update
         return True
 
     def _correct_sender(self, sender: MemberId, source: Address, *, is_doubted: bool) -> None:
@@ -477,15 +477,15 @@ class Swim:
             elif probe is not None:
                 probe.note_response(verification.member)
             return
-        successor = verification.successor
-        if successor is not None:
-            self.view.receive(successor, now)
+        rival = verification.rival
+        if rival is not None:
+            self.view.receive(rival, now)
         member = self.view.members.get(verification.member)
         if gone and member is not None and member.live:
             if self.view.trusts_refusals(member.id, now):
                 self.view.declare_dead_on_refusal(member, now)
-                if successor is not None:  # It counted as the older instance.
-                    self.view.receive(successor, now)
+                if rival is not None:  # It counted as the older instance.
+                    self.view.receive(rival, now)
 
     def _on_refused(self, address: Address, now: float) -> None:
         """Probe a member whose stream was refused. A second refusal declares it dead."""
