@@ -240,6 +240,8 @@ class SiblingsPresence(Presence, StreamPaths):
             )
         config = settings_of_process(config, place)
         self._host_member = settings_of_host(config, place, self._log_folder)
+        with _starting(register):  # The host member starts before `listening` repeats this check.
+            _reject_other_apps(register.folder, place.address, _cluster_digest(config))
         return config
 
     def _link_dump_folder(self, register: Register) -> None:
@@ -434,7 +436,7 @@ def _reject_other_apps(folder: Path, host: Address, digest: str) -> None:
             raise ConfigError(
                 f"secret: the siblings in {other} have the same secret and cluster_name; the two applications"
                 " would become one cluster if a worker got the port of the other's dead worker. Give each its"
-                " own secret or cluster_name, or use one name: siblings/APP/MAP"
+                " own secret, or use one name: siblings/APP/MAP"
             )
 
 

@@ -131,7 +131,7 @@ async def test_an_application_does_not_start_beside_one_that_would_admit_its_wor
     )
 
     async with shop:
-        with pytest.raises(ConfigError, match="own secret or cluster_name"):
+        with pytest.raises(ConfigError, match="own secret"):
             await Node(other).start()
         async with Node(other.with_changes(**remedy)) as beside:
             assert shop.id not in [member.id for member in beside.members()]
