@@ -7,8 +7,8 @@ from typing import Final
 from tests.mutations.catalogue import Mutation
 from tests.mutations.faults import (
     always,
-    assign,
     drop,
+    skip,
 )
 
 QUORUMS: Final = "tests/integration/cluster/test_quorum.py"
@@ -25,7 +25,7 @@ QUORUM_MUTATIONS: Final[tuple[Mutation, ...]] = (
     Mutation(
         "write quorums: whoever takes over serves at once",
         "ReplicationService._take_over",
-        assign("settled", "True"),
+        skip("unsettle"),
         f"{QUORUMS}::test_what_a_quorum_acknowledged_is_on_a_copy_that_was_struck_since[simulated]",
     ),
     Mutation(

@@ -448,6 +448,7 @@ class Ownership:
     """State of one partition on its owner."""
 
     __slots__ = (
+        "ahead",
         "epoch",
         "fence",
         "former_owner",
@@ -484,7 +485,9 @@ class Ownership:
         self.has_rolled_back = False
         """Whether backups may have writes that this owner rolled back when its epoch was rejected."""
         self.settled = True
-        """False after a promotion, until the surviving replicas have been compared."""
+        """False after a promotion or a rollback, until the other replicas have been compared."""
+        self.ahead: Sequence[MemberId] = ()
+        """The holders for that comparison, until `Repair` begins it."""
         self.skipped: tuple[MemberId, ...] = ()
         """The holders that the table dropped before that comparison. They may have had later writes."""
         self.held_by = row.replicas[1:]
@@ -581,8 +584,23 @@ class Ownership:
             for write in self.pending
         )
 
+    def unsettle(self, ahead: Sequence[MemberId]) -> None:
+        """Serve nothing until the holders in `ahead` have been compared. They may have later writes."""
+        if ahead:
+            self.settled, self.ahead = False, ahead
+
     def update(self, row: Row) -> None:
-        """Follow a newer table in which this member still owns the partition."""
+        """Follow a newer table in which this member still owns the partition.
+
+        An owner that has rolled writes back compares its backups when it gets a valid epoch. Otherwise:
+
+        1. An increment reaches one backup. Another holder rejects the epoch, so the owner rolls it back.
+        2. The owner gets a later epoch, and a second increment reaches the same sum.
+        3. Repair fetches the record of the first one, so its retry returns that sum, too.
+        """
+        if self.has_rolled_back and row.epoch > self.epoch and row.epoch >= self.fence:
+            self.has_rolled_back = False
+            self.unsettle(row.holders[1:])
         self.row, self.epoch, self.frozen = row, row.epoch, False
         before, self.holders = self.holders, dict.fromkeys(row.replicas[1:])
         joined, self.joined = self.joined, {}

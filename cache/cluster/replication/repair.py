@@ -7,6 +7,7 @@ entries. Entries are applied by version, so a repair can run beside live writes 
   reports the replica as complete only if the member missed no live write during the transfer.
 * *Settling* (new owner ← other replicas): a promoted backup fetches later versions from the other replicas
   before it serves. It does not fill them first, because that takes time in proportion to the data.
+  An owner that has rolled writes back settles, too.
 * *Anti-entropy* (owner ↔ backup): runs periodically, and immediately after a promotion.
 * *Offers* (any member → owner): after a split or a handover, a member may hold partitions for which the
   table does not list it. It sends that data to the owner, then drops it. This merges the sides of a split.
@@ -169,7 +170,7 @@ class Repair:
                 self._scope.spawn_if_open(self._bring_up(holder), name=f"bring_up.{holder}")
         if promoted:
             self._anti_entropy_due.set()
-        self._settle(old, new)
+        self._settle()
 
     # -- bring-up ----------------------------------------------------------------------------
 
@@ -287,31 +288,22 @@ class Repair:
 
     # -- settling ----------------------------------------------------------------------------
 
-    def _settle(self, old: Table, new: Table) -> None:
-        """Query the other replicas after a promotion, and stop waiting for those that are gone.
+    def _settle(self) -> None:
+        """Query the holders that may be ahead, and stop waiting for those that are gone.
 
-        An owner that has rolled writes back queries them, too. Otherwise:
-
-        1. An increment reaches one backup. Another holder rejects the epoch, so the owner rolls it back.
-        2. The owner gets a later epoch, and a second increment reaches the same sum.
-        3. Repair fetches the record of the first one, so its retry returns that sum, too.
+        A new comparison replaces a running one, because a rollback may have undone what that one merged.
         """
         owned, fresh = self._replication.owned, dict[MemberId, list[Ownership]]()
-        self._settling = {o: s for o, s in self._settling.items() if owned.get(o.partition) is o}
+        self._settling = {
+            o: s for o, s in self._settling.items() if owned.get(o.partition) is o and not o.ahead
+        }
         for ownership, settling in list(self._settling.items()):
             for holder in [one for one in settling.unasked if one not in ownership.row.holders]:
                 ownership.skipped += (holder,)
                 self._mark_queried(ownership, holder)
         for ownership in owned.values():
-            if not ownership.settled and (
-                ownership.has_rolled_back or ownership not in self._settling
-            ):
-                ahead = self._replication.holders_ahead(ownership.partition, old, new)
-                if ownership.has_rolled_back:
-                    ahead, ownership.has_rolled_back = ownership.row.holders[1:], False
-                self._settling[ownership] = settling = Settling(ahead)
-                if not ahead:
-                    self._finish_settling(ownership, settling)
+            if ahead := ownership.ahead:
+                self._settling[ownership], ownership.ahead = Settling(ahead), ()
                 for holder in ahead:
                     fresh.setdefault(holder, []).append(ownership)
         for holder, batch in fresh.items():
@@ -390,7 +382,8 @@ class Repair:
                 watermarks = await self._watermarks(partition, address)
                 settling.witnesses[holder] = EvictionWitness(watermarks, outdated, written)
             await self.fetch(ownership, later, address)
-            self._mark_queried(ownership, holder)
+            if self._settling.get(ownership) is settling:
+                self._mark_queried(ownership, holder)
 
     def _is_witness(self, ownership: Ownership, holder: MemberId) -> bool:
         """Return whether a key that `holder` lacks may show an eviction that other replicas have missed.

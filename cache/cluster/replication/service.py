@@ -458,8 +458,6 @@ class ReplicationService:
                         # Another member may have owned the partition in between, and served reads.
                         ownership.replica.take_over(self.clock.monotonic())
                         ownership.replica.operations.discard_unsent()
-                        if ownership.has_rolled_back and row.holders[1:]:
-                            ownership.settled = False
                     ownership.update(row)
             elif ownership is not None:
                 del self.owned[partition]
@@ -475,12 +473,12 @@ class ReplicationService:
         ownership = Ownership(partition, row, self.replica_of(partition))
         ownership.former_owner = old.rows[partition].owner
         ownership.replica.take_over(self.clock.monotonic())
-        ownership.settled = not self.holders_ahead(partition, old, new)
+        ownership.unsettle(self._holders_ahead(partition, old, new))
         ownership.quorum_of = self.config.replica_count if self.has_lower_quorum else None
         ownership.replica_count_min = self._replica_count_min
         self.owned[partition] = ownership
 
-    def holders_ahead(self, partition: int, old: Table, new: Table) -> Sequence[MemberId]:
+    def _holders_ahead(self, partition: int, old: Table, new: Table) -> Sequence[MemberId]:
         """Return the holders that may have writes which the partition's new owner lacks.
 
         Unacknowledged writes count, too, because a later merge could split one:
