@@ -38,7 +38,6 @@ from cache.cluster.membership.outputs import (
     StreamProbe,
     StreamProbed,
 )
-from cache.cluster.membership.suspicion import SUSPICION_MIN
 from cache.cluster.wire.packets import Ack, MemberUpdate, Nack, PacketCodec, Part, Ping, PingRequest
 
 JOIN_EXCHANGES: Final = 2
@@ -110,7 +109,7 @@ class _Verification:
     member: MemberId
     address: Address
     rival: MemberUpdate | None = None
-    """News of another instance at the address, which applies unless the member responds."""
+    """News of another instance at the address, which applies if the member is gone."""
 
 
 class Swim:
@@ -128,6 +127,8 @@ class Swim:
         self._probe: Probe | None = None
         self._relays: dict[int, Relay] = {}
         self._streams: dict[int, _Verification] = {}
+        self._undecided: dict[Address, MemberUpdate] = {}
+        """Withheld updates whose probe got no response. Each probe interval checks them again."""
         self._timers = _Timers()
         self._lag = Lag()
 
@@ -289,6 +290,7 @@ class Swim:
         4. The resumed member ignores the running ones, because they count as older.
 
         So a probe of the known instance decides, unless a newer one reports itself.
+        A probe without a response decides nothing, because a short stall or a broken link causes that, too.
         """
         members, record = self.view.members, update.record
         if members.get(MemberId(record.id)) is not None or record.state > MemberState.SUSPECT:
@@ -300,10 +302,16 @@ class Swim:
             return False
         if not any(one.member == known.id and one.rival for one in self._streams.values()):
             token = self._next_sequence()
-            # Silence ends the known instance without a suspicion, so the probe must last as long as one.
-            self._probe_by_stream(known, token, SUSPICION_MIN)
+            self._probe_by_stream(known, token, self._gossip.probe_timeout)
             self._streams[token].rival = update
         return True
+
+    def _check_undecided(self, now: float) -> None:
+        """Repeat the probes that decided nothing, or apply an update if the known instance has died since."""
+        undecided, self._undecided = self._undecided, {}
+        for update in undecided.values():
+            if not self._withhold(update):
+                self.view.receive(update, now)
 
     def _correct_sender(self, sender: MemberId, source: Address, *, is_doubted: bool) -> None:
         """Notify a sender that it is suspect or dead here, and refute its accusation of this member.
@@ -381,6 +389,7 @@ class Swim:
                 return  # The probe of a lagging target may outlast the probe interval.
             self._fail_probe(probe, now)
         if now >= self._timers.probe_at:
+            self._check_undecided(now)
             self._start_probe(now)
 
     def _open_probe(self) -> Probe | None:
@@ -478,8 +487,10 @@ class Swim:
                 probe.note_response(verification.member)
             return
         rival = verification.rival
-        if rival is not None:
+        if rival is not None and gone:
             self.view.receive(rival, now)
+        elif rival is not None:
+            self._undecided[verification.address] = rival
         member = self.view.members.get(verification.member)
         if gone and member is not None and member.live:
             if self.view.trusts_refusals(member.id, now):

@@ -404,6 +404,51 @@ def test_refusals_of_a_member_that_refuted_one_are_no_evidence() -> None:
     assert [] == swim.take_outputs()
 
 
+def probe_for_another_instance() -> tuple[Swim, Member]:
+    """Let C report another instance at the address of B, and let the probe of B time out."""
+    swim, other = a_swim(B, C), a_member("b", generation=2, seniority=5)
+    swim.handle(a_packet(C, an_update(other)), 0.1)
+    [probe] = only(swim.take_outputs(), StreamProbe)
+    swim.handle(StreamProbed(probe.token, alive=False, gone=False), 0.6)
+    return swim, other
+
+
+@pytest.mark.parametrize("is_running", [True, False])
+def test_unanswered_probe_for_another_instance_is_repeated(is_running: bool) -> None:
+    """A short stall does not make a member dead, even if others report a former instance as alive."""
+    swim, other = probe_for_another_instance()
+
+    swim.tick(1.0)
+    [probe] = only(swim.take_outputs(), StreamProbe)
+    swim.handle(StreamProbed(probe.token, alive=is_running, gone=not is_running), 1.1)
+
+    expected = [ALIVE, None] if is_running else [DEAD, ALIVE]
+    assert expected == [state_of(swim.view, one) for one in (B, other)]
+
+
+def test_withheld_instance_is_added_once_the_silent_one_is_dead() -> None:
+    """Gossip may not repeat the update."""
+    swim, other = probe_for_another_instance()
+
+    swim.handle(a_packet(C, an_update(replace(B, state=DEAD), C)), 0.7)
+    swim.tick(1.0)
+
+    assert ALIVE is state_of(swim.view, other)
+
+
+@pytest.mark.parametrize("is_first", [True, False], ids=["first list", "second list"])
+def test_join_probes_an_address_for_which_the_lists_name_two_instances(is_first: bool) -> None:
+    """A peer that was paused while the cluster restarted lists a former instance with a higher seniority."""
+    swim, former = Swim(A, a_config(), CODEC, Random(7)), a_member("b", generation=2, seniority=5)
+    lists = [[C.to_record(), former.to_record()], [B.to_record()]]
+
+    swim.join(lists if is_first else lists[::-1], 0.0)
+    [probe] = only(swim.take_outputs(), StreamProbe)
+    swim.handle(StreamProbed(probe.token, alive=not is_first, gone=is_first), 0.1)
+
+    assert [B.id] == [one.id for one in swim.view.members.live() if one.address == B.address]
+
+
 # -- answering -----------------------------------------------------------------------------------
 
 
