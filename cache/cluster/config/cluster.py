@@ -150,7 +150,7 @@ class ClusterConfig:
     join_timeout: float = 10.0
     """Seconds for which `start` tries to reach peers. If none responds, the node serves alone and keeps
     trying. A peer that refuses the connection counts as absent at once. If one accepts it but never responds,
-    `start` raises `UnavailableError`.
+    `start` raises `UnavailableError`. With a `member_quorum`, it also waits this long for a split to heal.
     """
 
     leave_timeout: float = 20.0

@@ -309,7 +309,7 @@ class MembershipService:
             StorageMismatchError: another member runs with a copy of this one's Raft logs.
         """
         timeout = self._config.join_timeout if timeout is None else timeout
-        responses = await self._find_cluster(timeout)
+        responses = await self._find_healed_cluster(timeout)
         if not self.may_form_cluster:
             deadline = self._clock.monotonic() + self._config.leave_timeout
             while _are_all_leaving(responses) and self._clock.monotonic() < deadline:
@@ -364,6 +364,21 @@ class MembershipService:
         while True:
             await asyncio.sleep(self._config.gossip.rejoin_interval)
             self._swim.peers = await self._finder.find()
+
+    async def _find_healed_cluster(self, timeout: float) -> list[PushPull]:
+        """Like `_find_cluster`, but give the sides of a split `join_timeout` to find each other.
+
+        This member could otherwise give the smaller side its `member_quorum`, and that side would serve its
+        old entries. It joins anyway at the end, because it may be the only route between the sides.
+        """
+        responses = await self._find_cluster(timeout)
+        deadline = self._clock.monotonic() + self._config.join_timeout
+        while self._config.member_quorum > 1 and _disagree_on_a_death(responses):
+            if self._clock.monotonic() >= deadline:
+                break
+            await asyncio.sleep(JOIN_RETRY_INTERVAL)
+            responses = await self._find_cluster(timeout)
+        return responses
 
     async def _find_cluster(self, timeout: float) -> list[PushPull]:
         """Return the peers' member lists, longest first, or an empty list if there is no cluster.
@@ -630,6 +645,16 @@ def _live_members(responses: Sequence[PushPull]) -> list[Member]:
     """Return the members that the responses list as live, once per response."""
     known = (member_from_record(record) for response in responses for record in response.records)
     return [one for one in known if one is not None and one.live]
+
+
+def _disagree_on_a_death(responses: Sequence[PushPull]) -> bool:
+    """Return whether a member is dead in one response, and alive in another."""
+    states = {(one.id, one.state) for response in responses for one in response.records}
+    return any(
+        (member, MemberState.ALIVE) in states
+        for member, state in states
+        if state == MemberState.DEAD
+    )
 
 
 def _member_lists(responses: Sequence[Reply | CacheError]) -> list[PushPull]:

@@ -75,6 +75,37 @@ async def test_a_lone_member_refuses_and_recovers(cluster: TestCluster) -> None:
     assert await users.get("ada") == 1
 
 
+@pytest.mark.parametrize("heals", [True, False])
+def test_a_start_gives_the_sides_of_a_split_time_to_find_each_other(heals: bool) -> None:
+    """The starting member reaches both sides. With it, the outdated side would have its quorum."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        peers = (cluster.member(0).address, cluster.member(2).address)
+        for source, target in itertools.permutations(range(3), 2):
+            cluster.link(source, target, latency=0.01)
+        await cluster.member(1).map("m").set_many(dict.fromkeys(range(8), 1))
+        cluster.isolate(0)
+        await cluster.sleep(15.0)
+        await cluster.member(1).map("m").set_many(dict.fromkeys(range(8), 100))
+        await cluster.remove_member(1)
+        await cluster.sleep(1.0)
+        cluster.heal()
+        if not heals:
+            cluster.cut(0, 2)
+        began_at = cluster.now()
+
+        await cluster.restart(1, peers=peers)
+
+        assert heals == (cluster.now() - began_at < 5.0)
+        if heals:
+            assert [101] * 8 == await asyncio.gather(
+                *map(cluster.member(1).map("m").incr, range(8))
+            )
+
+    settings: dict[str, Any] = {"member_quorum": 2, "replica_count": 3, "write_quorum": 2}
+    run_cluster(scenario, size=3, seed=1, partition_count=8, join_timeout=5.0, **settings)
+
+
 def test_a_start_that_waits_for_the_member_quorum_says_so(caplog: pytest.LogCaptureFixture) -> None:
     """The coordinator adds nobody to the table until enough members are back."""
 
