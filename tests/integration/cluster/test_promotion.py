@@ -6,6 +6,7 @@ import asyncio
 
 import pytest
 
+from cache.cluster.partitions.table import Table
 from cache.testing import TestCluster, run_cluster
 from tests.integration.inside import node_of, run_on
 
@@ -72,3 +73,60 @@ def test_reads_do_not_wait_for_a_silent_second_backup() -> None:
         assert 2 == await counts.incr("a")
 
     run_cluster(scenario, size=4, replica_count=3, partition_count=1)
+
+
+async def hide_a_handover(cluster: TestCluster, *, was_owner: bool) -> tuple[int, list[int]]:
+    """Add a member, and cut a partition's first backup off from the table that names its new owner.
+
+    Returns the partition and its replicas. `was_owner` says whether that backup is the former owner.
+    """
+    indexes = {one.id: one.index for one in cluster.members}
+    moved: asyncio.Future[tuple[int, list[int]]] = asyncio.get_running_loop().create_future()
+
+    def cut(old: Table, new: Table) -> None:
+        for partition, (before, row) in enumerate(zip(old.rows, new.rows, strict=True)):
+            replicas = [indexes.get(one, len(indexes)) for one in row.replicas]
+            is_wanted = row.owner != before.owner and was_owner == (
+                before.owner in row.replicas[1:2]
+            )
+            if is_wanted and 0 not in replicas and not moved.done():
+                cluster.cut(0, replicas[1])
+                cluster.cut(replicas[0], replicas[1])
+                moved.set_result((partition, replicas))
+
+    node_of(cluster, 0)._services.partitions.subscribe(cut)
+    await cluster.add_member()
+    return await asyncio.wait_for(moved, 5.0)
+
+
+@pytest.mark.sim
+@pytest.mark.parametrize(("was_owner", "partition_count"), [(False, 8), (True, 34)])
+def test_a_backup_that_missed_a_handover_still_fetches_the_dead_owners_writes(
+    was_owner: bool, partition_count: int
+) -> None:
+    """The owner in the backup's own table is alive, but the one that followed it has died."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        partition, (owner, heir, second) = await hide_a_handover(cluster, was_owner=was_owner)
+        caller = next(one for one in range(1, 5) if one not in (owner, heir, second))
+        counts = node_of(cluster, caller).map("m")
+        key = next(key for key in range(1000) if counts.partition_of(key) == partition)
+        await cluster.sleep(0.005)
+        cluster.link(second, heir, latency=0.03)
+
+        async def crash() -> None:
+            await cluster.sleep(0.005)
+            await cluster.pause(caller)
+            await cluster.kill(owner)
+            await cluster.sleep(0.02)
+            cluster.mend(0, heir, may_be_idle=True)
+            await cluster.member(heir).map("m").incr(key, 10)
+            await cluster.sleep(0.5)
+            await cluster.kill(heir)
+            await cluster.resume(caller)
+
+        await asyncio.gather(run_on(cluster, caller, lambda: counts.incr(key)), crash())
+
+        assert 11 == await cluster.member(second).map("m").get(key)
+
+    run_cluster(scenario, size=5, replica_count=3, partition_count=partition_count)
