@@ -322,6 +322,13 @@ class Operations:
         keys = [key_written_by(record.map, record.key, record.value) for record in records]
         return with_keys(self.all(), keys, (name for name, _ in keys)) if keys else []
 
+    def recorded(self, keys: Iterable[tuple[str, bytes]]) -> list[tuple[str, bytes]]:
+        """Return those (map, key) pairs that an operation may concern; see `with_keys`."""
+        operations = self.all()
+        named = {one.key for one in operations}
+        whole_maps = {one.map for one in operations if not one.key}
+        return [(name, key) for name, key in keys if key in named or name in whole_maps]
+
     def discard_finished(self, callers: Callers) -> None:
         """Discard the operations that their callers will not retry."""
         self.recent = _under_way(self.recent, callers)

@@ -7,7 +7,7 @@ entries. Entries are applied by version, so a repair can run beside live writes 
   reports the replica as complete only if the member missed no live write during the transfer.
 * *Settling* (new owner ← other replicas): a promoted backup fetches later versions from the other replicas
   before it serves. It does not fill them first, because that takes time in proportion to the data.
-  An owner that has rolled writes back settles, too.
+  It only resends the writes that callers may retry. An owner that has rolled writes back settles, too.
 * *Anti-entropy* (owner ↔ backup): runs periodically, and immediately after a promotion.
 * *Offers* (any member → owner): after a split or a handover, a member may hold partitions for which the
   table does not list it. It sends that data to the owner, then drops it. This merges the sides of a split.
@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from random import Random
 from typing import Final, NamedTuple
 
@@ -376,6 +376,8 @@ class Repair:
                 ahead, behind = difference(replica.versions(some), theirs)
                 later += settling.not_fetched(behind, theirs)
                 outdated.update(ahead)
+                if holder in ownership.row.replicas:
+                    settling.unshared |= dict.fromkeys(ahead)
                 written |= {*ahead, *behind} & {(v.map, v.key) for v in theirs if v.origin < LOADED}
             # A retry keeps the first comparison, because merges have changed both replicas since.
             if self._is_witness(ownership, holder) and holder not in settling.witnesses:
@@ -414,11 +416,34 @@ class Repair:
         del self._settling[ownership]
         if self._replication.owned.get(ownership.partition) is ownership:
             self._drop(ownership, settling.missed_evictions(ownership.replica))
+            self._share_inherited(ownership, settling.unshared)
         ownership.settled = True
-        if self._replication.has_lower_quorum:
-            self._anti_entropy_due.set()  # Anti-entropy has skipped the partition.
+        self._anti_entropy_due.set()  # Anti-entropy has skipped the partition.
         self._start_urgent_repair(ownership)
         self._replication.refresh_serving(ownership.partition)
+
+    def _share_inherited(self, ownership: Ownership, keys: Collection[Key]) -> None:
+        """Resend those of `keys` whose writes may be retried, with their records.
+
+        Otherwise:
+
+        1. An increment reaches only the first backup, which is then promoted.
+        2. It sends a second increment to the other backup. Both are equal now, so no repair follows.
+        3. The other backup becomes the owner, and runs the retry of the first increment again.
+        """
+        if not keys:
+            return
+        replica, bytes_max = ownership.replica, payload_bytes_max(self._config.limits)
+        replica.operations.discard_finished(self._replication.callers)
+        recorded = replica.operations.recorded(keys)
+        for entries in chunks(replica, recorded, self._config.chunk_bytes, self._clock.monotonic):
+            whole = Offer(ownership.partition, entries, replica.operations.about(entries))
+            for part in in_frames(whole, bytes_max):
+                held = [(one.map, one.key, replica.entry(one.map, one.key)) for one in part.entries]
+                changes = [(name, key, entry) for name, key, entry in held if entry is not None]
+                self._commits.commit(
+                    ownership, changes, part.operations, merging=True, needs_quorum=False
+                )
 
     # -- one partition, one other replica ----------------------------------------------------
 
@@ -630,8 +655,9 @@ class Repair:
         current = [o for o in batch if self._replication.owned.get(o.partition) is o]
         if address is None or not current:
             return True
-        # Until it has settled, an owner would restore values whose eviction it has missed.
-        ready = [one for one in current if one.settled or not self._replication.has_lower_quorum]
+        # Until it has settled, an owner would restore values whose eviction it has missed. It would also
+        # send inherited writes before their records.
+        ready = [one for one in current if one.settled]
         try:
             for unequal in await self._compare(address, ready) if ready else ():
                 await self._synchronize(unequal, address)

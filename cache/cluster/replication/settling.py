@@ -50,6 +50,8 @@ class Settling:
         self.witnesses: dict[MemberId, EvictionWitness] = {}
         self.postponed: list[tuple[Sequence[EntryRecord], Sequence[OperationRecord], float]] = []
         """Fetched entries, their operations, and the instant from which their times to live count."""
+        self.unshared: dict[Key, None] = {}
+        """The keys of which the owner has a later version than a complete replica."""
         self._fetched: dict[Key, Version] = {}
 
     def awaits_witness(self, replicas: Collection[MemberId]) -> bool:

@@ -130,3 +130,36 @@ def test_a_backup_that_missed_a_handover_still_fetches_the_dead_owners_writes(
         assert 11 == await cluster.member(second).map("m").get(key)
 
     run_cluster(scenario, size=5, replica_count=3, partition_count=partition_count)
+
+
+@pytest.mark.sim
+@pytest.mark.parametrize("write_quorum", [None, 2])
+@pytest.mark.parametrize("how", ["incr", "set"])
+def test_a_backup_gets_an_inherited_write_before_a_later_one(
+    how: str, write_quorum: int | None
+) -> None:
+    """The later write makes the replicas equal, so no repair would send the record of the first one."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        owner, heir, second, caller = roles(cluster)
+        await cluster.member(caller).map("m").set("a", 0)
+        write = getattr(node_of(cluster, caller).map("m"), how)
+        repair = node_of(cluster, heir)._services.repair
+        repair._anti_entropy_due = asyncio.Event()  # As if a round with another backup took long.
+        repair._start_urgent_repair = lambda ownership: None  # type: ignore[method-assign]
+        cluster.cut(owner, second)
+        cluster.cut(owner, caller)
+
+        async def crash() -> None:
+            await cluster.sleep(0.005)
+            await cluster.pause(caller)
+            await cluster.kill(owner)
+            await cluster.member(heir).map("m").incr("a", 10)
+            await cluster.kill(heir)
+            await cluster.resume(caller)
+
+        await asyncio.gather(run_on(cluster, caller, lambda: write("a", 1)), crash())
+
+        assert 11 == await cluster.member(second).map("m").get("a")
+
+    run_cluster(scenario, size=4, replica_count=3, write_quorum=write_quorum, partition_count=1)
