@@ -458,7 +458,7 @@ class ReplicationService:
                         # Another member may have owned the partition in between, and served reads.
                         ownership.replica.take_over(self.clock.monotonic())
                         ownership.replica.operations.discard_unsent()
-                        if row.replicas[1:] and _has_missed_tables(old, new):
+                        if row.replicas[1:] and old.may_have_missed_owner(row):
                             ownership.unsettle(self._holders_ahead(partition, old, new))
                     ownership.update(row)
             elif ownership is not None:
@@ -489,15 +489,14 @@ class ReplicationService:
         2. The first backup is promoted, and writes a.
         3. Repair brings b from the second backup, but its a loses by version.
 
-        After a missed table, this also applies to a member that owns the partition in both `old` and `new`.
+        A missed table may have named such an owner, even if this member is the owner in `old` and `new`.
         """
         before, row = old.rows[partition], new.rows[partition]
         if self.has_lower_quorum:
             # A joining member may still have writes that it confirmed before it was removed.
             return row.holders[1:]
-        if before.owner is None:
-            return ()
-        if before.owner in new.addresses and not _has_missed_tables(old, new):
+        has_died = before.owner is not None and before.owner not in new.addresses
+        if not has_died and not old.may_have_missed_owner(row):
             return ()  # A live owner finishes its writes before a handover.
         return [one for one in row.holders[1:] if one in row.replicas or one in before.holders]
 
@@ -577,8 +576,3 @@ class ReplicationService:
 
     def _count_bytes(self) -> float:
         return sum(replica.size_bytes for replica in self.replicas.values())
-
-
-def _has_missed_tables(old: Table, new: Table) -> bool:
-    """Return whether a table between `old` and `new` may have named an owner that has died since."""
-    return new.id.version > old.id.version + 1

@@ -163,3 +163,48 @@ def test_a_backup_gets_an_inherited_write_before_a_later_one(
         assert 11 == await cluster.member(second).map("m").get("a")
 
     run_cluster(scenario, size=4, replica_count=3, write_quorum=write_quorum, partition_count=1)
+
+
+async def move(cluster: TestCluster, *holders: int) -> None:
+    """Let the coordinator move the only partition to `holders`, and wait for that table."""
+    partitions = node_of(cluster, 0)._services.partitions
+    target = tuple(node_of(cluster, one).id for one in holders)
+    partitions._coordinator._targets = [target]
+    await run_on(cluster, 0, partitions._wake.set)
+    await cluster.sleep(0.5)
+    assert target == partitions.table.rows[0].replicas
+
+
+@pytest.mark.sim
+@pytest.mark.parametrize("write_quorum", [None, 2])
+@pytest.mark.parametrize("first_holders", [(1, 2, 3), (3, 2, 1)], ids=["owner", "backup"])
+def test_a_member_that_missed_an_owner_compares_the_replicas(
+    first_holders: tuple[int, ...], write_quorum: int | None
+) -> None:
+    """The last owner that the heir knows is alive, but the next one has died with a write."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        heir, owner, second, caller = 1, 2, 3, 4
+        await move(cluster, *first_holders)
+        await cluster.member(caller).map("m").set("a", 0)
+        counts, owner_id = node_of(cluster, caller).map("m"), node_of(cluster, owner).id
+        partitions = node_of(cluster, heir)._services.partitions
+        adopt = partitions._adopt
+        partitions._adopt = lambda table: None if table.owners[0] == owner_id else adopt(table)  # type: ignore[method-assign]
+        await move(cluster, owner, heir, second)
+        cluster.cut(owner, heir)
+        cluster.link(second, heir, latency=0.1)
+
+        async def crash() -> None:
+            await cluster.sleep(0.005)
+            await cluster.pause(caller)
+            await cluster.kill(owner)
+            await cluster.member(heir).map("m").incr("a", 10)
+            await cluster.kill(heir)
+            await cluster.resume(caller)
+
+        await asyncio.gather(run_on(cluster, caller, lambda: counts.incr("a")), crash())
+
+        assert 11 == await cluster.member(second).map("m").get("a")
+
+    run_cluster(scenario, size=5, replica_count=3, write_quorum=write_quorum, partition_count=1)
