@@ -349,7 +349,10 @@ class Repair:
         for ownership in batch:
             if ownership in is_empty:
                 self._note_difference(ownership)
-            if self._is_witness(ownership, holder) or not is_empty.get(ownership, True):
+            # An empty holder has nothing to fetch, but a complete one lacks the inherited writes.
+            is_complete = holder in ownership.row.replicas
+            compares = ownership in is_empty and (is_complete or not is_empty[ownership])
+            if compares or self._is_witness(ownership, holder):
                 todo.append((ownership, ownership in is_empty))
             else:
                 self._mark_queried(ownership, holder)

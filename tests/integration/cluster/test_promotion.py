@@ -135,14 +135,16 @@ def test_a_backup_that_missed_a_handover_still_fetches_the_dead_owners_writes(
 @pytest.mark.sim
 @pytest.mark.parametrize("write_quorum", [None, 2])
 @pytest.mark.parametrize("how", ["incr", "set"])
+@pytest.mark.parametrize("is_empty", [False, True], ids=["later write", "first write"])
 def test_a_backup_gets_an_inherited_write_before_a_later_one(
-    how: str, write_quorum: int | None
+    is_empty: bool, how: str, write_quorum: int | None
 ) -> None:
     """The later write makes the replicas equal, so no repair would send the record of the first one."""
 
     async def scenario(cluster: TestCluster) -> None:
         owner, heir, second, caller = roles(cluster)
-        await cluster.member(caller).map("m").set("a", 0)
+        if not is_empty:
+            await cluster.member(caller).map("m").set("a", 0)
         write = getattr(node_of(cluster, caller).map("m"), how)
         repair = node_of(cluster, heir)._services.repair
         repair._anti_entropy_due = asyncio.Event()  # As if a round with another backup took long.
