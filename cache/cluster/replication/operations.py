@@ -21,7 +21,7 @@ from typing import Final, Protocol
 import msgspec
 
 from cache.cluster.config.cluster import OPERATION_TIMEOUT_MAX
-from cache.cluster.config.maps import INTENTS
+from cache.cluster.config.maps import INTENTS, QUEUE
 from cache.cluster.replication.messages import EntryRecord, OperationRecord
 from cache.cluster.replication.usage import Usage
 
@@ -323,10 +323,14 @@ class Operations:
         return with_keys(self.all(), keys, (name for name, _ in keys)) if keys else []
 
     def recorded(self, keys: Iterable[tuple[str, bytes]]) -> list[tuple[str, bytes]]:
-        """Return those (map, key) pairs that an operation may concern; see `with_keys`."""
+        """Return those (map, key) pairs that an operation may concern; see `with_keys`.
+
+        An operation on many keys of a map also changes the hidden entries for the map's store.
+        """
         operations = self.all()
         named = {one.key for one in operations}
-        whole_maps = {one.map for one in operations if not one.key}
+        names = {one.map for one in operations if not one.key}
+        whole_maps = {prefix + name for name in names for prefix in ("", QUEUE, INTENTS)}
         return [(name, key) for name, key in keys if key in named or name in whole_maps]
 
     def discard_finished(self, callers: Callers) -> None:

@@ -6,8 +6,9 @@ import asyncio
 
 import pytest
 
+from cache.cluster import StoreConfig
 from cache.cluster.partitions.table import Table
-from cache.testing import TestCluster, run_cluster
+from cache.testing import RecordingStore, TestCluster, run_cluster
 from tests.integration.inside import node_of, run_on
 
 
@@ -210,3 +211,34 @@ def test_a_member_that_missed_an_owner_compares_the_replicas(
         assert 11 == await cluster.member(second).map("m").get("a")
 
     run_cluster(scenario, size=5, replica_count=3, write_quorum=write_quorum, partition_count=1)
+
+
+@pytest.mark.sim
+def test_an_inherited_clear_reaches_the_backup_with_its_queued_deletes() -> None:
+    """The retry finds the record and the tombstones, so it does not queue the deletes again."""
+    store = RecordingStore()
+
+    async def scenario(cluster: TestCluster) -> None:
+        owner, heir, second, caller = roles(cluster)
+        await cluster.member(caller).map("m").set_many({"a": 0, "b": 0})
+        await cluster.sleep(3.0)
+        cluster.cut(owner, second)
+        cluster.cut(owner, caller)
+        cluster.link(heir, second, latency=0.1)
+
+        async def crash() -> None:
+            await cluster.sleep(0.005)
+            await cluster.pause(caller)
+            await cluster.kill(owner)
+            await cluster.member(heir).map("m").set("c", 0)
+            await cluster.kill(heir)
+            await cluster.resume(caller)
+
+        clear = node_of(cluster, caller).map("m").clear
+        await asyncio.gather(run_on(cluster, caller, clear), crash())
+        await cluster.sleep(10.0)
+
+        assert {"c": 0} == store.rows
+
+    stores = {"m": StoreConfig(store=store, write="behind", delay=2.0)}
+    run_cluster(scenario, size=4, replica_count=3, partition_count=1, stores=stores)
