@@ -458,7 +458,7 @@ class ReplicationService:
                         # Another member may have owned the partition in between, and served reads.
                         ownership.replica.take_over(self.clock.monotonic())
                         ownership.replica.operations.discard_unsent()
-                        if row.replicas[1:] and old.may_have_missed_owner(row):
+                        if row.replicas[1:]:
                             ownership.unsettle(self._holders_ahead(partition, old, new))
                     ownership.update(row)
             elif ownership is not None:
@@ -489,14 +489,15 @@ class ReplicationService:
         2. The first backup is promoted, and writes a.
         3. Repair brings b from the second backup, but its a loses by version.
 
-        A missed table may have named such an owner, even if this member is the owner in `old` and `new`.
+        A missed table may have named such an owner. So may a table that was lost with its coordinator. The
+        only sign of that one is that this member is the owner in `old` and `new`, in different epochs.
         """
         before, row = old.rows[partition], new.rows[partition]
         if self.has_lower_quorum:
             # A joining member may still have writes that it confirmed before it was removed.
             return row.holders[1:]
         has_died = before.owner is not None and before.owner not in new.addresses
-        if not has_died and not old.may_have_missed_owner(row):
+        if not (has_died or before.owner == self.member or old.may_have_missed_owner(row)):
             return ()  # A live owner finishes its writes before a handover.
         return [one for one in row.holders[1:] if one in row.replicas or one in before.holders]
 

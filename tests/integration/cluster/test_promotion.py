@@ -178,6 +178,13 @@ async def move(cluster: TestCluster, *holders: int) -> None:
     assert target == partitions.table.rows[0].replicas
 
 
+def hide_tables(cluster: TestCluster, index: int, *, owner: int) -> None:
+    """Let the member `index` miss every table in which `owner` owns the only partition."""
+    partitions, owner_id = node_of(cluster, index)._services.partitions, node_of(cluster, owner).id
+    adopt = partitions._adopt
+    partitions._adopt = lambda table: None if table.owners[0] == owner_id else adopt(table)  # type: ignore[method-assign]
+
+
 @pytest.mark.sim
 @pytest.mark.parametrize("write_quorum", [None, 2])
 @pytest.mark.parametrize("first_holders", [(1, 2, 3), (3, 2, 1)], ids=["owner", "backup"])
@@ -190,10 +197,8 @@ def test_a_member_that_missed_an_owner_compares_the_replicas(
         heir, owner, second, caller = 1, 2, 3, 4
         await move(cluster, *first_holders)
         await cluster.member(caller).map("m").set("a", 0)
-        counts, owner_id = node_of(cluster, caller).map("m"), node_of(cluster, owner).id
-        partitions = node_of(cluster, heir)._services.partitions
-        adopt = partitions._adopt
-        partitions._adopt = lambda table: None if table.owners[0] == owner_id else adopt(table)  # type: ignore[method-assign]
+        counts = node_of(cluster, caller).map("m")
+        hide_tables(cluster, heir, owner=owner)
         await move(cluster, owner, heir, second)
         cluster.cut(owner, heir)
         cluster.link(second, heir, latency=0.1)
@@ -242,3 +247,33 @@ def test_an_inherited_clear_reaches_the_backup_with_its_queued_deletes() -> None
 
     stores = {"m": StoreConfig(store=store, write="behind", delay=2.0)}
     run_cluster(scenario, size=4, replica_count=3, partition_count=1, stores=stores)
+
+
+@pytest.mark.sim
+def test_an_owner_whose_comparison_reveals_another_owner_fetches_its_writes() -> None:
+    """The coordinator takes the partition, writes to one backup, and dies before its table arrives."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        owner, heir, second, caller = 0, 1, 2, 3
+        await move(cluster, heir, second, owner)
+        await cluster.member(caller).map("m").set("a", 0)
+        counts = node_of(cluster, caller).map("m")
+        for index in (heir, second, 4):
+            hide_tables(cluster, index, owner=owner)
+        await move(cluster, owner, heir, second)
+        cluster.cut(owner, heir)
+        cluster.link(second, heir, latency=0.03)
+
+        async def crash() -> None:
+            await cluster.sleep(0.005)
+            await cluster.pause(caller)
+            await cluster.kill(owner)
+            await cluster.member(heir).map("m").incr("a", 10)
+            await cluster.kill(heir)
+            await cluster.resume(caller)
+
+        await asyncio.gather(run_on(cluster, caller, lambda: counts.incr("a")), crash())
+
+        assert 11 == await cluster.member(second).map("m").get("a")
+
+    run_cluster(scenario, size=5, replica_count=3, partition_count=1)
