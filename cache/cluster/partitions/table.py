@@ -103,10 +103,6 @@ class Table:
             for known in (self.id, *self.ancestors)
         )
 
-    def may_have_missed_owner(self, later: Row) -> bool:
-        """Return whether tables lie between this one and the table that began the epoch of `later`."""
-        return later.epoch >> EPOCH_BITS > self.id.version + 1
-
     def owner(self, partition: int) -> MemberId | None:
         """Return the owner of a partition, or None while nobody owns it."""
         return self.owners[partition]

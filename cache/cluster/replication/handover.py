@@ -134,7 +134,6 @@ class Handover:
         A task then finds the new owner, or obtains a later epoch for this member.
         """
         ownership.fence = max(ownership.fence, epoch)
-        ownership.has_rolled_back |= bool(ownership.pending)
         self._replication.refresh_serving(ownership.partition)
         ownership.abandon(
             IndeterminateError("another member took over the partition during the write")

@@ -322,7 +322,7 @@ class Operations:
         keys = [key_written_by(record.map, record.key, record.value) for record in records]
         return with_keys(self.all(), keys, (name for name, _ in keys)) if keys else []
 
-    def recorded(self, keys: Iterable[tuple[str, bytes]]) -> list[tuple[str, bytes]]:
+    def keys_with_records(self, keys: Iterable[tuple[str, bytes]]) -> list[tuple[str, bytes]]:
         """Return those (map, key) pairs that an operation may concern; see `with_keys`.
 
         An operation on many keys of a map also changes the hidden entries for the map's store.

@@ -453,7 +453,6 @@ class Ownership:
         "fence",
         "former_owner",
         "frozen",
-        "has_rolled_back",
         "held_by",
         "holders",
         "joined",
@@ -482,10 +481,8 @@ class Ownership:
         """The owner in this member's previous table, until the partition is first served."""
         self.frozen = False
         """True during a handover, when the partition is not served."""
-        self.has_rolled_back = False
-        """Whether backups may have writes that this owner rolled back when its epoch was rejected."""
         self.settled = True
-        """False after a promotion or a rollback, until the other replicas have been compared."""
+        """False at the start of an epoch, until the other replicas have been compared."""
         self.ahead: Sequence[MemberId] = ()
         """The holders for that comparison, until `Repair` begins it."""
         self.skipped: tuple[MemberId, ...] = ()
@@ -590,17 +587,7 @@ class Ownership:
             self.settled, self.ahead = False, ahead
 
     def update(self, row: Row) -> None:
-        """Follow a newer table in which this member still owns the partition.
-
-        An owner that has rolled writes back compares its backups when it gets a valid epoch. Otherwise:
-
-        1. An increment reaches one backup. Another holder rejects the epoch, so the owner rolls it back.
-        2. The owner gets a later epoch, and a second increment reaches the same sum.
-        3. Repair fetches the record of the first one, so its retry returns that sum, too.
-        """
-        if self.has_rolled_back and row.epoch > self.epoch and row.epoch >= self.fence:
-            self.has_rolled_back = False
-            self.unsettle(row.holders[1:])
+        """Follow a newer table in which this member still owns the partition."""
         self.row, self.epoch, self.frozen = row, row.epoch, False
         before, self.holders = self.holders, dict.fromkeys(row.replicas[1:])
         joined, self.joined = self.joined, {}

@@ -5,10 +5,10 @@ entries. Entries are applied by version, so a repair can run beside live writes 
 
 * *Bring-up* (owner → joining member): the owner sends live writes from the start, then the differences. It
   reports the replica as complete only if the member missed no live write during the transfer.
-* *Settling* (new owner ← other replicas): a promoted backup fetches later versions from the other replicas
-  before it serves. It does not fill them first, because that takes time in proportion to the data.
-  It only resends the writes that callers may retry. An owner that has rolled writes back settles, too.
-* *Anti-entropy* (owner ↔ backup): runs periodically, and immediately after a promotion.
+* *Settling* (new owner ← other replicas): in each new epoch, the owner fetches later versions from the other
+  replicas before it serves. It does not fill them first, because that takes time in proportion to the data.
+  It only resends the writes that callers may retry.
+* *Anti-entropy* (owner ↔ backup): runs periodically, and immediately after the settling.
 * *Offers* (any member → owner): after a split or a handover, a member may hold partitions for which the
   table does not list it. It sends that data to the owner, then drops it. This merges the sides of a split.
 """
@@ -158,18 +158,13 @@ class Repair:
             logger.info("repair.merged report=%s", report)
             if self.on_merged is not None:
                 self.on_merged(report)
-        owned, me = self._replication.owned, self._replication.member
+        me = self._replication.member
         rows = [row for row in dict.fromkeys(new.rows) if row.owner == me]
         joining = dict.fromkeys(holder for row in rows for holder in row.joining)
-        promoted = any(
-            old.owners[p] not in (me, None) for p in new.changed_since(old) if p in owned
-        )
         for holder in joining:
             if holder not in self._bringing_up:
                 self._bringing_up[holder] = self._clock.monotonic()
                 self._scope.spawn_if_open(self._bring_up(holder), name=f"bring_up.{holder}")
-        if promoted:
-            self._anti_entropy_due.set()
         self._settle()
 
     # -- bring-up ----------------------------------------------------------------------------
@@ -438,8 +433,9 @@ class Repair:
             return
         replica, bytes_max = ownership.replica, payload_bytes_max(self._config.limits)
         replica.operations.discard_finished(self._replication.callers)
-        recorded = replica.operations.recorded(keys)
-        for entries in chunks(replica, recorded, self._config.chunk_bytes, self._clock.monotonic):
+        recorded = replica.operations.keys_with_records(keys)
+        # Smaller chunks would separate the keys of a transaction from its record.
+        for entries in chunks(replica, recorded, bytes_max, self._clock.monotonic):
             whole = Offer(ownership.partition, entries, replica.operations.about(entries))
             for part in in_frames(whole, bytes_max):
                 held = [(one.map, one.key, replica.entry(one.map, one.key)) for one in part.entries]

@@ -458,8 +458,7 @@ class ReplicationService:
                         # Another member may have owned the partition in between, and served reads.
                         ownership.replica.take_over(self.clock.monotonic())
                         ownership.replica.operations.discard_unsent()
-                        if row.replicas[1:]:
-                            ownership.unsettle(self._holders_ahead(partition, old, new))
+                        ownership.unsettle(self._holders_ahead(partition, old, new))
                     ownership.update(row)
             elif ownership is not None:
                 del self.owned[partition]
@@ -481,7 +480,7 @@ class ReplicationService:
         self.owned[partition] = ownership
 
     def _holders_ahead(self, partition: int, old: Table, new: Table) -> Sequence[MemberId]:
-        """Return the holders that may have writes which the partition's new owner lacks.
+        """Return the holders that may have writes which the owner of a new epoch lacks.
 
         Unacknowledged writes count, too, because a later merge could split one:
 
@@ -489,16 +488,13 @@ class ReplicationService:
         2. The first backup is promoted, and writes a.
         3. Repair brings b from the second backup, but its a loses by version.
 
-        A missed table may have named such an owner. So may a table that was lost with its coordinator. The
-        only sign of that one is that this member is the owner in `old` and `new`, in different epochs.
+        Every new epoch needs this comparison, even after what looks like a handover. This member may have
+        missed the table of an owner that has died since, or rolled back writes that a backup has kept.
         """
         before, row = old.rows[partition], new.rows[partition]
         if self.has_lower_quorum:
             # A joining member may still have writes that it confirmed before it was removed.
             return row.holders[1:]
-        has_died = before.owner is not None and before.owner not in new.addresses
-        if not (has_died or before.owner == self.member or old.may_have_missed_owner(row)):
-            return ()  # A live owner finishes its writes before a handover.
         return [one for one in row.holders[1:] if one in row.replicas or one in before.holders]
 
     def refresh_serving(self, partition: int) -> None:

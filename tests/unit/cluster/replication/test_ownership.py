@@ -137,21 +137,6 @@ def test_an_acknowledged_write_hides_an_earlier_overdue_one_of_its_key() -> None
     assert {} == ownership.overdue("m")
 
 
-def test_an_owner_that_rolled_back_compares_its_backups_once_its_epoch_is_valid() -> None:
-    """The backups would reject an earlier comparison."""
-    ownership = owning(B, C)
-    ownership.fence, ownership.has_rolled_back = 3, True
-    ahead = []
-
-    for epoch in (1, 2, 4, 5):
-        ownership.update(Row(epoch, (A, B, C), ()))
-        ahead.append(tuple(ownership.ahead))
-        ownership.ahead = ()
-
-    assert [(), (), (B, C), ()] == ahead
-    assert not ownership.serving
-
-
 async def test_a_write_can_be_awaited_before_and_after_it_is_over() -> None:
     """A waiter gets the original error, and a cancelled waiter does not affect the others."""
     pending = write(owning(B))
