@@ -289,16 +289,18 @@ class Repair:
         A new comparison replaces a running one, because a rollback may have undone what that one merged.
         """
         owned, fresh = self._replication.owned, dict[MemberId, list[Ownership]]()
+        members = self._replication.partitions.table.addresses
         self._settling = {
             o: s for o, s in self._settling.items() if owned.get(o.partition) is o and not o.ahead
         }
         for ownership, settling in list(self._settling.items()):
-            for holder in [one for one in settling.unasked if one not in ownership.row.holders]:
+            for holder in settling.gone(ownership.row.holders, members):
                 ownership.skipped += (holder,)
                 self._mark_queried(ownership, holder)
         for ownership in owned.values():
             if ahead := ownership.ahead:
-                self._settling[ownership], ownership.ahead = Settling(ahead), ()
+                former = [one for one in ahead if one not in ownership.row.holders]
+                self._settling[ownership], ownership.ahead = Settling(ahead, former), ()
                 for holder in ahead:
                     fresh.setdefault(holder, []).append(ownership)
         for holder, batch in fresh.items():

@@ -22,6 +22,7 @@ from cache.cluster.partitions.table import Table
 from cache.cluster.replication.budget import MemoryBudget
 from cache.cluster.replication.digest import seed_of
 from cache.cluster.replication.entries import Entry, Stamper, entry_of, shared_origin
+from cache.cluster.replication.former_holders import FormerHolders
 from cache.cluster.replication.messages import EntryRecord, OperationRecord
 from cache.cluster.replication.operations import DROPPED, SPAN_BITS, Callers, Unsorted
 from cache.cluster.replication.ownership import (
@@ -109,6 +110,7 @@ class ReplicationService:
         """The instant of the last `request_repair` for each partition that `Repair` has yet to compare."""
         self.on_repair_needed: Callable[[int], None] = lambda _: None
         self.on_serving: ServingHook | None = None
+        self._former_holders = FormerHolders()
         self._table_hooks: list[Callable[[Table, Table], None]] = []
         self._absurd = metrics.counter("replication.absurd_versions")
         self._register_gauges(metrics)
@@ -446,6 +448,7 @@ class ReplicationService:
 
     def _on_table(self, old: Table, new: Table) -> None:
         rows, owned = new.rows, self.owned
+        self._former_holders.follow(old, new, self.clock.monotonic())
         frozen = [partition for partition, ownership in owned.items() if ownership.frozen]
         for partition in dict.fromkeys((*new.changed_since(old), *frozen)):
             row, ownership = rows[partition], owned.get(partition)
@@ -492,10 +495,14 @@ class ReplicationService:
         missed the table of an owner that has died since, or rolled back writes that a backup has kept.
         """
         before, row = old.rows[partition], new.rows[partition]
-        if self.has_lower_quorum:
-            # A joining member may still have writes that it confirmed before it was removed.
-            return row.holders[1:]
-        return [one for one in row.holders[1:] if one in row.replicas or one in before.holders]
+        ahead, has_missed_tables = list(row.holders), new.id.version > old.id.version + 1
+        # A joining member that `old` does not list has no writes, unless a missed table has listed it.
+        # With a lower quorum, it may also have writes that it confirmed before it was removed.
+        if not has_missed_tables and not self.has_lower_quorum:
+            ahead = [one for one in ahead if one in row.replicas or one in before.holders]
+        if has_missed_tables or before.owner not in new.addresses:
+            ahead += self._former_holders.of(partition, new, self.clock.monotonic())
+        return [one for one in dict.fromkeys(ahead) if one != self.member]
 
     def refresh_serving(self, partition: int) -> None:
         """Recompute `serving` for one partition."""

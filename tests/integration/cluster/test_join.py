@@ -107,6 +107,6 @@ async def test_a_join_under_writes_ends_over_a_very_slow_link(cluster: TestClust
     await cluster.restart(2)
     await cluster.wait_for_convergence(timeout=60.0)
 
-    assert not any(one.done() for one in writing)
+    assert [] == [one.exception() for one in writing if one.done()]
     for one in writing:
         one.cancel()

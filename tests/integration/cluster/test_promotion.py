@@ -277,3 +277,91 @@ def test_an_owner_whose_comparison_reveals_another_owner_fetches_its_writes() ->
         assert 11 == await cluster.member(second).map("m").get("a")
 
     run_cluster(scenario, size=5, replica_count=3, partition_count=1)
+
+
+@pytest.mark.sim
+@pytest.mark.parametrize(("replica_count", "write_quorum"), [(2, None), (3, None), (3, 2)])
+def test_a_write_on_a_replaced_backup_undoes_no_later_one(
+    replica_count: int, write_quorum: int | None
+) -> None:
+    """The owner misses the table that replaces its backup. Its clock is ahead, but within the tolerance."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        owner, former, heir, others = 1, 2, 3, [4] * (replica_count - 2)
+        await move(cluster, owner, former, *others)
+        client, partitions = await cluster.client(), node_of(cluster, 0)._services.partitions
+        await client.map("m").set("a", 0)
+        cluster.clock(owner, skew=0.3)
+        await cluster.sleep(8.0)
+        former_id, outdated = (
+            node_of(cluster, former).id,
+            node_of(cluster, owner)._services.partitions,
+        )
+        adopt = outdated._adopt
+        outdated._adopt = lambda table: (  # type: ignore[method-assign]
+            adopt(table) if former_id in table.rows[0].holders else None
+        )
+        await move(cluster, owner, heir, *others)
+        cluster.set_cuts([(owner, one) for one in (heir, *others)])
+        cluster.link(former, heir, latency=0.02)
+
+        async def increment_twice() -> list[int]:
+            return [await client.map("m").incr("a") for _ in range(2)]
+
+        async def crash() -> None:
+            await cluster.sleep(0.005)
+            await cluster.kill(owner)
+
+        sums, _ = await asyncio.gather(increment_twice(), crash())
+        await cluster.sleep(3.0)
+
+        assert former_id not in partitions.table.rows[0].holders
+        assert ([1, 2], 2) == (sums, await client.map("m").get("a"))
+
+    run_cluster(
+        scenario,
+        size=7,
+        seed=1,
+        replica_count=replica_count,
+        write_quorum=write_quorum,
+        partition_count=1,
+    )
+
+
+@pytest.mark.sim
+@pytest.mark.parametrize("replica_count", [2, 3])
+def test_a_backup_that_missed_a_join_fetches_the_write_of_the_joining_member(
+    replica_count: int,
+) -> None:
+    """The joining member would keep the record of an overwritten increment, and acknowledge its retry."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        owner, heir, joining, caller, others = 1, 2, 3, 4, [5] * (replica_count - 2)
+        await move(cluster, owner, heir, *others)
+        await cluster.member(caller).map("m").set("a", 0)
+        counts = node_of(cluster, caller).map("m")
+        hide_tables(cluster, heir, owner=owner)
+        partitions = node_of(cluster, 0)._services.partitions
+        partitions._coordinator._targets = [
+            tuple(node_of(cluster, one).id for one in (owner, joining, *others))
+        ]
+        cluster.link(joining, owner, latency=0.1)
+        cluster.link(joining, heir, latency=0.1)
+        await run_on(cluster, 0, partitions._wake.set)
+        await cluster.sleep(0.05)
+        cluster.set_cuts([(owner, one) for one in (heir, *others)])
+
+        async def crash() -> None:
+            await cluster.sleep(0.005)
+            await cluster.pause(caller)
+            await cluster.kill(owner)
+            await cluster.member(heir).map("m").incr("a", 10)
+            await cluster.sleep(1.0)
+            assert node_of(cluster, joining).id == partitions.table.rows[0].owner
+            await cluster.resume(caller)
+
+        await asyncio.gather(run_on(cluster, caller, lambda: counts.incr("a")), crash())
+
+        assert 11 == await cluster.member(0).map("m").get("a")
+
+    run_cluster(scenario, size=6, seed=1, replica_count=replica_count, partition_count=1)

@@ -16,6 +16,7 @@ from cache.cluster.maps.messages import Modification, Modify, Value
 from cache.cluster.maps.pipeline import Pipeline
 from cache.cluster.owner.operations import pack_reply
 from cache.cluster.owner.quorum import HEDGE_DELAY
+from cache.cluster.replication.former_holders import FORMER_SECONDS
 from cache.cluster.replication.messages import OperationRecord
 from cache.cluster.replication.repair import SETTLE_TIMEOUT, Repair
 from cache.cluster.replication.replica import PartitionReplica
@@ -922,6 +923,7 @@ async def test_a_copy_that_cannot_be_asked_holds_up_only_its_own_partitions(
     cluster: TestCluster,
 ) -> None:
     """The next owner queries all other replicas while it waits."""
+    await cluster.sleep(FORMER_SECONDS)  # Holders that the start has dropped would be queried, too.
     silent, dead = cluster.member(2).id, cluster.member(4).id
     rows = node_of(cluster, 0).partition_table().rows
     lost = {partition for partition, row in enumerate(rows) if row.replicas[0] == dead}

@@ -1,0 +1,42 @@
+"""Remembers the holders that recent tables have dropped, because they may have an owner's last writes. Pure.
+
+An owner sends to a dropped holder until it receives the table. If it dies in that time, its successor must
+compare that holder, too. Otherwise:
+
+1. A write reaches only the former backup. Its timestamp comes from a clock that is slightly ahead.
+2. The successor acknowledges the retry and another write of the key. Both get earlier timestamps.
+3. The former backup offers its entry, which replaces the acknowledged one.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from cache.cluster.ids import MemberId
+from cache.cluster.partitions.table import Table
+
+FORMER_SECONDS: Final = 10.0
+"""Seconds for which a dropped holder counts. An owner gets a table or is declared dead in less time."""
+
+
+class FormerHolders:
+    """The members that the table no longer lists for a partition."""
+
+    def __init__(self) -> None:
+        self._dropped_at: dict[int, dict[MemberId, float]] = {}
+
+    def follow(self, old: Table, new: Table, now: float) -> None:
+        """Record the holders that `new` drops."""
+        for partition in new.changed_since(old):
+            holders = new.rows[partition].holders
+            if dropped := [one for one in old.rows[partition].holders if one not in holders]:
+                recent = self._recent(partition, now)
+                self._dropped_at[partition] = recent | dict.fromkeys(dropped, now)
+
+    def of(self, partition: int, table: Table, now: float) -> list[MemberId]:
+        """Return the recently dropped holders of a partition that are alive in `table`."""
+        return [one for one in self._recent(partition, now) if one in table.addresses]
+
+    def _recent(self, partition: int, now: float) -> dict[MemberId, float]:
+        dropped_at = self._dropped_at.get(partition, {})
+        return {one: at for one, at in dropped_at.items() if now < at + FORMER_SECONDS}
