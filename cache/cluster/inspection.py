@@ -49,7 +49,7 @@ class NodeStats:
     migrating: int
     """Partitions in the cluster with a replica that is being filled."""
     unsettled: int
-    """Partitions this member, if it coordinates, still has to move."""
+    """Owned partitions whose replicas are being compared; on the coordinator, also those still to move."""
     orphans: int
     """Partitions held here that are still to be handed to their owner."""
     entries: int
@@ -111,6 +111,7 @@ class Inspection:
         me = self._replication.member
         replicas = self._replication.replicas.values()
         now = self._replication.clock.monotonic()
+        settling = sum(one.settling for one in self._replication.owned.values())
         return NodeStats(
             name=member_name(me),
             address=self._membership.local().address,
@@ -123,7 +124,7 @@ class Inspection:
             backups=sum(me in row.replicas[1:] for row in rows),
             under_replicated=self.under_replicated(),
             migrating=sum(bool(row.joining) for row in rows),
-            unsettled=self._partitions.unsettled(),
+            unsettled=self._partitions.unsettled() + settling,
             orphans=len(self._repair.orphans()),
             entries=sum(replica.live_total(now) for replica in replicas),
             bytes=sum(replica.size_bytes for replica in replicas),
