@@ -6,7 +6,7 @@ from contextlib import suppress
 
 import pytest
 
-from cache.errors import IndeterminateError
+from cache.errors import IndeterminateError, UnavailableError
 from cache.testing import TestCluster, cluster_test
 
 KEYS = {f"key-{number}": number for number in range(1000)}
@@ -98,8 +98,8 @@ async def test_a_join_under_writes_ends_over_a_very_slow_link(cluster: TestClust
 
     async def write(first: int) -> None:
         for number in itertools.count(first):
-            # The way to an owner and on to a copy may be too long.
-            with suppress(IndeterminateError):
+            # The round trips may be too long, and an owner in doubt rejects writes that took over a second.
+            with suppress(IndeterminateError, UnavailableError):
                 await users.set(f"k{number % 200}", number)
             await cluster.sleep(0.1)
 
