@@ -493,8 +493,14 @@ class ReplicationService:
 
         Every new epoch needs this comparison, even after what looks like a handover. This member may have
         missed the table of an owner that has died since, or rolled back writes that a backup has kept.
+
+        A merge after a split leaves no backup, and its version may skip those of the other side. An owner
+        that has served until then does not wait for that side's entries, because there may be many.
         """
         before, row = old.rows[partition], new.rows[partition]
+        ownership = self.owned.get(partition)
+        if ownership is not None and ownership.serving and not row.replicas[1:]:
+            return [one for one in row.joining if one in before.holders]
         ahead, has_missed_tables = list(row.holders), new.id.version > old.id.version + 1
         # A joining member that `old` does not list has no writes, unless a missed table has listed it.
         # With a lower quorum, it may also have writes that it confirmed before it was removed.

@@ -1,5 +1,7 @@
 """Splits heal by themselves. Simulated only: cuts need a network of our own."""
 
+import itertools
+
 import pytest
 
 from cache.cluster import LimitsConfig
@@ -168,3 +170,31 @@ def test_a_split_heals_over_a_narrow_link(writer: int) -> None:
         assert [[0, 1]] * 100 == list((await cluster.key_copies("users")).values())
 
     run_cluster(scenario, size=2, partition_count=1)
+
+
+@pytest.mark.sim
+@pytest.mark.parametrize("write_quorum", [None, 1])
+def test_the_larger_side_accepts_writes_while_it_merges(write_quorum: int | None) -> None:
+    """The smaller side has the higher table version, so the larger one seems to have missed tables."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        smaller, larger = [0, 1], [2, 3, 4]
+        cluster.partition(smaller, larger)
+        await cluster.sleep(15)
+        await cluster.member(0).map("users").set_many(dict.fromkeys(range(300), bytes(10_000)))
+        versions = [node_of(cluster, one).partition_table().id.version for one in (0, 2)]
+        assert versions[0] > versions[1]
+        cluster.heal()
+        for source, target in itertools.product(smaller, larger):
+            cluster.link(source, target, bandwidth=100_000)
+
+        slowest, end_at = 0.0, cluster.now() + 10
+        while (began_at := cluster.now()) < end_at:
+            await cluster.member(2).map("other").set_many(dict.fromkeys(range(30), 0))
+            slowest = max(slowest, cluster.now() - began_at)
+            await cluster.sleep(0.3)
+
+        assert node_of(cluster, 2).merge_reports()
+        assert slowest < 2.0
+
+    run_cluster(scenario, size=5, seed=1, partition_count=16, write_quorum=write_quorum)
