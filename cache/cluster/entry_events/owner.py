@@ -38,6 +38,9 @@ BATCH_COUNT: Final = 512
 BATCH_BYTES: Final = 1024 * 1024
 """Limits of one response: changes examined, and bytes of values sent."""
 
+UNKNOWN_OWNER: Final = b"?"
+"""Stands for the former owner if the settling has changed a map. Readers lack its log, so they see a gap."""
+
 
 class _Watched:
     def __init__(self, log: EventLog) -> None:
@@ -86,8 +89,10 @@ class EventOwner:
         A partition that stops reports no more changes, but its unconfirmed writes can still be rolled back.
         """
         if now is not None:
-            key = (self._replication.owned[partition].former_owner or "").encode()
+            owned = self._replication.owned[partition]
+            former = (owned.former_owner or "").encode()
             for name in self._maps:
+                key = UNKNOWN_OWNER if name in owned.merged_maps else former
                 self._note(
                     name, LoggedChange(EVENT_BEGINS, key, None, self._replication.next_timestamp())
                 )

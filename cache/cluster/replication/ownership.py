@@ -456,6 +456,7 @@ class Ownership:
         "held_by",
         "holders",
         "joined",
+        "merged_maps",
         "overdue_count",
         "partition",
         "pending",
@@ -479,6 +480,8 @@ class Ownership:
         """Latest epoch known to be in use for this partition. Above `epoch`, this owner was replaced."""
         self.former_owner: MemberId | None = None
         """The owner in this member's previous table, until the partition is first served."""
+        self.merged_maps: tuple[str, ...] = ()
+        """The maps that the settling has changed, until the partition is served. Listeners missed that."""
         self.frozen = False
         """True during a handover, when the partition is not served."""
         self.settled = True

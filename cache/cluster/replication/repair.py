@@ -590,6 +590,9 @@ class Repair:
         effective = without_keys(operations, overtaken)
         if not changes and (overtaken or not effective or not is_offer):
             return None
+        if not ownership.settled:
+            names = (*ownership.merged_maps, *(name for name, _, _ in changes))
+            ownership.merged_maps = tuple(dict.fromkeys(names))
         # A merge acknowledges no write. If it failed below the write quorum, a dump would never be loaded.
         pending = self._commits.commit(
             ownership, changes, effective, merging=True, needs_quorum=False

@@ -524,7 +524,7 @@ class ReplicationService:
         if self.on_serving is not None and now is not before:
             self.on_serving(partition, before, now)
         if ownership is not None and serves:
-            ownership.former_owner = None
+            ownership.former_owner, ownership.merged_maps = None, ()
 
     # -- received entries --------------------------------------------------------------------
 

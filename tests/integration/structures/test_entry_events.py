@@ -356,3 +356,22 @@ async def test_maps_whose_listeners_have_left_keep_no_listener_out(cluster: Test
 
     await listener.until(lambda items: len(items) == 1)
     assert [("created", 1)] == seen(listener, "key")
+
+
+@cluster_test("simulated", size=2, partition_count=1)
+async def test_a_write_fetched_in_a_new_epoch_is_reported_as_a_gap(cluster: TestCluster) -> None:
+    """The owner stays the same, and logs no changes while it compares the replicas."""
+    owner = await cluster.owner_of(0)
+    listener = await listen(cluster, owner, events)
+    unchanged = await listen(cluster, owner, lambda node: node.map("other").events())
+    await cluster.member(owner).map("users").set("a", 1)
+    backup = node_of(cluster, 1 - owner)._services.replication.replicas[0]
+    ((key, entry),) = backup.entries("users").items()
+    backup.apply("users", key, Entry(None, entry.hlc + 1, entry.origin, math.inf))
+
+    partitions = node_of(cluster, owner)._services.partitions
+    await run_on(cluster, owner, lambda: partitions.report_fenced([0]))
+    await cluster.sleep(1.0)
+
+    assert await cluster.member(owner).map("users").get("a") is None
+    assert ([EventsMissed(None)], []) == (gaps(listener), unchanged.items)
