@@ -86,7 +86,7 @@ NEEDS_REPAIR_INTERVAL: Final = 1.0
 """Seconds between comparisons while some replicas may lack a write."""
 
 SETTLE_TIMEOUT: Final = 10.0
-"""Seconds after which a promoted backup serves although a live replica has not responded.
+"""Seconds after which the owner of a new epoch serves although a live replica has not responded.
 Members that cannot reach each other for longer are treated as split. Without a lower `write_quorum` no
 acknowledged write is at stake, so the limit is `CONFIRM_TIMEOUT`.
 """
@@ -288,7 +288,7 @@ class Repair:
 
         A new comparison replaces a running one, because a rollback may have undone what that one merged.
         """
-        owned, fresh = self._replication.owned, dict[MemberId, list[Ownership]]()
+        owned, fresh = self._replication.owned, dict[MemberId, list[_Unsettled]]()
         members = self._replication.partitions.table.addresses
         self._settling = {
             o: s for o, s in self._settling.items() if owned.get(o.partition) is o and not o.ahead
@@ -296,27 +296,27 @@ class Repair:
         for ownership, settling in list(self._settling.items()):
             for holder in settling.gone(ownership.row.holders, members):
                 ownership.skipped += (holder,)
-                self._mark_queried(ownership, holder)
+                self._mark_queried(ownership, settling, holder)
         for ownership in owned.values():
             if ahead := ownership.ahead:
                 former = [one for one in ahead if one not in ownership.row.holders]
                 self._settling[ownership], ownership.ahead = Settling(ahead, former), ()
                 for holder in ahead:
-                    fresh.setdefault(holder, []).append(ownership)
+                    fresh.setdefault(holder, []).append((ownership, self._settling[ownership]))
         for holder, batch in fresh.items():
             self._scope.spawn_if_open(
                 self._learn_with_retries(holder, batch), name=f"settle.{holder}"
             )
 
-    async def _learn_with_retries(self, holder: MemberId, taken: Sequence[Ownership]) -> None:
+    async def _learn_with_retries(self, holder: MemberId, taken: Sequence[_Unsettled]) -> None:
         """Fetch later versions from `holder`, retrying for up to `SETTLE_TIMEOUT` seconds."""
         timeout = SETTLE_TIMEOUT if self._replication.has_lower_quorum else CONFIRM_TIMEOUT
         give_up_at = self._clock.monotonic() + timeout
-        while todo := [one for one in taken if self._waits_for(one, holder)]:
+        while todo := [one for one in taken if self._waits_for(*one, holder)]:
             if self._clock.monotonic() >= give_up_at:
-                for ownership in todo:
+                for ownership, settling in todo:
                     self._note_difference(ownership)
-                    self._mark_queried(ownership, holder)
+                    self._mark_queried(ownership, settling, holder)
                 return
             try:
                 for start in range(0, len(todo), DIGEST_BATCH):
@@ -325,8 +325,8 @@ class Repair:
                 logger.debug("repair.settling_failed holder=%s error=%s", holder, error)
                 await asyncio.sleep(RETRY_INTERVAL)
 
-    def _waits_for(self, ownership: Ownership, holder: MemberId) -> bool:
-        return ownership in self._settling and holder in self._settling[ownership].unasked
+    def _waits_for(self, ownership: Ownership, settling: Settling, holder: MemberId) -> bool:
+        return self._settling.get(ownership) is settling and holder in settling.unasked
 
     def _note_difference(self, ownership: Ownership) -> None:
         """Request a repair, because a backup may lack writes that the former owner acknowledged.
@@ -336,23 +336,24 @@ class Repair:
         if self._replication.has_lower_quorum:
             self._replication.request_repair(ownership.partition)
 
-    async def _learn(self, holder: MemberId, batch: Sequence[Ownership], timeout: float) -> None:
+    async def _learn(self, holder: MemberId, batch: Sequence[_Unsettled], timeout: float) -> None:
         address = self._replication.address_of(holder)
         if address is None:
             raise UnavailableError(f"the table has no address of {holder}")
-        found = await self._compare(address, batch, timeout=min(timeout, CALL_TIMEOUT))
+        owned = [ownership for ownership, _ in batch]
+        found = await self._compare(address, owned, timeout=min(timeout, CALL_TIMEOUT))
         is_empty = {one.ownership: one.is_empty for one in found}
-        todo: list[tuple[Ownership, bool]] = []
-        for ownership in batch:
+        todo: list[tuple[Ownership, Settling, bool]] = []
+        for ownership, settling in batch:
             if ownership in is_empty:
                 self._note_difference(ownership)
             # An empty holder has nothing to fetch, but a complete one lacks the inherited writes.
             is_complete = holder in ownership.row.replicas
             compares = ownership in is_empty and (is_complete or not is_empty[ownership])
             if compares or self._is_witness(ownership, holder):
-                todo.append((ownership, ownership in is_empty))
+                todo.append((ownership, settling, ownership in is_empty))
             else:
-                self._mark_queried(ownership, holder)
+                self._mark_queried(ownership, settling, holder)
         queue = iter(todo)
         workers = (self._learn_each(holder, address, queue) for _ in range(SETTLES_AT_ONCE))
         for error in await asyncio.gather(*workers, return_exceptions=True):
@@ -360,11 +361,11 @@ class Repair:
                 raise error
 
     async def _learn_each(
-        self, holder: MemberId, address: Address, queue: Iterator[tuple[Ownership, bool]]
+        self, holder: MemberId, address: Address, queue: Iterator[tuple[Ownership, Settling, bool]]
     ) -> None:
         """Query `holder` for each partition in `queue`, which also says whether its digest differs."""
-        for ownership, differs in queue:
-            if (settling := self._settling.get(ownership)) is None:
+        for ownership, settling, differs in queue:
+            if not self._waits_for(ownership, settling, holder):
                 continue
             partition, replica = ownership.partition, ownership.replica
             buckets = await self._differing_buckets(partition, replica, address) if differs else []
@@ -384,8 +385,7 @@ class Repair:
                 watermarks = await self._watermarks(partition, address)
                 settling.witnesses[holder] = EvictionWitness(watermarks, outdated, written)
             await self.fetch(ownership, later, address)
-            if self._settling.get(ownership) is settling:
-                self._mark_queried(ownership, holder)
+            self._mark_queried(ownership, settling, holder)
 
     def _is_witness(self, ownership: Ownership, holder: MemberId) -> bool:
         """Return whether a key that `holder` lacks may show an eviction that other replicas have missed.
@@ -401,10 +401,10 @@ class Repair:
         hlc, wall = self._replication.hlc, self._clock.wall()
         return [one for one in response.versions if hlc.observe(one.hlc, wall)]
 
-    def _mark_queried(self, ownership: Ownership, holder: MemberId) -> None:
+    def _mark_queried(self, ownership: Ownership, settling: Settling, holder: MemberId) -> None:
         """Stop waiting for `holder`, and serve the partition if it was the last one."""
-        if (settling := self._settling.get(ownership)) is not None:
-            settling.unasked.pop(holder, None)
+        if self._waits_for(ownership, settling, holder):
+            del settling.unasked[holder]
             if not settling.unasked:
                 self._finish_settling(ownership, settling)
 
@@ -820,6 +820,10 @@ async def _wait_for_writes(ownership: Ownership) -> None:
 
 def _versions_of(reply: Entries) -> list[tuple[str, bytes, int, int]]:
     return [(one.map, one.key, one.hlc, one.origin) for one in reply.entries]
+
+
+_Unsettled = tuple[Ownership, Settling]
+"""A partition and one comparison of it. A later epoch replaces that comparison, and ends its queries."""
 
 
 class _Unequal(NamedTuple):

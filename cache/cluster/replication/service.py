@@ -288,7 +288,7 @@ class ReplicationService:
         """Return the ownership of a partition that this member serves now.
 
         `merging` means that the caller brings earlier entries, which are accepted while dumps are awaited.
-        `reading` means that the caller writes nothing. A promoted backup that has all acknowledged writes
+        `reading` means that the caller writes nothing. A new owner that has all acknowledged writes
         then serves before it has compared its replica with the others.
 
         Raises:
@@ -506,7 +506,8 @@ class ReplicationService:
         # With a lower quorum, it may also have writes that it confirmed before it was removed.
         if not has_missed_tables and not self.has_lower_quorum:
             ahead = [one for one in ahead if one in row.replicas or one in before.holders]
-        if has_missed_tables or before.owner not in new.addresses:
+        is_repeated = ownership is not None and not ownership.settled
+        if has_missed_tables or is_repeated or before.owner not in new.addresses:
             ahead += self._former_holders.of(partition, new, self.clock.monotonic())
         return [one for one in dict.fromkeys(ahead) if one != self.member]
 
