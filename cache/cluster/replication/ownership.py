@@ -489,7 +489,7 @@ class Ownership:
         self.ahead: Sequence[MemberId] = ()
         """The holders for that comparison, until `Repair` begins it."""
         self.skipped: tuple[MemberId, ...] = ()
-        """The holders that the table dropped before that comparison. They may have had later writes."""
+        """The holders that died or left before that comparison. They may have had later writes."""
         self.held_by = row.replicas[1:]
         """The holders as a tuple, by which writes to different partitions are batched."""
         self.holders: dict[MemberId, None] = dict.fromkeys(self.held_by)

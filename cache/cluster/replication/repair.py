@@ -294,13 +294,12 @@ class Repair:
             o: s for o, s in self._settling.items() if owned.get(o.partition) is o and not o.ahead
         }
         for ownership, settling in list(self._settling.items()):
-            for holder in settling.gone(ownership.row.holders, members):
+            for holder in settling.gone(members):
                 ownership.skipped += (holder,)
                 self._mark_queried(ownership, settling, holder)
         for ownership in owned.values():
             if ahead := ownership.ahead:
-                former = [one for one in ahead if one not in ownership.row.holders]
-                self._settling[ownership], ownership.ahead = Settling(ahead, former), ()
+                self._settling[ownership], ownership.ahead = Settling(ahead), ()
                 for holder in ahead:
                     fresh.setdefault(holder, []).append((ownership, self._settling[ownership]))
         for holder, batch in fresh.items():

@@ -44,11 +44,9 @@ class EvictionWitness(NamedTuple):
 class Settling:
     """The state of one partition that its new owner does not serve yet."""
 
-    def __init__(self, holders: Iterable[MemberId], former: Collection[MemberId] = ()) -> None:
+    def __init__(self, holders: Iterable[MemberId]) -> None:
         self.unasked = dict.fromkeys(holders)
         """The holders that the owner still waits for."""
-        self._former = former
-        """Those of `holders` that the table had dropped before; see `FormerHolders`."""
         self.witnesses: dict[MemberId, EvictionWitness] = {}
         self.postponed: list[tuple[Sequence[EntryRecord], Sequence[OperationRecord], float]] = []
         """Fetched entries, their operations, and the instant from which their times to live count."""
@@ -56,11 +54,12 @@ class Settling:
         """The keys of which the owner has a later version than a complete replica."""
         self._fetched: dict[Key, Version] = {}
 
-    def gone(self, holders: Collection[MemberId], members: Collection[MemberId]) -> list[MemberId]:
-        """Return the awaited holders that a table drops. A former holder counts while it is a member."""
-        return [
-            one for one in self.unasked if one not in (members if one in self._former else holders)
-        ]
+    def gone(self, members: Collection[MemberId]) -> list[MemberId]:
+        """Return the awaited holders that have died or left.
+
+        A live holder is awaited even if the table drops it from the partition; see `FormerHolders`.
+        """
+        return [one for one in self.unasked if one not in members]
 
     def awaits_witness(self, replicas: Collection[MemberId]) -> bool:
         """Return whether the owner has yet to compare one of the complete `replicas`."""

@@ -329,6 +329,37 @@ def test_a_write_on_a_replaced_backup_undoes_no_later_one(
 
 
 @pytest.mark.sim
+def test_a_backup_that_is_replaced_during_the_comparison_is_still_compared() -> None:
+    """Only the second backup has the dead owner's write, and it begins to leave right after the crash."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        owner, heir, second = 1, 2, 3
+        await move(cluster, owner, heir, second)
+        counts = (await cluster.client()).map("m")
+        await counts.set("a", 0)
+        cluster.clock(owner, skew=0.4)
+        await cluster.sleep(12.0)
+        cluster.cut(owner, heir)
+        cluster.link(second, heir, latency=0.03)
+
+        async def increment_twice() -> list[int]:
+            return [await counts.incr("a") for _ in range(2)]
+
+        async def crash() -> None:
+            await cluster.sleep(0.005)
+            await cluster.kill(owner)
+            await cluster.sleep(0.02)
+            await cluster.remove_member(second)
+
+        sums, _ = await asyncio.gather(increment_twice(), crash())
+        await cluster.sleep(3.0)
+
+        assert ([1, 2], 2) == (sums, await counts.get("a"))
+
+    run_cluster(scenario, size=6, seed=1, replica_count=3, partition_count=1)
+
+
+@pytest.mark.sim
 @pytest.mark.parametrize("replica_count", [2, 3])
 def test_a_backup_that_missed_a_join_fetches_the_write_of_the_joining_member(
     replica_count: int,

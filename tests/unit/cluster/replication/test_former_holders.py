@@ -26,7 +26,7 @@ def test_a_dropped_holder_is_forgotten_in_time() -> None:
 
 
 def test_a_former_holder_is_awaited_until_it_is_no_member() -> None:
-    settling, holders = Settling([BACKUP, FORMER], [FORMER]), [OWNER, BACKUP]
+    settling = Settling([BACKUP, FORMER])
 
-    assert [] == settling.gone(holders, [*holders, FORMER])
-    assert [FORMER] == settling.gone(holders, holders)
+    assert [] == settling.gone([OWNER, BACKUP, FORMER])
+    assert [FORMER] == settling.gone([OWNER, BACKUP])
