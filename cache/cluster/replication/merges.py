@@ -71,7 +71,7 @@ class Merges:
             if current.compared:
                 return current
             self._reports.pop()  # Every epoch changed, but there was nothing to merge.
-        elif _may_join_branches(old, new):
+        elif may_join_branches(old, new):
             self.latest = MergeReport(str(new.id))
             self._reports.append(self.latest)
         return None
@@ -86,7 +86,7 @@ class Merges:
             report.tombstones += tombstones
 
 
-def _may_join_branches(old: Table, new: Table) -> bool:
+def may_join_branches(old: Table, new: Table) -> bool:
     """Return whether every partition has a new epoch, as in a table that joins two branches."""
     if any(map(is_, old.rows, new.rows)):
         return False

@@ -23,6 +23,7 @@ from cache.cluster.replication.budget import MemoryBudget
 from cache.cluster.replication.digest import seed_of
 from cache.cluster.replication.entries import Entry, Stamper, entry_of, shared_origin
 from cache.cluster.replication.former_holders import FormerHolders
+from cache.cluster.replication.merges import may_join_branches
 from cache.cluster.replication.messages import EntryRecord, OperationRecord
 from cache.cluster.replication.operations import DROPPED, SPAN_BITS, Callers, Unsorted
 from cache.cluster.replication.ownership import (
@@ -500,7 +501,10 @@ class ReplicationService:
         before, row = old.rows[partition], new.rows[partition]
         ownership = self.owned.get(partition)
         if ownership is not None and ownership.serving and not row.replicas[1:]:
-            return [one for one in row.joining if one in before.holders]
+            # The joining members may be another side, which an earlier merge has brought back.
+            is_merge = bool(before.joining) and may_join_branches(old, new)
+            known = before.replicas if is_merge else before.holders
+            return [one for one in row.joining if one in known]
         ahead, has_missed_tables = list(row.holders), new.id.version > old.id.version + 1
         # A joining member that `old` does not list has no writes, unless a missed table has listed it.
         # With a lower quorum, it may also have writes that it confirmed before it was removed.

@@ -198,3 +198,33 @@ def test_the_larger_side_accepts_writes_while_it_merges(write_quorum: int | None
         assert slowest < 2.0
 
     run_cluster(scenario, size=5, seed=1, partition_count=16, write_quorum=write_quorum)
+
+
+@pytest.mark.sim
+def test_the_larger_side_keeps_serving_if_a_third_side_returns_during_the_merge() -> None:
+    """The second merge finds the first side listed as joining, with most of its entries still to come."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        larger = [2, 3, 4]
+        cluster.partition([0], [1], larger)
+        await cluster.sleep(15)
+        await cluster.member(0).map("users").set_many(dict.fromkeys(range(600), bytes(10_000)))
+        owned = [node_of(cluster, one)._services.replication.owned for one in larger]
+
+        for returning, cut_off in ((0, [1]), (1, [])):
+            cluster.heal()
+            cluster.set_cuts(
+                [pair for a in cut_off for b in (0, *larger) for pair in ((a, b), (b, a))]
+            )
+            for target in larger:
+                cluster.link(0, target, bandwidth=100_000)
+            while (
+                node_of(cluster, returning).id
+                not in node_of(cluster, 2).partition_table().addresses
+            ):
+                await cluster.sleep(0.1)
+            await cluster.sleep(1.0)
+
+        assert [] == [one.partition for each in owned for one in each.values() if not one.settled]
+
+    run_cluster(scenario, size=5, seed=1, partition_count=16)
