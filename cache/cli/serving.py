@@ -228,7 +228,7 @@ def node(
     """Run a member until SIGTERM or SIGINT, then migrate its data and leave.
 
     Prints one line when the member is ready. Exits with 0 if all data was migrated, else with 1.
-    A second signal stops the process at once (130).
+    A second signal stops the process at once (130). A signal that interrupts the start also gives 130.
     """
     from cache.cli.process import NodeProcess
     from cache.errors import CacheError
