@@ -481,7 +481,7 @@ class Ownership:
         self.former_owner: MemberId | None = None
         """The owner in this member's previous table, until the partition is first served."""
         self.merged_maps: tuple[str, ...] = ()
-        """The maps that the settling has changed, until the partition is served. Listeners missed that."""
+        """The maps that the settling has changed, until the partition is served. No listener got events."""
         self.frozen = False
         """True during a handover, when the partition is not served."""
         self.settled = True
