@@ -455,6 +455,7 @@ class Ownership:
         "frozen",
         "held_by",
         "holders",
+        "is_incomplete",
         "joined",
         "merged_maps",
         "overdue_count",
@@ -486,6 +487,8 @@ class Ownership:
         """True during a handover, when the partition is not served."""
         self.settled = True
         """False at the start of an epoch, until the other replicas have been compared."""
+        self.is_incomplete = False
+        """Whether this replica was promoted before it was filled, until that comparison is over."""
         self.ahead: Sequence[MemberId] = ()
         """The holders for that comparison, until `Repair` begins it."""
         self.skipped: tuple[MemberId, ...] = ()
@@ -524,6 +527,8 @@ class Ownership:
     @property
     def can_spare_a_backup(self) -> bool:
         """Whether every holder has every acknowledged write, so that a new replica may replace any."""
+        if self.is_incomplete:
+            return False
         return self.quorum_of is None or (
             self.settled
             and not any(w.waiting and (w.merging or not w.waits_for_all) for w in self.writes())

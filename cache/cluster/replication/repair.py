@@ -416,7 +416,7 @@ class Repair:
         if self._replication.owned.get(ownership.partition) is ownership:
             self._drop(ownership, settling.missed_evictions(ownership.replica))
             self._share_inherited(ownership, settling.unshared)
-        ownership.settled = True
+        ownership.settled, ownership.is_incomplete = True, False
         self._anti_entropy_due.set()  # Anti-entropy has skipped the partition.
         self._start_urgent_repair(ownership)
         self._replication.refresh_serving(ownership.partition)

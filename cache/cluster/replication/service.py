@@ -302,9 +302,8 @@ class ReplicationService:
         ownership = self.owned.get(partition)
         if ownership is not None and self.serving[partition] is not None:
             return ownership
-        is_early = (
-            reading and ownership is not None and ownership.settling and not self.has_lower_quorum
-        )
+        may_lack_writes = ownership is None or ownership.is_incomplete or self.has_lower_quorum
+        is_early = reading and ownership is not None and ownership.settling and not may_lack_writes
         if ownership is None or not (ownership.serving or is_early) or self.has_retired:
             raise self.not_served(partition)
         if self.awaits_dumps and not merging:
@@ -462,7 +461,7 @@ class ReplicationService:
                         # Another member may have owned the partition in between, and served reads.
                         ownership.replica.take_over(self.clock.monotonic())
                         ownership.replica.operations.discard_unsent()
-                        ownership.unsettle(self._holders_ahead(partition, old, new))
+                        ownership.unsettle(self._holders_ahead(ownership, old, new))
                     ownership.update(row)
             elif ownership is not None:
                 del self.owned[partition]
@@ -478,12 +477,27 @@ class ReplicationService:
         ownership = Ownership(partition, row, self.replica_of(partition))
         ownership.former_owner = old.rows[partition].owner
         ownership.replica.take_over(self.clock.monotonic())
-        ownership.unsettle(self._holders_ahead(partition, old, new))
+        ownership.is_incomplete = self._was_filling(partition, old, new)
+        ownership.unsettle(self._holders_ahead(ownership, old, new))
         ownership.quorum_of = self.config.replica_count if self.has_lower_quorum else None
         ownership.replica_count_min = self._replica_count_min
         self.owned[partition] = ownership
 
-    def _holders_ahead(self, partition: int, old: Table, new: Table) -> Sequence[MemberId]:
+    def _was_filling(self, partition: int, old: Table, new: Table) -> bool:
+        """Return whether this member may have become the owner before its replica was complete.
+
+        Any other member may then have the entries, although no table of this member has listed it:
+
+        1. A split heals. The merged table lists no backups, and this member of the other side is joining.
+        2. The owner dies. Its former backups still have every acknowledged write.
+        3. This member is promoted, and would restart the counters.
+        """
+        before, row = old.rows[partition], new.rows[partition]
+        has_missed_tables = self.member in old.addresses and new.id.version > old.id.version + 1
+        may_have_joined = has_missed_tables or self.member in before.joining
+        return row.lost > before.lost and may_have_joined and len(new.addresses) > 1
+
+    def _holders_ahead(self, ownership: Ownership, old: Table, new: Table) -> Sequence[MemberId]:
         """Return the holders that may have writes which the owner of a new epoch lacks.
 
         Unacknowledged writes count, too, because a later merge could split one:
@@ -498,9 +512,11 @@ class ReplicationService:
         A merge after a split leaves no backup, and its version may skip those of the other side. An owner
         that has served until then does not wait for that side's entries, because there may be many.
         """
+        partition = ownership.partition
         before, row = old.rows[partition], new.rows[partition]
-        ownership = self.owned.get(partition)
-        if ownership is not None and ownership.serving and not row.replicas[1:]:
+        if ownership.is_incomplete:
+            return [one for one in new.addresses if one != self.member]
+        if before.owner == self.member and ownership.serving and not row.replicas[1:]:
             # The joining members may be another side, which an earlier merge has brought back.
             is_merge = bool(before.joining) and may_join_branches(old, new)
             known = before.replicas if is_merge else before.holders
@@ -510,8 +526,7 @@ class ReplicationService:
         # With a lower quorum, it may also have writes that it confirmed before it was removed.
         if not has_missed_tables and not self.has_lower_quorum:
             ahead = [one for one in ahead if one in row.replicas or one in before.holders]
-        is_repeated = ownership is not None and not ownership.settled
-        if has_missed_tables or is_repeated or before.owner not in new.addresses:
+        if has_missed_tables or not ownership.settled or before.owner not in new.addresses:
             ahead += self._former_holders.of(partition, new, self.clock.monotonic())
         return [one for one in dict.fromkeys(ahead) if one != self.member]
 

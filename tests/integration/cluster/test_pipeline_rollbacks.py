@@ -131,7 +131,7 @@ def test_a_request_that_has_waited_does_not_continue_in_a_new_epoch(
         services = node_of(cluster, owner)._services
         cluster.link(1 - owner, owner, latency=0.8 if waits_for == "backup" else 0.001)
         # Skip the settling in the new epoch, because it would reject the request first.
-        services.replication._holders_ahead = lambda partition, old, new: ()  # type: ignore[method-assign]
+        services.replication._holders_ahead = lambda ownership, old, new: ()  # type: ignore[method-assign]
 
         async def send() -> object:
             sending = asyncio.ensure_future(

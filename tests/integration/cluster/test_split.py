@@ -1,10 +1,12 @@
 """Splits heal by themselves. Simulated only: cuts need a network of our own."""
 
+import asyncio
 import itertools
 
 import pytest
 
 from cache.cluster import LimitsConfig
+from cache.cluster.partitions.table import Table
 from cache.testing import TestCluster, cluster_test, run_cluster
 from tests.integration.inside import node_of, run_on
 
@@ -228,3 +230,47 @@ def test_the_larger_side_keeps_serving_if_a_third_side_returns_during_the_merge(
         assert [] == [one.partition for each in owned for one in each.values() if not one.settled]
 
     run_cluster(scenario, size=5, seed=1, partition_count=16)
+
+
+@pytest.mark.sim
+@pytest.mark.parametrize("write_quorum", [None, 2])
+def test_a_crash_right_after_a_merge_restarts_no_counter(write_quorum: int | None) -> None:
+    """The merged table lists no backups, so a member of the smaller side succeeds the dead owner."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        counts, keys = node_of(cluster, 4).map("m"), range(64)
+        cluster.partition([0, 1], [2, 3, 4])
+        await cluster.sleep(20)
+        await cluster.member(4).map("m").set_many(dict.fromkeys(keys, 100))
+        merged: asyncio.Future[Table] = asyncio.get_running_loop().create_future()
+
+        def on_table(old: Table, new: Table) -> None:
+            if len(new.addresses) == 5 and not merged.done():
+                merged.set_result(new)
+
+        node_of(cluster, 4)._services.partitions.subscribe(on_table)
+        cluster.heal()
+        table = await merged
+        smaller = {cluster.member(0).id, cluster.member(1).id}
+        assert any(
+            row.replicas == (cluster.member(2).id,) and set(row.joining) == smaller
+            for row in table.rows
+        )
+        await cluster.kill(2)
+        for backup, heir in itertools.product((3, 4), (0, 1)):
+            cluster.link(backup, heir, latency=0.02)
+
+        def use() -> asyncio.Future[list[int | None]]:
+            return asyncio.gather(*(counts.incr(k) if k % 2 else counts.get(k) for k in keys))
+
+        assert [100 + key % 2 for key in keys] == await run_on(cluster, 4, use)
+
+    run_cluster(
+        scenario,
+        size=5,
+        seed=1,
+        partition_count=8,
+        replica_count=3,
+        member_quorum=3,
+        write_quorum=write_quorum,
+    )
