@@ -8,7 +8,7 @@ Every member has a `Coordinator`, but only the member chosen by `elect` publishe
 * When an owner dies, the first complete backup is promoted immediately.
 * While fewer than `replica_count` members stay, leaving members keep their replicas until they are gone.
 * Tables form a tree. A member adopts only a descendant of its own table. A split forks the tree, and `absorb`
-  joins the branches: the one with more live owners is kept, and the other becomes an ancestor. The members
+  joins the branches: the one that more members use is kept, and the other becomes an ancestor. The members
   of that other branch then offer their data to the owners.
 """
 
@@ -94,10 +94,11 @@ class Coordinator:
         self._released.clear()
         self._renewed.clear()
 
-    def absorb(self, other: Table, live: Iterable[MemberId], *, yielding: bool = False) -> bool:
+    def absorb(self, other: Table, live: Iterable[MemberId], *, lead: int = 0) -> bool:
         """Merge another member's table into this one; return whether anything changed.
 
-        Between two branches, the one with more live owners is kept. With `yielding`, `other` is always kept.
+        Between two branches, the one that more members use is kept, or else the one with more live owners.
+        `lead` is the number of members that use `other`, minus those that use this coordinator's branch.
         """
         mine = self.table
         if mine.descends_from(other.id) or other.id in self._merged:
@@ -107,7 +108,7 @@ class Coordinator:
             self.table = other
             return True
         living = dict.fromkeys(live)
-        if yielding or _owners(other, living) > _owners(mine, living):
+        if (lead, _owners(other, living)) > (0, _owners(mine, living)):
             self._merged.extend((mine.id, *mine.ancestors))
             self._discard_reports()
             self.table = other

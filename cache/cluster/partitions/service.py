@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple, TypeVar
@@ -54,6 +55,9 @@ CALL_TIMEOUT: Final = 1.0
 
 RETRY_INTERVAL: Final = 0.1
 """Seconds between two attempts to reach a member that did not respond."""
+
+VOTE_ATTEMPTS: Final = 3
+"""Requests for a member's table before a merge. The first may wait for a dial from during the split."""
 
 UPTIME_TIMEOUT: Final = 5.0
 """Minimum seconds for which a member that may be outlived waits for one that has run throughout."""
@@ -545,11 +549,15 @@ class PartitionService:
         self._take_in(list(fetched.values()), mine=0)
         return uptime()
 
-    async def _fetch_all(
-        self, members: Iterable[Member], timeout: float = CALL_TIMEOUT
-    ) -> list[_Fetched]:
-        fetched = await asyncio.gather(*(self._fetch(member, timeout) for member in members))
-        return [one for one in fetched if one is not None]
+    async def _fetch_all(self, members: Iterable[Member], *, attempts: int = 1) -> list[_Fetched]:
+        async def fetch(member: Member) -> _Fetched | None:
+            for _ in range(attempts):
+                fetched = await self._fetch(member)
+                if fetched is not None or not self.is_in_view(member.id):
+                    return fetched
+            return None
+
+        return [one for one in await asyncio.gather(*map(fetch, members)) if one is not None]
 
     def _take_in(self, fetched: Sequence[_Fetched], *, mine: int) -> None:
         """Absorb the tables of other members. Between two branches, prefer the one that more members use.
@@ -557,10 +565,16 @@ class PartitionService:
         `mine` is the weight of this member's own vote, which is 0 after a stall.
         """
         tables = [one.table for one in fetched]
+        used = Counter(table.id for table in (*tables, *[self.table] * mine))
+        by_id = {table.id: table for table in (*tables, self.table)}
+
+        def votes(table: Table) -> int:
+            return sum(count for one, count in used.items() if not _are_forks(by_id[one], table))
+
         like_mine = [table for table in tables if table.descends_from(self.table.id)]
-        forks = [table for table in tables if self._is_fork(table)]
+        forks = [table for table in tables if _are_forks(table, self.table)]
         for table in (*like_mine, *forks):
-            self._absorb(table, yielding=len(forks) > len(like_mine) + mine)
+            self._absorb(table, lead=votes(table) - votes(self.table))
             self._wake.set()
 
     async def _compare_with_coordinator(self) -> None:
@@ -642,11 +656,13 @@ class PartitionService:
 
     async def _collect(self, members: list[Member]) -> None:
         """Fetch the tables of the members that this one has not queried since it became coordinator."""
-        others = [member for member in members if member.id != self._me]
-        unseen = [member for member in others if member.id not in self._seen]
+        unseen = [one for one in members if one.id != self._me and one.id not in self._seen]
         fetched = await self._fetch_all(unseen)
-        if any(self._is_fork(one.table) for one in fetched) and len(unseen) < len(others):
-            fetched = await self._fetch_all(others)
+        if sides := [one.table for one in fetched if self._is_of_other_side(one.table)]:
+            await self._meet_members_of(sides)
+            members = self._membership.members()
+            unseen = [one for one in members if one.id != self._me]
+            fetched = await self._fetch_all(unseen, attempts=VOTE_ATTEMPTS) or fetched
         self._seen.update(dict.fromkeys(member.id for member in unseen))
         self._take_in(fetched, mine=1)
         live = {member.id: None for member in members}
@@ -654,14 +670,34 @@ class PartitionService:
             del self._seen[gone]
             self._confirmed.pop(gone, None)
 
-    def _is_fork(self, table: Table) -> bool:
+    def _is_of_other_side(self, table: Table) -> bool:
+        """Return whether the members of `table` have continued without this one."""
         mine = self.table
-        return not table.descends_from(mine.id) and not mine.descends_from(table.id)
+        if mine.descends_from(table.id):
+            return False
+        has_dropped_me = self._me in mine.addresses and self._me not in table.addresses
+        return has_dropped_me or not table.descends_from(mine.id)
 
-    def _absorb(self, table: Table, *, yielding: bool = False) -> None:
+    async def _meet_members_of(self, tables: Sequence[Table]) -> None:
+        """Bring the members of `tables` into this member's view, as far as they respond in time.
+
+        The other side of a split returns one member at a time. Its first member alone would lose the vote
+        between the branches, and the next table would drop the others with their entries.
+        """
+        live = {member.id for member in self._membership.members()}
+        absent = {
+            at: None for one in tables for id_, at in one.addresses.items() if id_ not in live
+        }
+        absent.pop(self._membership.local().address, None)
+        with suppress(TimeoutError):
+            async with time_limit(CALL_TIMEOUT):
+                await self._membership.meet(list(absent))  # They learn that they count as dead.
+                await self._membership.meet(list(absent))  # Their lists refute that.
+
+    def _absorb(self, table: Table, *, lead: int) -> None:
         old = self.table
         live = [member.id for member in self._membership.members()]
-        if not self._coordinator.absorb(table, live, yielding=yielding):
+        if not self._coordinator.absorb(table, live, lead=lead):
             return
         if not table.descends_from(old.id):
             self._forks_merged.add()
@@ -759,3 +795,8 @@ class _TableUpdates:
             message = PushTable(table.to_record()) if base is None else table.changes_record(base)
             self._made[known] = message
         return message
+
+
+def _are_forks(one: Table, other: Table) -> bool:
+    """Return whether two tables lie on different branches."""
+    return not one.descends_from(other.id) and not other.descends_from(one.id)

@@ -274,3 +274,25 @@ def test_a_crash_right_after_a_merge_restarts_no_counter(write_quorum: int | Non
         member_quorum=3,
         write_quorum=write_quorum,
     )
+
+
+@pytest.mark.sim
+@pytest.mark.parametrize(("seconds", "seed"), [(8.0, 14), (10.0, 29), (20.0, 38)])
+def test_a_merge_keeps_the_owners_of_the_larger_side(seconds: float, seed: int) -> None:
+    """The coordinator's side has made tables, too. The members of the other side return one at a time."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        for source, target in itertools.permutations(range(5), 2):
+            cluster.link(source, target, latency=0.01 * (1 + (3 * source + target + seed) % 4))
+        cluster.partition([0, 1], [2, 3, 4])
+        await cluster.sleep(seconds)
+        larger, tables = node_of(cluster, 4).partition_table(), list[Table]()
+        node_of(cluster, 0)._services.partitions.subscribe(lambda _, new: tables.append(new))
+
+        cluster.set_cuts([])
+        await cluster.wait_for_convergence()
+
+        merged = next(one for one in tables if one.descends_from(larger.id) and one.id != larger.id)
+        assert larger.owners == merged.owners
+
+    run_cluster(scenario, size=5, seed=seed, partition_count=16, member_quorum=3, write_quorum=2)

@@ -108,7 +108,7 @@ class World:
         table = other.advance([*members, *self.members.values()]).table
         assert table is not None
         live = [member.id for member in self.members.values()]
-        self.coordinator.absorb(table, live, yielding=number == 3)
+        self.coordinator.absorb(table, live, lead=int(number == 3))
 
     def complaints(self, before: Table) -> Iterable[str]:
         """Say which rules the step from `before` to the current table broke."""
@@ -294,3 +294,18 @@ def test_only_rows_that_can_change_are_computed() -> None:
 
     changed = [p for p, row in enumerate(coordinator.table.rows) if row is not rows[p]]
     assert ([5], [5]) == (computed, changed)
+
+
+@pytest.mark.parametrize(("lead", "keeps_other"), [(-1, False), (0, True), (1, True)])
+def test_the_votes_decide_between_branches_before_the_owners_do(
+    lead: int, keeps_other: bool
+) -> None:
+    """A side that has yet to detect the split lists more owners, although fewer members use its table."""
+    members = [Member(id=MemberId(f"{name}#x"), address=Address(f"{name}:1")) for name in "abc"]
+    mine, other = (Coordinator(one.id, partition_count=4, replica_count=1) for one in members[:2])
+    mine.advance(members[:1])
+    other.advance(members[1:])
+
+    mine.absorb(other.table, [one.id for one in members], lead=lead)
+
+    assert keeps_other == (mine.table is other.table)
