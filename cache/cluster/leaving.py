@@ -173,7 +173,7 @@ class Leaving:
         # Stop serving: no dump would keep a later write, and successors write without notifying this member.
         self._replication.retire()
         if dumped is None:  # No member or dump takes the queues, which cannot grow any more.
-            await self._behind.flush(deadline, is_last_chance=True)
+            await self._flush_last_writes(deadline, is_last=is_last)
         is_safe = is_last and (dumped is not None or not self._has_live_entries())
         remaining = 0 if is_safe else self._remaining_with_data()
         queued = 0 if is_safe else self._behind.waiting()
@@ -267,6 +267,27 @@ class Leaving:
             await asyncio.sleep(DRAIN_POLL_INTERVAL)
         self._is_unconfirmed = not may_leave
         return sum(map(len, self._backups().values()))
+
+    async def _flush_last_writes(self, deadline: float, *, is_last: bool) -> None:
+        """Flush the write-behind queues. A last member also waits for those that it cannot flush yet.
+
+        Members that stop together may have begun a handover. The old owner has then stopped flushing, and the
+        new one lacks the table or still compares the replicas. Both stay until one has flushed the queue.
+        """
+        while True:
+            await self._behind.flush(deadline, is_last_chance=True)
+            may_wait = is_last and self._replication.clock.monotonic() < deadline
+            if not (may_wait and self._awaits_flush()):
+                return
+            await asyncio.sleep(DRAIN_POLL_INTERVAL)
+
+    def _awaits_flush(self) -> bool:
+        """Return whether a replica here has queued writes, and a table could make this member flush them."""
+        replicas = self._replication.replicas
+        held = self._replication.partitions.table.held_by(self._replication.member)
+        return self._membership.standing().has_quorum and any(
+            self._behind.queued_in(replicas[p]) for p in held if p in replicas
+        )
 
     async def _until_replicated(self, deadline: float) -> int:
         """Wait until the backups have the writes that a lower write quorum has acknowledged without them.

@@ -75,8 +75,10 @@ class WriteBehind:
         return sum(usage.of(queue_of(name)).pending for name in self._stores.writing)
 
     def waiting(self) -> int:
-        """Return how many writes wait in partitions that this member owns."""
-        return sum(len(keys) for name in self._stores.writing for _, keys in self._queues(name))
+        """Return how many writes wait in partitions that this member owns, even if it cannot serve them."""
+        owned = self._replication.owned.values()
+        served = sum(len(keys) for name in self._stores.writing for _, keys in self._queues(name))
+        return served + sum(self.queued_in(one.replica) for one in owned if not one.serving)
 
     def queued_in(self, replica: PartitionReplica) -> int:
         """Return how many writes are queued in one replica."""

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from functools import partial
 from random import Random
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -1234,6 +1236,70 @@ def test_steady_writes_neither_prolong_a_drain_nor_miss_the_store(size: int) -> 
 
     config = StoreConfig(store=rows, write="behind")
     run_cluster(scene, size=size, partition_count=8, stores={"users": config})
+
+
+async def _close_during_a_handover(cluster: TestCluster) -> Mapping[str, Any]:
+    """Close a lone member whose partition has a queued write and is released. Return its receipt."""
+    member = cluster.member(0)
+    leaving = node_of(cluster, 0)._services.leaving
+    until_taken, release = leaving._until_taken, leaving._replication.partitions._releaser
+    assert release is not None
+
+    async def write_and_release(deadline: float) -> int:
+        await node_of(cluster, 0).map("users").set("ada", 1)
+        await release([0])
+        return await until_taken(deadline)
+
+    with patch.object(leaving, "_until_taken", write_and_release):
+        return await cluster.remove_member(member.index)
+
+
+@pytest.mark.sim
+@pytest.mark.parametrize(("leave_timeout", "stored", "queued"), [(20, {"ada": 1}, 0), (1, {}, 1)])
+def test_the_last_member_stores_or_reports_the_queue_of_a_released_partition(
+    leave_timeout: float, stored: dict[Key, int], queued: int
+) -> None:
+    """The successor has left during the handover, and the release ends after 3 s."""
+    rows = RecordingStore()
+
+    async def scene(cluster: TestCluster) -> None:
+        receipt = await _close_during_a_handover(cluster)
+
+        assert (stored, queued) == (rows.rows, receipt["queued"])
+
+    stores = {"users": StoreConfig(store=rows, write="behind")}
+    run_cluster(scene, size=1, partition_count=1, leave_timeout=leave_timeout, stores=stores)
+
+
+@pytest.mark.sim
+@pytest.mark.parametrize("delay_ms", range(5, 80, 10))
+def test_members_that_stop_together_without_dumps_store_every_write(delay_ms: int) -> None:
+    """The second member closes while the partitions of the first one move to it."""
+    rows = RecordingStore()
+    acknowledged: dict[Key, int] = {}
+
+    async def scene(cluster: TestCluster) -> None:
+        users = (await cluster.client()).map("users")
+        cluster.link(0, 1, latency=0.01)
+        cluster.link(1, 0, latency=0.01)
+
+        async def write(number: int) -> None:
+            await cluster.sleep(number / 500)
+            with suppress(CacheError):
+                await users.set(number, number)
+                acknowledged[number] = number
+
+        async def leave_later() -> None:
+            await cluster.sleep(delay_ms / 1000)
+            await cluster.remove_member(1)
+
+        await asyncio.gather(cluster.remove_member(0), leave_later(), *map(write, range(40)))
+
+        assert acknowledged
+        assert acknowledged.items() <= rows.rows.items()
+
+    stores = {"users": StoreConfig(store=rows, write="behind")}
+    run_cluster(scene, size=2, partition_count=8, stores=stores)
 
 
 @cluster_test("simulated", **through())
