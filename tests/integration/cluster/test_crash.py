@@ -132,4 +132,4 @@ async def test_writes_that_wait_for_an_owner_go_on_with_the_next_table(
 
     assert taken[0] - killed_at > 0.07
     assert len(keys) == len(written)
-    assert written[0] - taken[0] < 0.005
+    assert written[0] - taken[0] < 0.015  # The new owner first compares its replicas.
