@@ -461,6 +461,7 @@ class ReplicationService:
                         # Another member may have owned the partition in between, and served reads.
                         ownership.replica.take_over(self.clock.monotonic())
                         ownership.replica.operations.discard_unsent()
+                        ownership.is_incomplete |= self._was_filling(partition, old, new)
                         ownership.unsettle(self._holders_ahead(ownership, old, new))
                     ownership.update(row)
             elif ownership is not None:
@@ -491,6 +492,8 @@ class ReplicationService:
         1. A split heals. The merged table lists no backups, and this member of the other side is joining.
         2. The owner dies. Its former backups still have every acknowledged write.
         3. This member is promoted, and would restart the counters.
+
+        A member that has missed the merged table may also be the owner in `old`, which is from its own side.
         """
         before, row = old.rows[partition], new.rows[partition]
         has_missed_tables = self.member in old.addresses and new.id.version > old.id.version + 1

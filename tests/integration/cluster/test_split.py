@@ -277,6 +277,45 @@ def test_a_crash_right_after_a_merge_restarts_no_counter(write_quorum: int | Non
 
 
 @pytest.mark.sim
+@pytest.mark.parametrize("member_quorum", [1, 3])
+def test_a_successor_that_missed_the_merge_restarts_no_counter(member_quorum: int) -> None:
+    """The successor is the owner on the smaller side and in its next table. Narrow links delay offers."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        counts, heir = node_of(cluster, 0).map("m"), node_of(cluster, 1)
+        cluster.partition([0, 1], [2, 3, 4])
+        await cluster.sleep(20)
+        await cluster.member(4).map("m").set_many(dict.fromkeys(range(64), 100))
+        await cluster.member(4).map("a").set_many(dict.fromkeys(range(320), bytes(10_000)))
+        merged, before = asyncio.Event(), heir.partition_table()
+
+        def on_table(old: Table, new: Table) -> None:
+            if len(new.addresses) == 5 and not merged.is_set():
+                cluster.cut(0, 1)
+                merged.set()
+
+        node_of(cluster, 0)._services.partitions.subscribe(on_table)
+        cluster.heal()
+        await merged.wait()
+        await cluster.sleep(0.002)
+        await cluster.kill(3)
+        for backup in (2, 4):
+            cluster.link(backup, 1, bandwidth=200_000)
+        await cluster.sleep(1.2)
+        cluster.set_cuts([])
+        while (after := heir.partition_table()) is before:
+            await cluster.sleep(0.001)
+        kept = {*before.owned_by(heir.id)} & {*after.owned_by(heir.id)}
+        keys = [key for key in range(64) if counts.partition_of(key) in kept]
+
+        sums = await run_on(cluster, 0, lambda: asyncio.gather(*map(counts.incr, keys)))
+
+        assert {101} == set(sums)
+
+    run_cluster(scenario, size=5, seed=1, partition_count=32, member_quorum=member_quorum)
+
+
+@pytest.mark.sim
 @pytest.mark.parametrize(("seconds", "seed"), [(8.0, 14), (10.0, 29), (20.0, 38)])
 def test_a_merge_keeps_the_owners_of_the_larger_side(seconds: float, seed: int) -> None:
     """The coordinator's side has made tables, too. The members of the other side return one at a time."""
