@@ -356,7 +356,7 @@ MUTATIONS: Final = (
     Mutation(
         "keep a branch that nobody else follows",
         "PartitionService._take_in",
-        instead("_absorb", "self._absorb(table, lead=0)"),
+        assign("lead", "0"),
         f"{SAFEGUARDS}::test_a_resumed_coordinator_follows_those_who_went_on[simulated]",
     ),
     Mutation(
