@@ -24,7 +24,7 @@ QUORUM_MUTATIONS: Final[tuple[Mutation, ...]] = (
     ),
     Mutation(
         "write quorums: whoever takes over serves at once",
-        "ReplicationService._take_over",
+        "ReplicationService._begin_epoch",
         skip("unsettle"),
         f"{QUORUMS}::test_what_a_quorum_acknowledged_is_on_a_copy_that_was_struck_since[simulated]",
     ),

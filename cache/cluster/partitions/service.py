@@ -57,7 +57,7 @@ RETRY_INTERVAL: Final = 0.1
 """Seconds between two attempts to reach a member that did not respond."""
 
 VOTE_ATTEMPTS: Final = 3
-"""Requests for a member's table before a merge. The first may wait for a dial from during the split."""
+"""Requests for a member's table before a merge. The first may time out on a dial begun in the split."""
 
 UPTIME_TIMEOUT: Final = 5.0
 """Minimum seconds for which a member that may be outlived waits for one that has run throughout."""

@@ -488,7 +488,7 @@ class Ownership:
         self.settled = True
         """False at the start of an epoch, until the other replicas have been compared."""
         self.is_incomplete = False
-        """Whether this replica was promoted before it was filled, until that comparison is over."""
+        """Whether this replica was promoted before it was filled, until the owner has queried all members."""
         self.ahead: Sequence[MemberId] = ()
         """The holders for that comparison, until `Repair` begins it."""
         self.skipped: tuple[MemberId, ...] = ()

@@ -19,11 +19,11 @@ from cache.cluster.ids import Address, MemberId
 from cache.cluster.loop_guard import LoopGuard
 from cache.cluster.partitions.service import PartitionService
 from cache.cluster.partitions.table import Table
+from cache.cluster.replication.ahead import may_be_incomplete, members_ahead
 from cache.cluster.replication.budget import MemoryBudget
 from cache.cluster.replication.digest import seed_of
 from cache.cluster.replication.entries import Entry, Stamper, entry_of, shared_origin
 from cache.cluster.replication.former_holders import FormerHolders
-from cache.cluster.replication.merges import may_join_branches
 from cache.cluster.replication.messages import EntryRecord, OperationRecord
 from cache.cluster.replication.operations import DROPPED, SPAN_BITS, Callers, Unsorted
 from cache.cluster.replication.ownership import (
@@ -458,11 +458,8 @@ class ReplicationService:
                 elif row != ownership.row or ownership.frozen:
                     if row.epoch != ownership.epoch:  # A backup may have rejected writes.
                         self.request_repair(partition)
-                        # Another member may have owned the partition in between, and served reads.
-                        ownership.replica.take_over(self.clock.monotonic())
                         ownership.replica.operations.discard_unsent()
-                        ownership.is_incomplete |= self._was_filling(partition, old, new)
-                        ownership.unsettle(self._holders_ahead(ownership, old, new))
+                        self._begin_epoch(ownership, old, new)
                     ownership.update(row)
             elif ownership is not None:
                 del self.owned[partition]
@@ -477,61 +474,22 @@ class ReplicationService:
         row = new.rows[partition]
         ownership = Ownership(partition, row, self.replica_of(partition))
         ownership.former_owner = old.rows[partition].owner
-        ownership.replica.take_over(self.clock.monotonic())
-        ownership.is_incomplete = self._was_filling(partition, old, new)
-        ownership.unsettle(self._holders_ahead(ownership, old, new))
+        self._begin_epoch(ownership, old, new)
         ownership.quorum_of = self.config.replica_count if self.has_lower_quorum else None
         ownership.replica_count_min = self._replica_count_min
         self.owned[partition] = ownership
 
-    def _was_filling(self, partition: int, old: Table, new: Table) -> bool:
-        """Return whether this member may have become the owner before its replica was complete.
-
-        Any other member may then have the entries, although no table of this member has listed it:
-
-        1. A split heals. The merged table lists no backups, and this member of the other side is joining.
-        2. The owner dies. Its former backups still have every acknowledged write.
-        3. This member is promoted, and would restart the counters.
-
-        A member that has missed the merged table may also be the owner in `old`, which is from its own side.
-        """
-        before, row = old.rows[partition], new.rows[partition]
-        has_missed_tables = self.member in old.addresses and new.id.version > old.id.version + 1
-        may_have_joined = has_missed_tables or self.member in before.joining
-        return row.lost > before.lost and may_have_joined and len(new.addresses) > 1
-
-    def _holders_ahead(self, ownership: Ownership, old: Table, new: Table) -> Sequence[MemberId]:
-        """Return the holders that may have writes which the owner of a new epoch lacks.
-
-        Unacknowledged writes count, too, because a later merge could split one:
-
-        1. The owner changes keys a and b together, and dies when only the second backup has the write.
-        2. The first backup is promoted, and writes a.
-        3. Repair brings b from the second backup, but its a loses by version.
-
-        Every new epoch needs this comparison, even after what looks like a handover. This member may have
-        missed the table of an owner that has died since, or rolled back writes that a backup has kept.
-
-        A merge after a split leaves no backup, and its version may skip those of the other side. An owner
-        that has served until then does not wait for that side's entries, because there may be many.
-        """
-        partition = ownership.partition
-        before, row = old.rows[partition], new.rows[partition]
-        if ownership.is_incomplete:
-            return [one for one in new.addresses if one != self.member]
-        if before.owner == self.member and ownership.serving and not row.replicas[1:]:
-            # The joining members may be another side, which an earlier merge has brought back.
-            is_merge = bool(before.joining) and may_join_branches(old, new)
-            known = before.replicas if is_merge else before.holders
-            return [one for one in row.joining if one in known]
-        ahead, has_missed_tables = list(row.holders), new.id.version > old.id.version + 1
-        # A joining member that `old` does not list has no writes, unless a missed table has listed it.
-        # With a lower quorum, it may also have writes that it confirmed before it was removed.
-        if not has_missed_tables and not self.has_lower_quorum:
-            ahead = [one for one in ahead if one in row.replicas or one in before.holders]
-        if has_missed_tables or not ownership.settled or before.owner not in new.addresses:
-            ahead += self._former_holders.of(partition, new, self.clock.monotonic())
-        return [one for one in dict.fromkeys(ahead) if one != self.member]
+    def _begin_epoch(self, ownership: Ownership, old: Table, new: Table) -> None:
+        """Prepare for a new epoch. Another member may have owned the partition, even if `old` names none."""
+        partition, now = ownership.partition, self.clock.monotonic()
+        ownership.replica.take_over(now)
+        ownership.is_incomplete |= may_be_incomplete(partition, old, new)
+        former = self._former_holders.of(partition, new, now)
+        ownership.unsettle(
+            members_ahead(
+                ownership, old, new, former=former, has_lower_quorum=self.has_lower_quorum
+            )
+        )
 
     def refresh_serving(self, partition: int) -> None:
         """Recompute `serving` for one partition."""

@@ -119,7 +119,7 @@ def test_a_retried_delete_of_an_absent_key_spares_a_write_after_a_rollback(
     [("load", True), ("load", False), ("write-through", False), ("backup", True)],
 )
 def test_a_request_that_has_waited_does_not_continue_in_a_new_epoch(
-    waits_for: str, is_read: bool
+    waits_for: str, is_read: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """An earlier operation of its pipeline may have been rolled back in between."""
     store, place = RecordingStore(), ("users", 0, encode_key("ada"))
@@ -131,7 +131,7 @@ def test_a_request_that_has_waited_does_not_continue_in_a_new_epoch(
         services = node_of(cluster, owner)._services
         cluster.link(1 - owner, owner, latency=0.8 if waits_for == "backup" else 0.001)
         # Skip the settling in the new epoch, because it would reject the request first.
-        services.replication._holders_ahead = lambda ownership, old, new: ()  # type: ignore[method-assign]
+        monkeypatch.setattr("cache.cluster.replication.service.members_ahead", lambda *_, **__: [])
 
         async def send() -> object:
             sending = asyncio.ensure_future(
