@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
@@ -18,6 +19,7 @@ from cache.cluster.ids import Address, MemberId
 from cache.cluster.maps.owner import MapOwner
 from cache.cluster.membership.members import MemberState
 from cache.cluster.membership.service import MembershipService
+from cache.cluster.partitions.table import Table
 from cache.cluster.replication.messages import RetireBackup
 from cache.cluster.replication.ownership import Unconfirmed
 from cache.cluster.replication.repair import Repair
@@ -26,6 +28,9 @@ from cache.coroutines import run_at_once
 from cache.errors import CacheError
 
 logger = logging.getLogger(__name__)
+
+HANDOVER_SECONDS: Final = 2.0
+"""Seconds after a handover in which the new owner may leave without having received its table."""
 
 DRAIN_POLL_INTERVAL: Final = 0.02
 """Seconds between two checks of a drain's progress."""
@@ -89,6 +94,15 @@ class Leaving:
         """A task that does nothing. Its cancellation shows that the member's other tasks have ended, too."""
         self._has_announced = False
         self._has_dumped = False
+        self._demoted_at: dict[int, float] = {}
+        """The instant at which this member last lost the ownership of each partition."""
+        replication.on_table(self._note_demotions)
+
+    def _note_demotions(self, old: Table, new: Table) -> None:
+        me, now = self._replication.member, self._replication.clock.monotonic()
+        for partition in new.changed_since(old):
+            if old.owners[partition] == me != new.owners[partition]:
+                self._demoted_at[partition] = now
 
     def start(self) -> None:
         """Begin to detect a cancellation of all tasks, as at the end of `asyncio.run`."""
@@ -274,19 +288,24 @@ class Leaving:
         Members that stop together may have begun a handover. The old owner has then stopped flushing, and the
         new one lacks the table or still compares the replicas. Both stay until one has flushed the queue.
         """
+        since = self._replication.clock.monotonic() - HANDOVER_SECONDS
         while True:
             await self._behind.flush(deadline, is_last_chance=True)
             may_wait = is_last and self._replication.clock.monotonic() < deadline
-            if not (may_wait and self._awaits_flush()):
+            if not (may_wait and self._awaits_flush(since)):
                 return
             await asyncio.sleep(DRAIN_POLL_INTERVAL)
 
-    def _awaits_flush(self) -> bool:
-        """Return whether a replica here has queued writes, and a table could make this member flush them."""
-        replicas = self._replication.replicas
+    def _awaits_flush(self, since: float) -> bool:
+        """Return whether a partition that this member has owned after `since` has queued writes here.
+
+        Other backups do not wait for a promotion. They may lag, and would overwrite the owner's last flush.
+        """
+        replicas, owned = self._replication.replicas, self._replication.owned
         held = self._replication.partitions.table.held_by(self._replication.member)
+        recent = (p for p in held if p in owned or self._demoted_at.get(p, -math.inf) >= since)
         return self._membership.standing().has_quorum and any(
-            self._behind.queued_in(replicas[p]) for p in held if p in replicas
+            self._behind.queued_in(replicas[p]) for p in recent if p in replicas
         )
 
     async def _until_replicated(self, deadline: float) -> int:

@@ -1271,6 +1271,27 @@ def test_the_last_member_stores_or_reports_the_queue_of_a_released_partition(
     run_cluster(scene, size=1, partition_count=1, leave_timeout=leave_timeout, stores=stores)
 
 
+def test_a_lagging_backup_that_stops_with_its_owner_flushes_no_older_write() -> None:
+    """The backup must not stay for a promotion, because its queue lacks the owner's last write."""
+    store = RecordingStore()
+
+    async def scenario(cluster: TestCluster) -> None:
+        owner = await cluster.owner_of(0)
+        await cluster.member(owner).map("users").set("k", 1)
+        cluster.link(owner, 1 - owner, bandwidth=200_000)
+        await asyncio.gather(
+            *(cluster.member(owner).map("big").set(key, bytes(10_000)) for key in range(100))
+        )
+        await cluster.member(owner).map("users").set("k", 2)
+
+        await asyncio.gather(cluster.remove_member(1 - owner), cluster.remove_member(owner))
+
+    stores = {"users": StoreConfig(store=store, write="behind", delay=30.0)}
+    run_cluster(scenario, size=2, seed=0, partition_count=1, write_quorum=1, stores=stores)
+
+    assert {"k": 2} == store.rows
+
+
 @pytest.mark.sim
 @pytest.mark.parametrize("delay_ms", range(5, 80, 10))
 def test_members_that_stop_together_without_dumps_store_every_write(delay_ms: int) -> None:
