@@ -177,6 +177,7 @@ class Leaving:
         self._dumps.is_closing = True
         # Flush the write-behind queues for up to half of the time. The rest moves with its partition.
         await self._behind.flush((started_at + deadline) / 2, is_last_chance=False)
+        await self._until_queues_offered((started_at + deadline) / 2)
         await self._dumps.until_starters_serve((clock.monotonic() + deadline) / 2)
         await self._until_capacity((clock.monotonic() + deadline) / 2)
         self._announce()
@@ -224,6 +225,18 @@ class Leaving:
         self._has_announced = True
         self._dumps.begin_leave()
         self._membership.announce_leaving()
+
+    async def _until_queues_offered(self, deadline: float) -> None:
+        """Wait until the owners have the queued writes that a merge has left in orphaned replicas here.
+
+        This precedes the announcement. Members that stop together then hand over to this one, instead of
+        leaving it with queues that only an owner may flush.
+        """
+        clock, standing = self._replication.clock, self._membership.standing
+        while clock.monotonic() < deadline:
+            if not (standing().has_quorum and self._has_orphaned_queue()):
+                return
+            await asyncio.sleep(DRAIN_POLL_INTERVAL)
 
     async def _until_capacity(self, deadline: float) -> None:
         """Keep serving until enough members stay to take the entries, or none stays; see `dumps.footprint`.
@@ -416,6 +429,10 @@ class Leaving:
                 if owner is None or owner.state is MemberState.DEAD:
                     count += self._behind.queued_in(replica)
         return count
+
+    def _has_orphaned_queue(self) -> bool:
+        replicas = self._replication.replicas
+        return any(self._behind.queued_in(replicas[p]) for p in self._repair.orphans())
 
     def _is_needed(self) -> bool:
         return bool(self._remaining() or self._consensus.voting())

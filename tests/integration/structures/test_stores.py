@@ -1323,6 +1323,32 @@ def test_members_that_stop_together_without_dumps_store_every_write(delay_ms: in
     run_cluster(scene, size=2, partition_count=8, stores=stores)
 
 
+@pytest.mark.sim
+def test_members_that_stop_together_during_a_merge_store_every_write() -> None:
+    """The merged table takes the partitions from the smaller side, which has not flushed their queues."""
+    rows = RecordingStore()
+    written: dict[Key, int] = {number: number for number in range(40)}
+
+    async def scene(cluster: TestCluster) -> None:
+        for other in (0, 1):
+            cluster.link(2, other, latency=0.01)
+        cluster.isolate(2)
+        await cluster.sleep(10.0)
+        await cluster.member(2).map("users").set_many(written)
+        cluster.heal()
+
+        async def has_orphans() -> bool:
+            return bool(node_of(cluster, 2)._services.repair.orphans())
+
+        await cluster.eventually(has_orphans)
+        await asyncio.gather(*map(cluster.remove_member, range(3)))
+
+        assert written == rows.rows
+
+    stores = {"users": StoreConfig(store=rows, write="behind", delay=100.0)}
+    run_cluster(scene, size=3, seed=1, partition_count=32, stores=stores)
+
+
 @cluster_test("simulated", **through())
 async def test_a_refresh_to_nothing_deletes_no_row(cluster: TestCluster) -> None:
     """The row is written after the function has found nothing."""
