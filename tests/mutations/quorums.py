@@ -19,7 +19,7 @@ QUORUM_MUTATIONS: Final[tuple[Mutation, ...]] = (
     Mutation(
         "write quorums: a copy that was left out answers for a silent owner",
         "MapOwner._read",
-        drop("has_lower_quorum"),
+        drop("backups_may_lag"),
         f"{QUORUMS}::test_a_copy_that_a_quorum_left_out_does_not_answer_for_a_silent_owner[simulated]",
     ),
     Mutation(

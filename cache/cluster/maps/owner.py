@@ -205,7 +205,7 @@ class MapOwner:
     def _read(self, map_name: str, partition: int, key: bytes, backup: bool) -> bytes | None:
         replication = self._replication
         is_backup = backup and self._is_complete_backup(partition)
-        if is_backup and not replication.has_lower_quorum:
+        if is_backup and not replication.backups_may_lag:
             replication.check_member_quorum()
             return replication.replica_of(partition).get(map_name, key, self._clock.monotonic())
         replica = replication.serve(partition, reading=True).replica

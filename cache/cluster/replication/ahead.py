@@ -38,6 +38,18 @@ def may_be_incomplete(partition: int, old: Table, new: Table) -> bool:
     return row.lost > before.lost and may_have_joined and len(new.addresses) > 1
 
 
+def may_have_lost_table(old: Table, new: Table) -> bool:
+    """Return whether the coordinator of `old` is gone, so `new` may not know its last table.
+
+    The members that `new` lists may then lack acknowledged writes:
+
+    1. The last table drops a member from a partition, and reaches only the owner that it names.
+    2. That owner acknowledges a write, and dies or stalls before the next coordinator has its table.
+    3. The next coordinator lists the dropped member again, as a backup or as the owner.
+    """
+    return old.id.version > 0 and old.id.coordinator not in new.addresses
+
+
 def members_ahead(
     ownership: Ownership,
     old: Table,

@@ -7,6 +7,7 @@ and `upkeep.py` expires entries.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 
 from xxhash import xxh3_64_intdigest
@@ -19,11 +20,11 @@ from cache.cluster.ids import Address, MemberId
 from cache.cluster.loop_guard import LoopGuard
 from cache.cluster.partitions.service import PartitionService
 from cache.cluster.partitions.table import Table
-from cache.cluster.replication.ahead import may_be_incomplete, members_ahead
+from cache.cluster.replication.ahead import may_be_incomplete, may_have_lost_table, members_ahead
 from cache.cluster.replication.budget import MemoryBudget
 from cache.cluster.replication.digest import seed_of
 from cache.cluster.replication.entries import Entry, Stamper, entry_of, shared_origin
-from cache.cluster.replication.former_holders import FormerHolders
+from cache.cluster.replication.former_holders import FORMER_SECONDS, FormerHolders
 from cache.cluster.replication.messages import EntryRecord, OperationRecord
 from cache.cluster.replication.operations import DROPPED, SPAN_BITS, Callers, Unsorted
 from cache.cluster.replication.ownership import (
@@ -57,6 +58,8 @@ class ReplicationService:
     """Whether this member has accepted a write, a copy, an offer or a comparison from another one."""
     awaits_approval = False
     """Whether the quorum is missing because a cluster has not admitted this member."""
+    _doubts_table_until = -math.inf
+    """The instant until which a dead coordinator's last table may matter; see `may_have_lost_table`."""
 
     def __init__(
         self,
@@ -197,6 +200,11 @@ class ReplicationService:
         """Whether the event loop has stalled and this member has not checked its table since."""
         return self.clock.monotonic() > self.validity.until
 
+    @property
+    def backups_may_lag(self) -> bool:
+        """Whether a listed backup may lack an acknowledged write, so that it must serve no read."""
+        return self.has_lower_quorum or self.clock.monotonic() < self._doubts_table_until
+
     def set_quorum(self, *, reached: bool) -> None:
         """Serve only while enough members are in view."""
         if reached != self._has_quorum:
@@ -302,7 +310,7 @@ class ReplicationService:
         ownership = self.owned.get(partition)
         if ownership is not None and self.serving[partition] is not None:
             return ownership
-        may_lack_writes = ownership is None or ownership.is_incomplete or self.has_lower_quorum
+        may_lack_writes = ownership is None or ownership.is_incomplete or self.backups_may_lag
         is_early = reading and ownership is not None and ownership.settling and not may_lack_writes
         if ownership is None or not (ownership.serving or is_early) or self.has_retired:
             raise self.not_served(partition)
@@ -449,6 +457,8 @@ class ReplicationService:
     def _on_table(self, old: Table, new: Table) -> None:
         rows, owned = new.rows, self.owned
         self._former_holders.follow(old, new, self.clock.monotonic())
+        if is_doubtful := may_have_lost_table(old, new):
+            self._doubts_table_until = self.clock.monotonic() + FORMER_SECONDS
         frozen = [partition for partition, ownership in owned.items() if ownership.frozen]
         for partition in dict.fromkeys((*new.changed_since(old), *frozen)):
             row, ownership = rows[partition], owned.get(partition)
@@ -460,6 +470,8 @@ class ReplicationService:
                         self.request_repair(partition)
                         ownership.replica.operations.discard_unsent()
                         self._begin_epoch(ownership, old, new)
+                    elif ownership.frozen and is_doubtful:  # The handover may have taken place.
+                        self._compare_after_release(ownership, new)
                     ownership.update(row)
             elif ownership is not None:
                 del self.owned[partition]
@@ -490,6 +502,13 @@ class ReplicationService:
                 ownership, old, new, former=former, has_lower_quorum=self.has_lower_quorum
             )
         )
+
+    def _compare_after_release(self, ownership: Ownership, new: Table) -> None:
+        """Serve only once the other holders accept this epoch. They reject it after a handover."""
+        partition = ownership.partition
+        former = self._former_holders.of(partition, new, self.clock.monotonic())
+        others = dict.fromkeys((*new.rows[partition].holders, *former))
+        ownership.unsettle([one for one in others if one != self.member])
 
     def refresh_serving(self, partition: int) -> None:
         """Recompute `serving` for one partition."""

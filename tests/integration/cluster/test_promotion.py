@@ -60,7 +60,10 @@ def test_reads_do_not_wait_for_a_silent_second_backup() -> None:
     """The promoted backup has every acknowledged write."""
 
     async def scenario(cluster: TestCluster) -> None:
+        await cluster.add_member(weight=100)
+        await cluster.wait_for_convergence()
         owner, heir, second, caller = roles(cluster)
+        assert owner != 0, "the death of a coordinator makes reads wait, see test_lost_tables.py"
         counts = cluster.member(caller).map("m")
         await counts.set("a", 1)
         owned = node_of(cluster, heir)._services.replication.owned
@@ -73,7 +76,7 @@ def test_reads_do_not_wait_for_a_silent_second_backup() -> None:
         assert not owned[0].settled
         assert 2 == await counts.incr("a")
 
-    run_cluster(scenario, size=4, replica_count=3, partition_count=1)
+    run_cluster(scenario, size=3, replica_count=3, partition_count=1)
 
 
 async def hide_a_handover(cluster: TestCluster, *, was_owner: bool) -> tuple[int, list[int]]:

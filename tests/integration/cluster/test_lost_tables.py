@@ -1,0 +1,93 @@
+"""A coordinator dies when its last table has reached one owner, and that owner then fails, too.
+
+The next coordinator continues from the table before, which lists a replica that lacks acknowledged writes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+
+import pytest
+
+from cache.cluster.membership.members import Member
+from cache.cluster.partitions.table import Row, Table
+from cache.errors import CacheError
+from cache.testing import TestCluster, run_cluster
+from tests.integration.inside import node_of
+
+KEYS: Final = range(200)
+
+Change = Callable[[Row, Row], bool]
+
+
+def drops_owner(before: Row, after: Row) -> bool:
+    return before.owner not in after.holders
+
+
+def drops_first_backup(before: Row, after: Row) -> bool:
+    return before.owner == after.owner and before.replicas[1] not in after.holders
+
+
+def withhold_table(cluster: TestCluster, change: Change) -> asyncio.Future[tuple[int, int]]:
+    """Let member 0 push the first table with `change` only to the new owner. Give it and the partition."""
+    service, indexes = (
+        node_of(cluster, 0)._services.partitions,
+        {m.id: m.index for m in cluster.members},
+    )
+    found: asyncio.Future[tuple[int, int]] = asyncio.get_running_loop().create_future()
+    push = service._push_once
+
+    def on_table(old: Table, new: Table) -> None:
+        for partition, (before, after) in enumerate(zip(old.rows, new.rows, strict=True)):
+            is_elsewhere = cluster.member(0).id not in (*before.holders, *after.holders)
+            if not found.done() and is_elsewhere and after.owner and change(before, after):
+                found.set_result((indexes[after.owner], partition))
+
+    async def push_to_owner(member: Member) -> bool:
+        is_withheld = found.done() and indexes.get(member.id) != found.result()[0]
+        return not is_withheld and await push(member)
+
+    service.subscribe(on_table)
+    service._push_once = push_to_owner  # type: ignore[method-assign]
+    return found
+
+
+@pytest.mark.sim
+@pytest.mark.parametrize("change", [drops_owner, drops_first_backup])
+@pytest.mark.parametrize("fault", ["kill", "pause"])
+def test_no_read_is_stale_after_a_table_is_lost_with_its_coordinator(
+    change: Change, fault: str
+) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        await cluster.member(1).map("m").set_many(dict.fromkeys(KEYS, 1))
+        found = withhold_table(cluster, change)
+        moving = asyncio.ensure_future(
+            cluster.remove_member(5) if change is drops_owner else cluster.add_member()
+        )
+        owner, partition = await found
+        await cluster.sleep(0.002)
+        key = next(k for k in KEYS if node_of(cluster, owner).map("m").partition_of(k) == partition)
+        assert 2 == await cluster.member(owner).map("m").incr(key)
+        readers = [cluster.member(index).map("m") for index in range(1, 5) if index != owner]
+        for source, target in itertools.permutations(set(range(1, 5)) - {owner}, 2):
+            cluster.link(source, target, latency=0.04)  # Reads then arrive during a comparison.
+
+        await cluster.kill(0)
+        await (cluster.kill(owner) if fault == "kill" else cluster.pause(owner))
+
+        seen, until = set[int](), cluster.now() + 6
+
+        async def read(index: int) -> None:
+            while cluster.now() < until:
+                with suppress(CacheError):
+                    seen.add(await readers[index].get(key))
+                await cluster.sleep(0.05)
+
+        await asyncio.gather(moving, *map(read, range(len(readers))))
+        assert {2} == seen
+
+    run_cluster(scenario, size=6, seed=0, partition_count=32, replica_count=3)
