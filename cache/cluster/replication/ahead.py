@@ -39,15 +39,17 @@ def may_be_incomplete(partition: int, old: Table, new: Table) -> bool:
 
 
 def may_have_lost_table(old: Table, new: Table) -> bool:
-    """Return whether the coordinator of `old` is gone, so `new` may not know its last table.
+    """Return whether `new` is from another coordinator, which may lack the last table of the former one.
 
     The members that `new` lists may then lack acknowledged writes:
 
     1. The last table drops a member from a partition, and reaches only the owner that it names.
     2. That owner acknowledges a write, and dies or stalls before the next coordinator has its table.
     3. The next coordinator lists the dropped member again, as a backup or as the owner.
+
+    The former coordinator need not count as dead. It may have announced its leave, and then stalled.
     """
-    return old.id.version > 0 and old.id.coordinator not in new.addresses
+    return old.id.version > 0 and old.id.coordinator != new.id.coordinator
 
 
 def members_ahead(

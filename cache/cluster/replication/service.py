@@ -59,7 +59,7 @@ class ReplicationService:
     awaits_approval = False
     """Whether the quorum is missing because a cluster has not admitted this member."""
     _doubts_table_until = -math.inf
-    """The instant until which a dead coordinator's last table may matter; see `may_have_lost_table`."""
+    """The instant until which a former coordinator's last table may matter; see `may_have_lost_table`."""
 
     def __init__(
         self,

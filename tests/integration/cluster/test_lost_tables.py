@@ -7,9 +7,9 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Final
+from typing import Any, Final
 
 import pytest
 
@@ -56,12 +56,16 @@ def withhold_table(cluster: TestCluster, change: Change) -> asyncio.Future[tuple
     return found
 
 
-@pytest.mark.sim
-@pytest.mark.parametrize("change", [drops_owner, drops_first_backup])
-@pytest.mark.parametrize("fault", ["kill", "pause"])
-def test_no_read_is_stale_after_a_table_is_lost_with_its_coordinator(
-    change: Change, fault: str
-) -> None:
+def values_read(
+    change: Change,
+    fail: Callable[[TestCluster, int], Awaitable[None]],
+    *,
+    seconds: float = 6.0,
+    **config: Any,  # Any: fields of ClusterConfig
+) -> set[int]:
+    """Let an owner increment a key to 2 under the withheld table, call `fail`, and read for `seconds`."""
+    seen = set[int]()
+
     async def scenario(cluster: TestCluster) -> None:
         await cluster.member(1).map("m").set_many(dict.fromkeys(KEYS, 1))
         found = withhold_table(cluster, change)
@@ -76,10 +80,8 @@ def test_no_read_is_stale_after_a_table_is_lost_with_its_coordinator(
         for source, target in itertools.permutations(set(range(1, 5)) - {owner}, 2):
             cluster.link(source, target, latency=0.04)  # Reads then arrive during a comparison.
 
-        await cluster.kill(0)
-        await (cluster.kill(owner) if fault == "kill" else cluster.pause(owner))
-
-        seen, until = set[int](), cluster.now() + 6
+        await fail(cluster, owner)
+        until = cluster.now() + seconds
 
         async def read(index: int) -> None:
             while cluster.now() < until:
@@ -88,6 +90,33 @@ def test_no_read_is_stale_after_a_table_is_lost_with_its_coordinator(
                 await cluster.sleep(0.05)
 
         await asyncio.gather(moving, *map(read, range(len(readers))))
-        assert {2} == seen
 
-    run_cluster(scenario, size=6, seed=0, partition_count=32, replica_count=3)
+    run_cluster(scenario, size=6, seed=0, partition_count=32, replica_count=3, **config)
+    return seen
+
+
+@pytest.mark.sim
+@pytest.mark.parametrize("change", [drops_owner, drops_first_backup])
+@pytest.mark.parametrize("fault", ["kill", "pause"])
+def test_no_read_is_stale_after_a_table_is_lost_with_its_coordinator(
+    change: Change, fault: str
+) -> None:
+    async def fail(cluster: TestCluster, owner: int) -> None:
+        await cluster.kill(0)
+        await (cluster.kill(owner) if fault == "kill" else cluster.pause(owner))
+
+    assert {2} == values_read(change, fail)
+
+
+@pytest.mark.sim
+@pytest.mark.parametrize("change", [drops_owner, drops_first_backup])
+def test_no_read_is_stale_after_a_leaving_coordinator_hangs(change: Change) -> None:
+    """The next coordinator takes over at the announcement, so its first table still lists the former one."""
+
+    async def fail(cluster: TestCluster, owner: int) -> None:
+        await cluster.kill(owner)
+        node_of(cluster, 0)._services.membership.announce_leaving()
+        await cluster.sleep(0.003)
+        await cluster.pause(0)
+
+    assert {2} == values_read(change, fail)
