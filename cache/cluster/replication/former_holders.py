@@ -12,17 +12,30 @@ from __future__ import annotations
 
 from typing import Final
 
+from cache.cluster.config import GossipConfig
 from cache.cluster.ids import MemberId
 from cache.cluster.partitions.table import Table
 
 FORMER_SECONDS: Final = 10.0
-"""Seconds for which a dropped holder counts. An owner gets a table or is declared dead in less time."""
+"""Seconds for which a dropped holder counts. An owner gets a table or is declared dead in less time.
+
+That applies to the default `GossipConfig`; see `former_seconds`.
+"""
+
+
+def former_seconds(gossip: GossipConfig) -> float:
+    """Return `FORMER_SECONDS`, stretched by the factor by which `gossip` slows the detection of a death."""
+    default = GossipConfig()
+    suspicion = gossip.suspicion_multiplier * gossip.probe_interval
+    factor = suspicion / (default.suspicion_multiplier * default.probe_interval)
+    return FORMER_SECONDS * max(1.0, factor)
 
 
 class FormerHolders:
     """The members that the table no longer lists for a partition."""
 
-    def __init__(self) -> None:
+    def __init__(self, seconds: float = FORMER_SECONDS) -> None:
+        self._seconds = seconds
         self._dropped_at: dict[int, dict[MemberId, float]] = {}
 
     def follow(self, old: Table, new: Table, now: float) -> None:
@@ -39,4 +52,4 @@ class FormerHolders:
 
     def _recent(self, partition: int, now: float) -> dict[MemberId, float]:
         dropped_at = self._dropped_at.get(partition, {})
-        return {one: at for one, at in dropped_at.items() if now < at + FORMER_SECONDS}
+        return {one: at for one, at in dropped_at.items() if now < at + self._seconds}

@@ -24,7 +24,7 @@ from cache.cluster.replication.ahead import may_be_incomplete, may_have_lost_tab
 from cache.cluster.replication.budget import MemoryBudget
 from cache.cluster.replication.digest import seed_of
 from cache.cluster.replication.entries import Entry, Stamper, entry_of, shared_origin
-from cache.cluster.replication.former_holders import FORMER_SECONDS, FormerHolders
+from cache.cluster.replication.former_holders import FormerHolders, former_seconds
 from cache.cluster.replication.messages import EntryRecord, OperationRecord
 from cache.cluster.replication.operations import DROPPED, SPAN_BITS, Callers, Unsorted
 from cache.cluster.replication.ownership import (
@@ -114,7 +114,7 @@ class ReplicationService:
         """The instant of the last `request_repair` for each partition that `Repair` has yet to compare."""
         self.on_repair_needed: Callable[[int], None] = lambda _: None
         self.on_serving: ServingHook | None = None
-        self._former_holders = FormerHolders()
+        self._former_holders = FormerHolders(former_seconds(config.gossip))
         self._table_hooks: list[Callable[[Table, Table], None]] = []
         self._absurd = metrics.counter("replication.absurd_versions")
         self._register_gauges(metrics)
@@ -458,7 +458,7 @@ class ReplicationService:
         rows, owned = new.rows, self.owned
         self._former_holders.follow(old, new, self.clock.monotonic())
         if is_doubtful := may_have_lost_table(old, new):
-            self._doubts_table_until = self.clock.monotonic() + FORMER_SECONDS
+            self._doubts_table_until = self.clock.monotonic() + former_seconds(self.config.gossip)
         frozen = [partition for partition, ownership in owned.items() if ownership.frozen]
         for partition in dict.fromkeys((*new.changed_since(old), *frozen)):
             row, ownership = rows[partition], owned.get(partition)

@@ -13,6 +13,7 @@ from typing import Any, Final
 
 import pytest
 
+from cache.cluster.config import ClusterConfig
 from cache.cluster.membership.members import Member
 from cache.cluster.partitions.table import Row, Table
 from cache.errors import CacheError
@@ -120,3 +121,18 @@ def test_no_read_is_stale_after_a_leaving_coordinator_hangs(change: Change) -> N
         await cluster.pause(0)
 
     assert {2} == values_read(change, fail)
+
+
+@pytest.mark.sim
+def test_no_read_is_stale_while_slow_probes_have_yet_to_detect_the_stalled_owner() -> None:
+    """The owner counts as alive for over 30 s after the death of the coordinator."""
+
+    async def fail(cluster: TestCluster, owner: int) -> None:
+        await cluster.kill(0)
+        await cluster.pause(owner)
+
+    wan = ClusterConfig.wan()
+
+    assert {2} == values_read(
+        drops_first_backup, fail, seconds=50.0, gossip=wan.gossip, operation_timeout=15.0
+    )
