@@ -227,14 +227,14 @@ class Leaving:
         self._membership.announce_leaving()
 
     async def _until_queues_offered(self, deadline: float) -> None:
-        """Wait until the owners have the queued writes that a merge has left in orphaned replicas here.
+        """Wait until the owners have the queued writes that a merge has left in replicas here.
 
         This precedes the announcement. Members that stop together then hand over to this one, instead of
         leaving it with queues that only an owner may flush.
         """
         clock, standing = self._replication.clock, self._membership.standing
         while clock.monotonic() < deadline:
-            if not (standing().has_quorum and self._has_orphaned_queue()):
+            if not (standing().has_quorum and self._has_unmerged_queue()):
                 return
             await asyncio.sleep(DRAIN_POLL_INTERVAL)
 
@@ -430,9 +430,16 @@ class Leaving:
                     count += self._behind.queued_in(replica)
         return count
 
-    def _has_orphaned_queue(self) -> bool:
-        replicas = self._replication.replicas
-        return any(self._behind.queued_in(replicas[p]) for p in self._repair.orphans())
+    def _has_unmerged_queue(self) -> bool:
+        """Return whether a replica here may have queued writes that its owner lacks.
+
+        During a merge, that includes joining replicas, because their owners have yet to fetch the entries.
+        """
+        replicas, partitions = self._replication.replicas, self._repair.orphans()
+        if self._repair.merges.is_merging:
+            rows, me = self._replication.partitions.table.rows, self._replication.member
+            partitions += [p for p in replicas if me in rows[p].joining]
+        return any(self._behind.queued_in(replicas[p]) for p in partitions)
 
     def _is_needed(self) -> bool:
         return bool(self._remaining() or self._consensus.voting())

@@ -1324,21 +1324,26 @@ def test_members_that_stop_together_without_dumps_store_every_write(delay_ms: in
 
 
 @pytest.mark.sim
-def test_members_that_stop_together_during_a_merge_store_every_write() -> None:
-    """The merged table takes the partitions from the smaller side, which has not flushed their queues."""
+@pytest.mark.parametrize("alone", [0, 2])
+@pytest.mark.parametrize("seed", [1, 2])
+def test_members_that_stop_together_during_a_merge_store_every_write(alone: int, seed: int) -> None:
+    """The merged table takes the partitions from the smaller side, which has not flushed their queues.
+
+    It lists that side as joining for some of them, and not at all for the others.
+    """
     rows = RecordingStore()
     written: dict[Key, int] = {number: number for number in range(40)}
 
     async def scene(cluster: TestCluster) -> None:
-        for other in (0, 1):
-            cluster.link(2, other, latency=0.01)
-        cluster.isolate(2)
+        for other in (1, 2 - alone):
+            cluster.link(alone, other, latency=0.01)
+        cluster.isolate(alone)
         await cluster.sleep(10.0)
-        await cluster.member(2).map("users").set_many(written)
+        await cluster.member(alone).map("users").set_many(written)
         cluster.heal()
 
         async def has_orphans() -> bool:
-            return bool(node_of(cluster, 2)._services.repair.orphans())
+            return bool(node_of(cluster, alone)._services.repair.orphans())
 
         await cluster.eventually(has_orphans)
         await asyncio.gather(*map(cluster.remove_member, range(3)))
@@ -1346,7 +1351,7 @@ def test_members_that_stop_together_during_a_merge_store_every_write() -> None:
         assert written == rows.rows
 
     stores = {"users": StoreConfig(store=rows, write="behind", delay=100.0)}
-    run_cluster(scene, size=3, seed=1, partition_count=32, stores=stores)
+    run_cluster(scene, size=3, seed=seed, partition_count=32, stores=stores)
 
 
 @cluster_test("simulated", **through())
