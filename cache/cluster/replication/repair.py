@@ -25,6 +25,7 @@ from cache.cluster.config.limits import payload_bytes_max
 from cache.cluster.hlc import LOADED
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.partitions.table import Table
+from cache.cluster.replication.ahead import may_have_lost_table
 from cache.cluster.replication.budget import EVICTED_MAX
 from cache.cluster.replication.chunks import chunks, in_frames
 from cache.cluster.replication.commits import Commits
@@ -154,6 +155,8 @@ class Repair:
         self._replication.round_trips.keep(new.addresses.values())
         self._table_changed.set()
         self._offers_due.set()
+        if may_have_lost_table(old, new):  # A listed backup may lack writes, or its whole replica.
+            self._anti_entropy_due.set()
         if (report := self.merges.follow(old, new)) is not None:
             logger.info("repair.merged report=%s", report)
             if self.on_merged is not None:

@@ -33,8 +33,13 @@ def drops_first_backup(before: Row, after: Row) -> bool:
     return before.owner == after.owner and before.replicas[1] not in after.holders
 
 
-def withhold_table(cluster: TestCluster, change: Change) -> asyncio.Future[tuple[int, int]]:
-    """Let member 0 push the first table with `change` only to the new owner. Give it and the partition."""
+def withhold_table(
+    cluster: TestCluster, change: Change, *, receiver: int | None = None
+) -> asyncio.Future[tuple[int, int]]:
+    """Let member 0 push the first table with `change` only to `receiver`, by default the new owner.
+
+    The future gives the new owner and the partition.
+    """
     service, indexes = (
         node_of(cluster, 0)._services.partitions,
         {m.id: m.index for m in cluster.members},
@@ -48,12 +53,12 @@ def withhold_table(cluster: TestCluster, change: Change) -> asyncio.Future[tuple
             if not found.done() and is_elsewhere and after.owner and change(before, after):
                 found.set_result((indexes[after.owner], partition))
 
-    async def push_to_owner(member: Member) -> bool:
-        is_withheld = found.done() and indexes.get(member.id) != found.result()[0]
+    async def push_to_one(member: Member) -> bool:
+        is_withheld = found.done() and indexes.get(member.id) != (receiver or found.result()[0])
         return not is_withheld and await push(member)
 
     service.subscribe(on_table)
-    service._push_once = push_to_owner  # type: ignore[method-assign]
+    service._push_once = push_to_one  # type: ignore[method-assign]
     return found
 
 
@@ -136,3 +141,41 @@ def test_no_read_is_stale_while_slow_probes_have_yet_to_detect_the_stalled_owner
     assert {2} == values_read(
         drops_first_backup, fail, seconds=50.0, gossip=wan.gossip, operation_timeout=15.0
     )
+
+
+@pytest.mark.sim
+@pytest.mark.parametrize("receiver", [3, 2], ids=["owner", "backup"])
+def test_a_backup_that_only_a_lost_table_had_dropped_is_repaired(receiver: int) -> None:
+    """With that table, the owner writes without the backup, and the backup discards its replica.
+
+    The receiver stalls while the next coordinator collects the tables, so no merge follows.
+    """
+
+    async def scenario(cluster: TestCluster) -> None:
+        replicas = (cluster.member(3).id, cluster.member(2).id)
+        await cluster.member(1).map("m").set_many(dict.fromkeys(KEYS, 1))
+        found = withhold_table(
+            cluster,
+            lambda before, after: before.replicas == replicas and drops_first_backup(before, after),
+            receiver=receiver,
+        )
+        joining = asyncio.ensure_future(cluster.add_member())
+        _, partition = await found
+        await cluster.sleep(0.002)
+        key = next(k for k in KEYS if node_of(cluster, 3).map("m").partition_of(k) == partition)
+        await cluster.member(3).map("m").set(key, 2)
+        await cluster.sleep(0.01)
+        await cluster.kill(0)
+        await cluster.pause(receiver)
+        await cluster.sleep(1.6)
+        await cluster.resume(receiver)
+        await joining
+        await cluster.wait_for_convergence()
+        await cluster.sleep(0.1)
+
+        await cluster.kill(3)
+
+        await cluster.wait_for_convergence()
+        assert dict.fromkeys(KEYS, 1) | {key: 2} == await cluster.member(1).map("m").get_many(KEYS)
+
+    run_cluster(scenario, size=4, seed=0, partition_count=12, replica_count=2)
