@@ -305,11 +305,11 @@ class Leaving:
         while True:
             await self._behind.flush(deadline, is_last_chance=True)
             may_wait = is_last and self._replication.clock.monotonic() < deadline
-            if not (may_wait and self._awaits_flush(since)):
+            if not (may_wait and self._has_recent_queue(since)):
                 return
             await asyncio.sleep(DRAIN_POLL_INTERVAL)
 
-    def _awaits_flush(self, since: float) -> bool:
+    def _has_recent_queue(self, since: float) -> bool:
         """Return whether a partition that this member has owned after `since` has queued writes here.
 
         Other backups do not wait for a promotion. They may lag, and would overwrite the owner's last flush.

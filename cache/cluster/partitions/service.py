@@ -656,14 +656,14 @@ class PartitionService:
 
     async def _collect(self, members: list[Member]) -> None:
         """Fetch the tables of the members that this one has not queried since it became coordinator."""
-        unseen = [one for one in members if one.id != self._me and one.id not in self._seen]
-        fetched = await self._fetch_all(unseen)
+        queried = [one for one in members if one.id != self._me and one.id not in self._seen]
+        fetched = await self._fetch_all(queried)
         if sides := [one.table for one in fetched if self._is_of_other_side(one.table)]:
             await self._meet_members_of(sides)
             members = self._membership.members()
-            unseen = [one for one in members if one.id != self._me]
-            fetched = await self._fetch_all(unseen, attempts=VOTE_ATTEMPTS) or fetched
-        self._seen.update(dict.fromkeys(member.id for member in unseen))
+            queried = [one for one in members if one.id != self._me]
+            fetched = await self._fetch_all(queried, attempts=VOTE_ATTEMPTS) or fetched
+        self._seen.update(dict.fromkeys(member.id for member in queried))
         self._take_in(fetched, mine=1)
         live = {member.id: None for member in members}
         for gone in [member for member in self._seen if member not in live]:
