@@ -116,8 +116,14 @@ def test_a_caller_that_cancels_each_slow_call_gets_a_tunnel(timeout: float) -> N
 
 
 @pytest.mark.parametrize("pause", [0.0, 25.0])
-def test_a_relayed_write_that_was_repeated_elsewhere_takes_no_effect_later(pause: float) -> None:
-    """The relay is paused while it holds the write, and resumes after others have written."""
+@pytest.mark.parametrize("seed", range(4))
+def test_a_relayed_write_that_was_repeated_elsewhere_takes_no_effect_later(
+    pause: float, seed: int
+) -> None:
+    """The relay is paused while it holds the write, and resumes after others have written.
+
+    The seed chooses the relay. A paused coordinator counts as dead by then, so its write is rejected as late.
+    """
 
     async def scenario(cluster: TestCluster) -> None:
         shop, key = await _cut_off_from_an_owner(cluster)
@@ -136,7 +142,7 @@ def test_a_relayed_write_that_was_repeated_elsewhere_takes_no_effect_later(pause
 
         assert await other.get(key) is None
 
-    run_cluster(scenario, size=3, partition_count=16)
+    run_cluster(scenario, size=3, seed=seed, partition_count=16)
 
 
 async def _cut_off_from_an_owner(cluster: TestCluster) -> tuple[MapHandle, str]:
