@@ -203,7 +203,7 @@ MUTATIONS: Final = (
         "Repair._start_urgent_repair",
         never(),
         "tests/integration/cluster/test_leave.py"
-        "::test_a_repair_after_a_timeout_waits_for_no_round_over_all_partitions[None]",
+        "::test_a_repair_that_a_handover_needs_runs_beside_the_round[simulated]",
     ),
     Mutation(
         "look for stray data only after a new table",
@@ -477,7 +477,7 @@ MUTATIONS: Final = (
         "recent reads: remember a value that was overwritten",
         "PartitionReplica.apply",
         skip("discard"),
-        f"{RECENT_TESTS}::test_what_is_remembered_is_what_the_copy_holds",
+        f"{RECENT_TESTS}::test_every_change_of_an_entry_is_forgotten",
     ),
     Mutation(
         "recent reads: grow without bound",

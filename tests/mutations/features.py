@@ -42,7 +42,8 @@ FEATURE_MUTATIONS: Final = (
         "keep a log of events that lacks a rollback",
         "EventOwner._discard_if_failed",
         never("exception"),
-        "tests/integration/faults/test_campaign.py::test_a_schedule_that_once_failed_holds[events-of-a-write-that-is-rolled-back]",
+        "tests/integration/structures/test_entry_events.py"
+        "::test_a_write_that_is_rolled_back_is_reported_as_a_gap[simulated]",
     ),
     Mutation(
         "give the events of a new owner before the gap of the former",

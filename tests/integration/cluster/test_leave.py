@@ -454,6 +454,19 @@ def test_a_repair_after_a_timeout_waits_for_no_round_over_all_partitions(
     )
 
 
+@cluster_test("simulated", size=3, replica_count=3, write_quorum=2, partition_count=1)
+async def test_a_repair_that_a_handover_needs_runs_beside_the_round(cluster: TestCluster) -> None:
+    owner = await cluster.owner_of(0)
+    services = node_of(cluster, owner)._services
+    await cluster.sleep(1.0)
+    services.repair._anti_entropy_due = asyncio.Event()  # As if a round took long.
+
+    await run_on(cluster, owner, lambda: services.replication.request_repair(0))
+    await cluster.sleep(0.05)
+
+    assert not services.replication.may_lack_write(0)
+
+
 @pytest.mark.parametrize("obstacle", ["quorum", "pause", "store"])
 def test_a_last_member_without_a_dump_reports_every_queued_write_that_is_lost(
     obstacle: str, caplog: pytest.LogCaptureFixture

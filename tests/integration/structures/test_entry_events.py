@@ -375,3 +375,21 @@ async def test_a_write_fetched_in_a_new_epoch_is_reported_as_a_gap(cluster: Test
 
     assert await cluster.member(owner).map("users").get("a") is None
     assert ([EventsMissed(None)], []) == (gaps(listener), unchanged.items)
+
+
+@cluster_test("simulated", size=2, partition_count=1)
+async def test_a_write_that_is_rolled_back_is_reported_as_a_gap(cluster: TestCluster) -> None:
+    """The owner has stopped serving by then, so the rollback causes no event."""
+    owner = await cluster.owner_of(0)
+    services = node_of(cluster, owner)._services
+    ownership = services.replication.owned[0]
+    listener = await listen(cluster, owner, events)
+    cluster.link(owner, 1 - owner, latency=0.3)
+    writing = asyncio.ensure_future(cluster.member(owner).map("users").set("a", 1))
+    await listener.until(lambda items: len(items) == 1)
+
+    await run_on(cluster, owner, lambda: services.handover.fence(ownership, ownership.epoch + 1))
+    await cluster.sleep(0.5)
+
+    assert EventsMissed(None) in gaps(listener)
+    await writing
