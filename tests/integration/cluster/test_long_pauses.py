@@ -467,16 +467,7 @@ def test_a_resumed_member_does_not_split_a_cluster_that_has_restarted(
     others = [0, 1, 3]
 
     async def scenario(cluster: TestCluster) -> None:
-        addresses = [cluster.member(one).address for one in others]
-        for one in others:
-            await cluster.remove_member(one)
-            await cluster.restart(one)
-            await cluster.wait_for_convergence()
-        await cluster.pause(2)
-        await cluster.sleep(6.0)
-        await asyncio.gather(*map(cluster.remove_member, others))
-        await asyncio.gather(*(cluster.restart(one, peers=tuple(addresses)) for one in others))
-        await cluster.sleep(3.0)
+        await restart_during_pause(cluster, others)
         events: list[str] = []
         for one in others:
             listeners = node_of(cluster, one)._services.membership.note_listeners

@@ -19,6 +19,16 @@ def roles(cluster: TestCluster) -> list[int]:
     return [indexes.pop(one) for one in row.replicas] + list(indexes.values())
 
 
+async def crash_twice(cluster: TestCluster, owner: int, heir: int, caller: int) -> None:
+    """Kill the owner, let the heir add 10 to "a", and kill the heir. The caller is paused meanwhile."""
+    await cluster.sleep(0.005)
+    await cluster.pause(caller)
+    await cluster.kill(owner)
+    await cluster.member(heir).map("m").incr("a", 10)
+    await cluster.kill(heir)
+    await cluster.resume(caller)
+
+
 @pytest.mark.sim
 @pytest.mark.parametrize("how", ["alone", "pipeline"])
 def test_a_late_retry_is_not_acknowledged_without_its_effect(how: str) -> None:
@@ -156,15 +166,10 @@ def test_a_backup_gets_an_inherited_write_before_a_later_one(
         cluster.cut(owner, second)
         cluster.cut(owner, caller)
 
-        async def crash() -> None:
-            await cluster.sleep(0.005)
-            await cluster.pause(caller)
-            await cluster.kill(owner)
-            await cluster.member(heir).map("m").incr("a", 10)
-            await cluster.kill(heir)
-            await cluster.resume(caller)
-
-        await asyncio.gather(run_on(cluster, caller, lambda: write("a", 1)), crash())
+        await asyncio.gather(
+            run_on(cluster, caller, lambda: write("a", 1)),
+            crash_twice(cluster, owner, heir, caller),
+        )
 
         assert 11 == await cluster.member(second).map("m").get("a")
 
@@ -206,15 +211,10 @@ def test_a_member_that_missed_an_owner_compares_the_replicas(
         cluster.cut(owner, heir)
         cluster.link(second, heir, latency=0.1)
 
-        async def crash() -> None:
-            await cluster.sleep(0.005)
-            await cluster.pause(caller)
-            await cluster.kill(owner)
-            await cluster.member(heir).map("m").incr("a", 10)
-            await cluster.kill(heir)
-            await cluster.resume(caller)
-
-        await asyncio.gather(run_on(cluster, caller, lambda: counts.incr("a")), crash())
+        await asyncio.gather(
+            run_on(cluster, caller, lambda: counts.incr("a")),
+            crash_twice(cluster, owner, heir, caller),
+        )
 
         assert 11 == await cluster.member(second).map("m").get("a")
 
@@ -267,15 +267,10 @@ def test_an_owner_whose_comparison_reveals_another_owner_fetches_its_writes() ->
         cluster.cut(owner, heir)
         cluster.link(second, heir, latency=0.03)
 
-        async def crash() -> None:
-            await cluster.sleep(0.005)
-            await cluster.pause(caller)
-            await cluster.kill(owner)
-            await cluster.member(heir).map("m").incr("a", 10)
-            await cluster.kill(heir)
-            await cluster.resume(caller)
-
-        await asyncio.gather(run_on(cluster, caller, lambda: counts.incr("a")), crash())
+        await asyncio.gather(
+            run_on(cluster, caller, lambda: counts.incr("a")),
+            crash_twice(cluster, owner, heir, caller),
+        )
 
         assert 11 == await cluster.member(second).map("m").get("a")
 
