@@ -366,7 +366,7 @@ class MembershipService:
             self._swim.peers = await self._finder.find()
 
     async def _find_healed_cluster(self, timeout: float) -> list[PushPull]:
-        """Like `_find_cluster`, but give the sides of a split `join_timeout` to find each other.
+        """Return the peers' member lists. Wait up to `join_timeout` while they show a split.
 
         This member could otherwise give the smaller side its `member_quorum`, and that side would serve its
         old entries. It joins anyway at the end, because it may be the only route between the sides.

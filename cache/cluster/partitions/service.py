@@ -57,7 +57,9 @@ RETRY_INTERVAL: Final = 0.1
 """Seconds between two attempts to reach a member that did not respond."""
 
 VOTE_ATTEMPTS: Final = 3
-"""Requests for a member's table before a merge. The first may time out on a dial begun in the split."""
+"""Number of requests for a member's table before a merge.
+The first request may time out on a connection attempt that began during the split.
+"""
 
 UPTIME_TIMEOUT: Final = 5.0
 """Minimum seconds for which a member that may be outlived waits for one that has run throughout."""

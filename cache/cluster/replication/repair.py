@@ -347,13 +347,13 @@ class Repair:
         is_empty = {one.ownership: one.is_empty for one in found}
         todo: list[tuple[Ownership, Settling, bool]] = []
         for ownership, settling in batch:
-            if ownership in is_empty:
+            if differs := ownership in is_empty:
                 self._note_difference(ownership)
             # An empty holder has nothing to fetch, but a complete one lacks the inherited writes.
             is_complete = holder in ownership.row.replicas
-            compares = ownership in is_empty and (is_complete or not is_empty[ownership])
+            compares = differs and (is_complete or not is_empty[ownership])
             if compares or self._is_witness(ownership, holder):
-                todo.append((ownership, settling, ownership in is_empty))
+                todo.append((ownership, settling, differs))
             else:
                 self._mark_queried(ownership, settling, holder)
         queue = iter(todo)
@@ -427,7 +427,7 @@ class Repair:
     def _share_inherited(self, ownership: Ownership, keys: Collection[Key]) -> None:
         """Resend those of `keys` whose writes may be retried, with their records.
 
-        Otherwise:
+        A retry could otherwise take effect twice:
 
         1. An increment reaches only the first backup, which is then promoted.
         2. It sends a second increment to the other backup. Both are equal now, so no repair follows.

@@ -492,7 +492,7 @@ class ReplicationService:
         self.owned[partition] = ownership
 
     def _begin_epoch(self, ownership: Ownership, old: Table, new: Table) -> None:
-        """Prepare for a new epoch. Another member may have owned the partition, even if `old` names none."""
+        """Prepare for a new epoch. Another member may have owned the partition between `old` and `new`."""
         partition, now = ownership.partition, self.clock.monotonic()
         ownership.replica.take_over(now)
         ownership.is_incomplete |= may_be_incomplete(partition, old, new)
