@@ -403,7 +403,7 @@ def _build_map_owner(
     return MapOwner(
         replication=replication,
         commits=commits,
-        repair=repair,
+        merger=repair.merger,
         processors=context.processors,
         leases=loads.leases,
         changes=changes,

@@ -34,7 +34,7 @@ from cache.cluster.dumps.file import (
 from cache.cluster.dumps.messages import Share, StartProgress
 from cache.cluster.dumps.rules import DeleteHistory, Runs, reach_at_start
 from cache.cluster.environment import Environment
-from cache.cluster.replication.repair import CALL_TIMEOUT
+from cache.cluster.replication.comparing import CALL_TIMEOUT
 from cache.cluster.replication.service import ReplicationService
 from cache.errors import ConfigError
 from cache.file_owners import check_owners, make_folders

@@ -17,11 +17,12 @@ from cache.cluster.dumps.rules import DeleteHistory
 from cache.cluster.hlc import creation_timestamp
 from cache.cluster.replication.budget import Placed
 from cache.cluster.replication.chunks import size_on_wire, split_offer
+from cache.cluster.replication.comparing import CALL_TIMEOUT
 from cache.cluster.replication.entries import entries_of, for_each
 from cache.cluster.replication.evictions import victims_of
 from cache.cluster.replication.messages import EntryRecord, Offer, OperationRecord
 from cache.cluster.replication.operations import in_chunks, size_of
-from cache.cluster.replication.repair import CALL_TIMEOUT, Repair
+from cache.cluster.replication.repair import Repair
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.wire.messages import NEVER
 from cache.errors import CacheError, UnavailableError

@@ -201,7 +201,7 @@ class DumpWriter:
 def _blocks(partition: int, replica: PartitionReplica, now: float) -> Iterator[Block]:
     """Yield the entries of a replica, tombstones included. Their times to live count from `now`.
 
-    An operation stays with the entry of its key, because `Repair` accepts or rejects them together.
+    An operation stays with the entry of its key, because `Merger` accepts or rejects them together.
     """
     cutter = Cutter(replica, replica.everything(), BLOCK_BYTES)
     operations = replica.operations.to_pass_on(now)

@@ -54,9 +54,9 @@ from cache.cluster.owner.replies import (
 from cache.cluster.partitions.table import Table
 from cache.cluster.replication.commits import Commits
 from cache.cluster.replication.entries import Entry, Stamper, expiry_of, is_loaded
+from cache.cluster.replication.merger import Merger
 from cache.cluster.replication.messages import OperationRecord
 from cache.cluster.replication.ownership import Ownership, after
-from cache.cluster.replication.repair import Repair
 from cache.cluster.replication.replica import PartitionReplica, read_values
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.shared_reads.owner import SharedOwner
@@ -101,7 +101,7 @@ class MapOwner:
         *,
         replication: ReplicationService,
         commits: Commits,
-        repair: Repair,
+        merger: Merger,
         processors: Processors,
         leases: Leases,
         changes: ChangeFeed,
@@ -139,7 +139,7 @@ class MapOwner:
             **handlers,
         }
         loading.wrap(self._handlers)
-        QuorumReads(replication, repair).wrap(self._handlers)
+        QuorumReads(replication, merger).wrap(self._handlers)
         self._uncommitted = self._handlers
         self._in_pipelines: dict[type, Handler] = {
             kind: _without_peer(self._uncommitted[kind]) for kind in get_args(Part)

@@ -23,16 +23,16 @@ from cache.cluster.maps.messages import Get, GetMany
 from cache.cluster.owner.committed import once_committed, places_of
 from cache.cluster.owner.replies import Handler, ReplyOrAwaitable, confirmed
 from cache.cluster.replication.differences import Key, Version
+from cache.cluster.replication.merger import Merger
 from cache.cluster.replication.messages import FetchKeyVersions, KeyVersions
 from cache.cluster.replication.owned_reads import KeyPlace
-from cache.cluster.replication.repair import Repair
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.transport.rpc import Peer
 from cache.cluster.wire.registry import Reply
 from cache.errors import CacheError, RemoteProtocolError, UnavailableError
 
 BACKUP_TIMEOUT: Final = 2.0
-"""Seconds that a backup has to report its versions. `Repair.fetch` has its own timeout."""
+"""Seconds that a backup has to report its versions. `Merger.fetch` has its own timeout."""
 
 HEDGE_DELAY: Final = 0.1
 """Seconds without a response after which a read queries further backups."""
@@ -88,9 +88,9 @@ class Tally:
 class QuorumReads:
     """Wraps the handlers of `Get` and `GetMany` so that they meet `read_quorum` first."""
 
-    def __init__(self, replication: ReplicationService, repair: Repair) -> None:
+    def __init__(self, replication: ReplicationService, merger: Merger) -> None:
         self._replication = replication
-        self._repair = repair
+        self._merger = merger
         self._quorum = replication.config.read_quorum
         self._abandoned: Counter[Address] = Counter()
         """The number of each backup's pending queries that no read awaits."""
@@ -198,7 +198,7 @@ class QuorumReads:
             if version is not None and (entry is None or version > entry.version):
                 newer.setdefault(partition, []).append((map_name, key))
         for partition, keys in newer.items():
-            await self._repair.fetch(self._replication.serve(partition), keys, address)
+            await self._merger.fetch(self._replication.serve(partition), keys, address)
 
 
 def _versions_in(reply: Reply, places: Sequence[KeyPlace]) -> BackupVersions:

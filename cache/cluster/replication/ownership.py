@@ -490,7 +490,7 @@ class Ownership:
         self.is_incomplete = False
         """Whether this replica was promoted before it was filled, until the owner has queried all members."""
         self.ahead: Sequence[MemberId] = ()
-        """The members to compare before serving, until `Repair` begins that comparison."""
+        """The members to compare before serving, until `Settler` begins that comparison."""
         self.skipped: tuple[MemberId, ...] = ()
         """The holders that died or left before that comparison. They may have had later writes."""
         self.held_by = row.replicas[1:]

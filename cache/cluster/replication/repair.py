@@ -1,13 +1,11 @@
 """Repair makes replicas equal: it fills new ones, runs anti-entropy and returns orphaned data to its owner.
 
-All four tasks below compare digests, exchange the versions of differing buckets, and transfer missing
-entries. Entries are applied by version, so a repair can run beside live writes and can be repeated.
+All four tasks below find the differences (`comparing.py`), and then send entries (`copying.py`) or fetch them
+(`merger.py`). Entries are applied by version, so a repair can run beside live writes and can be repeated.
 
 * *Bring-up* (owner → joining member): the owner sends live writes from the start, then the differences. It
   reports the replica as complete only if the member missed no live write during the transfer.
-* *Settling* (new owner ← other replicas): in each new epoch, the owner fetches later versions from the other
-  replicas before it serves. It does not fill them first, because that takes time in proportion to the data.
-  It only resends the writes that callers may retry.
+* *Settling* (new owner ← other replicas): precedes the first write of each epoch; see `settler.py`.
 * *Anti-entropy* (owner ↔ backup): runs periodically, and immediately after the settling.
 * *Offers* (any member → owner): after a split or a handover, a member may hold partitions for which the
   table does not list it. It sends that data to the owner, then drops it. This merges the sides of a split.
@@ -17,63 +15,40 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from random import Random
-from typing import Final, NamedTuple
+from typing import Final
 
 from cache.cluster.config.limits import payload_bytes_max
-from cache.cluster.hlc import LOADED
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.partitions.table import Table
 from cache.cluster.replication.ahead import may_have_lost_table
-from cache.cluster.replication.budget import EVICTED_MAX
 from cache.cluster.replication.chunks import chunks, in_frames
 from cache.cluster.replication.commits import Commits
-from cache.cluster.replication.copying import Copier
-from cache.cluster.replication.differences import Key, batches, by_map, difference
-from cache.cluster.replication.evictions import victims_of
-from cache.cluster.replication.merges import MergeReport, Merges
-from cache.cluster.replication.messages import (
-    Buckets,
-    Digests,
-    Entries,
-    EntryRecord,
-    Evictions,
-    FetchBuckets,
-    FetchDigests,
-    FetchEntries,
-    FetchVersions,
-    KeyVersion,
-    Offer,
-    Offered,
-    OperationRecord,
-    Versions,
+from cache.cluster.replication.comparing import (
+    CALL_TIMEOUT,
+    DIGEST_BATCH,
+    RETRY_INTERVAL,
+    Comparer,
+    Unequal,
 )
-from cache.cluster.replication.operations import without_keys
-from cache.cluster.replication.ownership import Ownership, PendingWrite, after
-from cache.cluster.replication.replica import PartitionReplica
-from cache.cluster.replication.sending import CONFIRM_TIMEOUT
+from cache.cluster.replication.copying import Copier
+from cache.cluster.replication.differences import by_map, difference
+from cache.cluster.replication.evictions import victims_of
+from cache.cluster.replication.merger import Merger
+from cache.cluster.replication.merges import MergeReport, Merges
+from cache.cluster.replication.messages import Evictions, Offer, Offered
+from cache.cluster.replication.ownership import Ownership, after
 from cache.cluster.replication.service import ReplicationService
-from cache.cluster.replication.settling import EvictionWitness, Settling
-from cache.cluster.replication.transit import TRANSIT_MAX, is_expiring
+from cache.cluster.replication.settler import Settler
 from cache.cluster.transport.rpc import Peer
 from cache.cluster.waiters import wait_for_event
 from cache.cluster.wire.registry import Reply
-from cache.errors import (
-    CacheError,
-    CodecError,
-    NotOwnerError,
-    RemoteProtocolError,
-    UnavailableError,
-)
+from cache.errors import CacheError, UnavailableError
 from cache.metrics import Metrics
 
 logger = logging.getLogger(__name__)
 
-CALL_TIMEOUT: Final = 5.0
-"""Seconds for one repair message; repairs are repeated, so this only bounds a wait."""
-
-RETRY_INTERVAL: Final = 0.1
 REPORT_INTERVAL: Final = 0.3
 """Seconds after which a complete replica is reported again while the table does not list it."""
 
@@ -86,23 +61,8 @@ OFFERS_AT_ONCE: Final = 16
 NEEDS_REPAIR_INTERVAL: Final = 1.0
 """Seconds between comparisons while some replicas may lack a write."""
 
-SETTLE_TIMEOUT: Final = 10.0
-"""Seconds after which the owner of a new epoch serves although a live replica has not responded.
-Members that cannot reach each other for longer are treated as split. Without a lower `write_quorum` no
-acknowledged write is at stake, so the limit is `CONFIRM_TIMEOUT`.
-"""
-
-SETTLES_AT_ONCE: Final = 16
-"""Partitions that a new owner queries from one holder concurrently. Each takes several round trips."""
-
-FETCH_KEYS_FIRST: Final = 256
-"""Keys in the first request of a fetch. Each later one has twice as many as the last reply covered."""
-
 STARTS_AT_ONCE: Final = 8
 """Partitions whose bring-up starts in one iteration of the event loop."""
-
-DIGEST_BATCH: Final = 128
-"""Partitions compared by one message."""
 
 
 class Repair:
@@ -119,24 +79,21 @@ class Repair:
         self._rpc = replication.rpc
         self._scope = replication.scope
         self._slots = asyncio.Semaphore(self._config.migration_parallelism)
-        self._summing = asyncio.Lock()
-        """Allows one sum of buckets per iteration of the event loop, because a sum reads every entry."""
-        self._copier = Copier(replication, metrics, self._merge)
+        self.merges = Merges()
+        self._comparer = Comparer(replication)
+        self.merger = Merger(replication, commits, self.merges, metrics)
+        self._settler = Settler(replication, commits, self._comparer, self.merger, self._on_settled)
+        self._copier = Copier(replication, metrics, self.merger.merge)
         self._bringing_up: dict[MemberId, float] = {}
         """For each joining member that this one fills: when complete replicas were last reported."""
         self._delayed_ttls = replication.delayed_ttls
-        self._settling: dict[Ownership, Settling] = {}
         self._repairing: set[Ownership] = set()
         """The partitions for which `_repair_alone` is running."""
         self._table_changed = asyncio.Event()
         self._offers_due = asyncio.Event()
         self._anti_entropy_due = asyncio.Event()
         self._keys_sent = metrics.counter("repair.keys_sent")
-        self._keys_fetched = metrics.counter("repair.keys_fetched")
         self._differences = metrics.counter("repair.partitions_differed")
-        self._merge_won = metrics.counter("repair.merge_won")
-        self._merge_lost = metrics.counter("repair.merge_lost")
-        self.merges = Merges()
         self.on_merged: Callable[[MergeReport], None] | None = None
         """Called with the report of a merge that is complete."""
         self._copies_completed = metrics.counter("repair.copies_completed")
@@ -168,7 +125,7 @@ class Repair:
             if holder not in self._bringing_up:
                 self._bringing_up[holder] = self._clock.monotonic()
                 self._scope.spawn_if_open(self._bring_up(holder), name=f"bring_up.{holder}")
-        self._settle()
+        self._settler.follow_table()
 
     # -- bring-up ----------------------------------------------------------------------------
 
@@ -211,7 +168,7 @@ class Repair:
         for ownership in batch:
             self._commits.sender.activate(ownership, holder)
         try:
-            unequal = {one.ownership: one for one in await self._compare(address, batch)}
+            unequal = {one.ownership: one for one in await self._comparer.compare(address, batch)}
         except CacheError as error:
             logger.debug("repair.bring_up_failed holder=%s error=%s", holder, error)
             for ownership in batch:
@@ -225,7 +182,7 @@ class Repair:
         await self._report(holder)
 
     async def _complete_one(
-        self, holder: MemberId, address: Address, ownership: Ownership, unequal: _Unequal | None
+        self, holder: MemberId, address: Address, ownership: Ownership, unequal: Unequal | None
     ) -> None:
         try:
             if unequal is not None:
@@ -243,214 +200,9 @@ class Repair:
             if self._clock.monotonic() >= self._bringing_up[holder] + REPORT_INTERVAL:
                 await self._report(holder)
 
-    async def _compare(
-        self, address: Address, batch: Sequence[Ownership], *, timeout: float = CALL_TIMEOUT
-    ) -> list[_Unequal]:
-        """Return the partitions of `batch` whose replica at `address` differs from the local one.
-
-        The replica may have accepted a later epoch from a side of a split that has vanished since. No write
-        may ever reveal that, so a rejection requests later epochs. The coordinator ignores the request if
-        this member's table is merely outdated.
-        """
-        message = FetchDigests(
-            partitions=[owned.partition for owned in batch], epochs=[owned.epoch for owned in batch]
-        )
-        table = self._replication.partitions.table
-        try:
-            response = await self._measure(address, message, timeout)
-        except NotOwnerError:
-            if self._replication.partitions.table is table:
-                await self._replication.partitions.report_fenced(message.partitions)
-            raise
-        assert isinstance(response, Digests)
-        theirs = {partition: (count, digest) for partition, count, digest in response.digests}
-        found = [(owned, *theirs.get(owned.partition, (0, 0))) for owned in batch]
-        return [
-            _Unequal(owned, count == 0)
-            for owned, count, digest in found
-            if (count, digest) != (owned.replica.entry_count, owned.replica.digest())
-            or self._delayed_ttls.has(owned.partition, address)
-        ]
-
-    async def _measure(
-        self, address: Address, message: FetchDigests | FetchBuckets, timeout: float
-    ) -> Reply:
-        """Send a small request, and record its round-trip time."""
-        round_trips, requested_at = self._replication.round_trips, self._clock.monotonic()
-        is_first = not round_trips.to(address)
-        response = await self._rpc.call(address, message, timeout=timeout)
-        round_trips.note(address, requested_at, self._clock.monotonic())
-        if is_first and round_trips.to(address) > TRANSIT_MAX:  # It may have included a stall.
-            return await self._measure(address, message, timeout)
-        return response
-
-    # -- settling ----------------------------------------------------------------------------
-
-    def _settle(self) -> None:
-        """Query the holders that may be ahead, and stop waiting for those that are gone.
-
-        A new comparison replaces a running one, because a rollback may have undone what that one merged.
-        """
-        owned, fresh = self._replication.owned, dict[MemberId, list[_Unsettled]]()
-        members = self._replication.partitions.table.addresses
-        self._settling = {
-            o: s for o, s in self._settling.items() if owned.get(o.partition) is o and not o.ahead
-        }
-        for ownership, settling in list(self._settling.items()):
-            for holder in settling.gone(members):
-                ownership.skipped += (holder,)
-                self._mark_queried(ownership, settling, holder)
-        for ownership in owned.values():
-            if ahead := ownership.ahead:
-                self._settling[ownership], ownership.ahead = Settling(ahead), ()
-                for holder in ahead:
-                    fresh.setdefault(holder, []).append((ownership, self._settling[ownership]))
-        for holder, batch in fresh.items():
-            self._scope.spawn_if_open(
-                self._learn_with_retries(holder, batch), name=f"settle.{holder}"
-            )
-
-    async def _learn_with_retries(self, holder: MemberId, taken: Sequence[_Unsettled]) -> None:
-        """Fetch later versions from `holder`, retrying for up to `SETTLE_TIMEOUT` seconds."""
-        timeout = SETTLE_TIMEOUT if self._replication.has_lower_quorum else CONFIRM_TIMEOUT
-        give_up_at = self._clock.monotonic() + timeout
-        while todo := [one for one in taken if self._waits_for(*one, holder)]:
-            if self._clock.monotonic() >= give_up_at:
-                for ownership, settling in todo:
-                    self._note_difference(ownership)
-                    self._mark_queried(ownership, settling, holder)
-                return
-            try:
-                for start in range(0, len(todo), DIGEST_BATCH):
-                    await self._learn(holder, todo[start : start + DIGEST_BATCH], timeout)
-            except CacheError as error:
-                logger.debug("repair.settling_failed holder=%s error=%s", holder, error)
-                await asyncio.sleep(RETRY_INTERVAL)
-
-    def _waits_for(self, ownership: Ownership, settling: Settling, holder: MemberId) -> bool:
-        return self._settling.get(ownership) is settling and holder in settling.unasked
-
-    def _note_difference(self, ownership: Ownership) -> None:
-        """Request a repair, because a backup may lack writes that the former owner acknowledged.
-
-        Callers request none for equal replicas, because a handover of the partition waits for the repair.
-        """
-        if self._replication.has_lower_quorum:
-            self._replication.request_repair(ownership.partition)
-
-    async def _learn(self, holder: MemberId, batch: Sequence[_Unsettled], timeout: float) -> None:
-        address = self._replication.address_of(holder)
-        if address is None:
-            raise UnavailableError(f"the table has no address of {holder}")
-        owned = [ownership for ownership, _ in batch]
-        found = await self._compare(address, owned, timeout=min(timeout, CALL_TIMEOUT))
-        is_empty = {one.ownership: one.is_empty for one in found}
-        todo: list[tuple[Ownership, Settling, bool]] = []
-        for ownership, settling in batch:
-            if differs := ownership in is_empty:
-                self._note_difference(ownership)
-            # An empty holder has nothing to fetch, but a complete one lacks the inherited writes.
-            is_complete = holder in ownership.row.replicas
-            compares = differs and (is_complete or not is_empty[ownership])
-            if compares or self._is_witness(ownership, holder):
-                todo.append((ownership, settling, differs))
-            else:
-                self._mark_queried(ownership, settling, holder)
-        queue = iter(todo)
-        workers = (self._learn_each(holder, address, queue) for _ in range(SETTLES_AT_ONCE))
-        for error in await asyncio.gather(*workers, return_exceptions=True):
-            if error is not None:
-                raise error
-
-    async def _learn_each(
-        self, holder: MemberId, address: Address, queue: Iterator[tuple[Ownership, Settling, bool]]
-    ) -> None:
-        """Query `holder` for each partition in `queue`, which also says whether its digest differs."""
-        for ownership, settling, differs in queue:
-            if not self._waits_for(ownership, settling, holder):
-                continue
-            partition, replica = ownership.partition, ownership.replica
-            buckets = await self._differing_buckets(partition, replica, address) if differs else []
-            later: list[Key] = []
-            outdated: set[Key] = set()
-            written: set[Key] = set()
-            for some in buckets:
-                theirs = await self._versions(partition, some, address)
-                ahead, behind = difference(replica.versions(some), theirs)
-                later += settling.not_fetched(behind, theirs)
-                outdated.update(ahead)
-                if holder in ownership.row.replicas:
-                    settling.unshared |= dict.fromkeys(ahead)
-                written |= {*ahead, *behind} & {(v.map, v.key) for v in theirs if v.origin < LOADED}
-            # A retry keeps the first comparison, because merges have changed both replicas since.
-            if self._is_witness(ownership, holder) and holder not in settling.witnesses:
-                watermarks = await self._watermarks(partition, address)
-                settling.witnesses[holder] = EvictionWitness(watermarks, outdated, written)
-            await self.fetch(ownership, later, address)
-            self._mark_queried(ownership, settling, holder)
-
-    def _is_witness(self, ownership: Ownership, holder: MemberId) -> bool:
-        """Return whether a key that `holder` lacks may show an eviction that other replicas have missed.
-
-        A joining member also lacks the keys that it has yet to receive.
-        """
-        return self._replication.has_lower_quorum and holder in ownership.row.replicas
-
-    async def _watermarks(self, partition: int, address: Address) -> list[KeyVersion]:
-        message = FetchVersions(partition, [], watermarks=True)
-        response = await self._rpc.call(address, message, timeout=CALL_TIMEOUT)
-        assert isinstance(response, Versions)
-        hlc, wall = self._replication.hlc, self._clock.wall()
-        return [one for one in response.versions if hlc.observe(one.hlc, wall)]
-
-    def _mark_queried(self, ownership: Ownership, settling: Settling, holder: MemberId) -> None:
-        """Stop waiting for `holder`, and serve the partition if it was the last one."""
-        if self._waits_for(ownership, settling, holder):
-            del settling.unasked[holder]
-            if not settling.unasked:
-                self._finish_settling(ownership, settling)
-
-    def _finish_settling(self, ownership: Ownership, settling: Settling) -> None:
-        """Apply the postponed merges, repeat the missed evictions, and serve the partition."""
-        # Merge first, because the new watermarks would reject the old entries that every replica kept.
-        for records, operations, counted_from in settling.postponed:
-            self._merge(ownership, records, operations, counted_from)
-        del self._settling[ownership]
-        if self._replication.owned.get(ownership.partition) is ownership:
-            self._drop(ownership, settling.missed_evictions(ownership.replica))
-            self._share_inherited(ownership, settling.unshared)
-        ownership.settled, ownership.is_incomplete = True, False
-        self._anti_entropy_due.set()  # Anti-entropy has skipped the partition.
-        self._start_urgent_repair(ownership)
-        self._replication.refresh_serving(ownership.partition)
-
-    def _share_inherited(self, ownership: Ownership, keys: Collection[Key]) -> None:
-        """Resend those of `keys` whose writes may be retried, with their records.
-
-        A retry could otherwise take effect twice:
-
-        1. An increment reaches only the first backup, which is then promoted.
-        2. It sends a second increment to the other backup. Both are equal now, so no repair follows.
-        3. The other backup becomes the owner, and runs the retry of the first increment again.
-        """
-        if not keys:
-            return
-        replica, bytes_max = ownership.replica, payload_bytes_max(self._config.limits)
-        replica.operations.discard_finished(self._replication.callers)
-        recorded = replica.operations.keys_with_records(keys)
-        # Smaller chunks would separate the keys of a transaction from its record.
-        for entries in chunks(replica, recorded, bytes_max, self._clock.monotonic):
-            whole = Offer(ownership.partition, entries, replica.operations.about(entries))
-            for part in in_frames(whole, bytes_max):
-                held = [(one.map, one.key, replica.entry(one.map, one.key)) for one in part.entries]
-                changes = [(name, key, entry) for name, key, entry in held if entry is not None]
-                self._commits.commit(
-                    ownership, changes, part.operations, merging=True, needs_quorum=False
-                )
-
     # -- one partition, one other replica ----------------------------------------------------
 
-    async def _synchronize(self, found: _Unequal, address: Address) -> None:
+    async def _synchronize(self, found: Unequal, address: Address) -> None:
         """Make the replica at `address` and the local one equal."""
         self._differences.add()
         await _wait_for_writes(found.ownership)
@@ -459,7 +211,7 @@ class Repair:
             partition, replica, send = ownership.partition, ownership.replica, self._copier.send
             buckets: list[list[int]] = []
             if not found.is_empty:
-                buckets = await self._differing_buckets(partition, replica, address)
+                buckets = await self._comparer.differing_buckets(partition, replica, address)
             round_trip = self._replication.round_trips.to(address)
             late = self._delayed_ttls.take(partition, address)
             try:
@@ -470,136 +222,13 @@ class Repair:
             if found.is_empty:
                 await send(ownership, None, address, round_trip)
             for batch in buckets:
-                theirs = await self._versions(partition, batch, address)
+                theirs = await self._comparer.versions(partition, batch, address)
                 mine = replica.versions(batch)
                 later, fetch = difference(mine, theirs)
                 if self.merges.is_merging:
                     self.merges.compare(mine, theirs)
                 await send(ownership, by_map(later), address, round_trip)
-                await self.fetch(ownership, fetch, address)
-
-    async def _differing_buckets(
-        self, partition: int, replica: PartitionReplica, address: Address
-    ) -> list[list[int]]:
-        """Return the buckets in which the replica at `address` differs, in batches for `_versions`."""
-        message = FetchBuckets(partition, (replica.entry_count, replica.digest()))
-        response = await self._measure(address, message, CALL_TIMEOUT)
-        assert isinstance(response, Buckets)
-        if not response.digests:
-            if message.equal_to == (replica.entry_count, replica.digest()):
-                return []
-            # A write has arrived here during the comparison, and the other replica may lack it.
-            response = await self._measure(address, FetchBuckets(partition), CALL_TIMEOUT)
-            assert isinstance(response, Buckets)
-        async with self._summing:
-            await asyncio.sleep(0)
-            pairs = zip(replica.bucket_digests(), response.digests, strict=False)
-        buckets = [bucket for bucket, (mine, theirs) in enumerate(pairs) if mine != theirs]
-        return list(batches(buckets, max(replica.entry_count, response.entry_count)))
-
-    async def _versions(
-        self, partition: int, buckets: list[int], address: Address
-    ) -> list[KeyVersion]:
-        message = FetchVersions(partition=partition, buckets=buckets)
-        try:
-            response = await self._rpc.call(address, message, timeout=CALL_TIMEOUT)
-        except RemoteProtocolError:  # The reply would exceed a frame.
-            if not (half := len(buckets) // 2):
-                raise
-            first = await self._versions(partition, buckets[:half], address)
-            return first + await self._versions(partition, buckets[half:], address)
-        assert isinstance(response, Versions)
-        return response.versions
-
-    async def fetch(self, ownership: Ownership, keys: Sequence[Key], address: Address) -> None:
-        """Merge the entries of `keys` and their operations from the replica at `address`, chunk by chunk."""
-        start, count, was_late = 0, FETCH_KEYS_FIRST, False
-        while requested := list(keys[start : start + count]):
-            message = FetchEntries(partition=ownership.partition, keys=requested)
-            sent_at = self._clock.monotonic()
-            try:
-                response = await self._entries(message, address)
-            except CodecError:  # The request would exceed a frame.
-                if not (count := len(requested) // 2):
-                    raise
-                continue
-            transit = self._clock.monotonic() - sent_at - self._replication.round_trips.to(address)
-            is_first_delay, was_late = transit > TRANSIT_MAX and not was_late, transit > TRANSIT_MAX
-            if is_first_delay and any(is_expiring(one.value, one.ttl) for one in response.entries):
-                continue  # It may have been a stall, which must not shorten the times to live.
-            self._keys_fetched.add(len(response.entries))
-            self._merge(ownership, response.entries, response.operations, sent_at)
-            last = response.entries[-1] if response.entries else None
-            received = len(requested) if last is None else requested.index((last.map, last.key)) + 1
-            start += received
-            count = min(2 * received, self._config.limits.batch_keys_max)
-
-    async def _entries(self, message: FetchEntries, address: Address) -> Entries:
-        """Fetch one chunk of entries with all their operations, which may take several replies."""
-        first = reply = await self._rpc.call(address, message, timeout=CALL_TIMEOUT)
-        assert isinstance(first, Entries)
-        assert isinstance(reply, Entries)
-        operations = list(first.operations)
-        while reply.has_more:
-            rest = FetchEntries(message.partition, message.keys, operations[-1].id)
-            reply = await self._rpc.call(address, rest, timeout=CALL_TIMEOUT)
-            assert isinstance(reply, Entries)
-            if _versions_of(reply) != _versions_of(first):
-                raise UnavailableError("the entries changed while their operations were fetched")
-            operations += reply.operations
-        return Entries(first.entries, operations)
-
-    def _merge(
-        self,
-        ownership: Ownership,
-        records: Sequence[EntryRecord],
-        operations: Sequence[OperationRecord],
-        counted_from: float,
-        *,
-        is_offer: bool = False,
-    ) -> asyncio.Future[None] | None:
-        """Commit those of `records` that are later than the owner's entries.
-
-        Their times to live count from the instant `counted_from`. The operations of an offer count even if
-        the owner has its entries, because they may take several messages.
-        """
-        if self._replication.owned.get(ownership.partition) is not ownership:
-            return None
-        if self._replication.has_lower_quorum and (settling := self._settling.get(ownership)):
-            if settling.awaits_witness(ownership.row.replicas):
-                settling.postpone(records, operations, counted_from)
-                return None
-            settling.note_fetched(records)
-            records = settling.with_tombstones(records)
-        replica, changes = ownership.replica, []
-        overtaken: dict[Key, None] = {}
-        for name, key, entry in self._replication.screened(replica, records, counted_from):
-            held = replica.entry(name, key)
-            if held is not None and self.merges.is_merging:
-                self.merges.on_difference(name, key, held.version, entry.version)
-            if replica.prevails(name, key, entry):
-                changes.append((name, key, entry))
-            elif held is not None and held.version > entry.version:
-                overtaken[name, key] = None
-        self._merge_won.add(len(changes))
-        self._merge_lost.add(len(records) - len(changes))
-        self.merges.count(
-            won=len(changes),
-            lost=len(records) - len(changes),
-            tombstones=sum(entry.value is None for _, _, entry in changes),
-        )
-        # An operation whose version lost has had no effect, so a retry must run it again.
-        effective = without_keys(operations, overtaken)
-        if not changes and (overtaken or not effective or not is_offer):
-            return None
-        if not ownership.settled:
-            names = (*ownership.merged_maps, *(name for name, _, _ in changes))
-            ownership.merged_maps = tuple(dict.fromkeys(names))
-        # A merge acknowledges no write. If it failed below the write quorum, a dump would never be loaded.
-        pending = self._commits.commit(
-            ownership, changes, effective, merging=True, needs_quorum=False
-        )
-        return None if pending is None else pending.future
+                await self.merger.fetch(ownership, fetch, address)
 
     # -- anti-entropy ------------------------------------------------------------------------
 
@@ -616,6 +245,10 @@ class Repair:
         self._anti_entropy_due.set()
         if (ownership := self._replication.owned.get(partition)) is not None:
             self._start_urgent_repair(ownership)
+
+    def _on_settled(self, ownership: Ownership) -> None:
+        self._anti_entropy_due.set()  # Anti-entropy has skipped the partition.
+        self._start_urgent_repair(ownership)
 
     def _start_urgent_repair(self, ownership: Ownership) -> None:
         """Repair a partition on its own if it is urgent, because a round takes long under writes."""
@@ -665,7 +298,7 @@ class Repair:
         # send inherited writes before their records.
         ready = [one for one in current if one.settled]
         try:
-            for unequal in await self._compare(address, ready) if ready else ():
+            for unequal in await self._comparer.compare(address, ready) if ready else ():
                 await self._synchronize(unequal, address)
                 await self._copier.send_operations(unequal.ownership, address)
         except CacheError as error:
@@ -724,10 +357,10 @@ class Repair:
         replica = self._replication.replicas[partition]
         self._replication.check_may_share(partition, replica)
         comparisons = self._replication.comparisons[partition]
-        buckets = await self._differing_buckets(partition, replica, address)
+        buckets = await self._comparer.differing_buckets(partition, replica, address)
         round_trip = self._replication.round_trips.to(address)
         for batch in buckets:
-            theirs = await self._versions(partition, batch, address)
+            theirs = await self._comparer.versions(partition, batch, address)
             mine = replica.versions(batch)
             send, _ = difference(mine, theirs)
             self.merges.compare(mine, theirs)  # The owner never sees the versions that lose.
@@ -780,27 +413,20 @@ class Repair:
         if message.evictions is not None:
             await self._evict(ownership, message.evictions)
             return Offered(won=0, lost=0)
-        won = self._merge_won.value
+        won = self.merger.won.value
         now = self._clock.monotonic()
-        confirmed = self._merge(ownership, message.entries, message.operations, now, is_offer=True)
-        won = self._merge_won.value - won
+        confirmed = self.merger.merge(
+            ownership, message.entries, message.operations, now, is_offer=True
+        )
+        won = self.merger.won.value - won
         if confirmed is not None:
             await confirmed
         return Offered(won=won, lost=len(message.entries) - won)
 
     async def _evict(self, ownership: Ownership, evictions: Evictions) -> None:
         if self._replication.hlc.observe(evictions.hlc, self._clock.wall()):
-            writes = self._drop(ownership, victims_of(evictions, ownership.replica))
+            writes = self.merger.drop(ownership, victims_of(evictions, ownership.replica))
             await asyncio.gather(*(write.future for write in writes if write is not None))
-
-    def _drop(
-        self, ownership: Ownership, victims: Sequence[KeyVersion]
-    ) -> list[PendingWrite | None]:
-        """Evict `victims` on all replicas."""
-        return [
-            self._commits.commit(ownership, (), dropping=victims[start : start + EVICTED_MAX])
-            for start in range(0, len(victims), EVICTED_MAX)
-        ]
 
 
 async def _wait_for_writes(ownership: Ownership) -> None:
@@ -818,19 +444,3 @@ async def _wait_for_writes(ownership: Ownership) -> None:
     writes = [after(None, write) for write in ownership.pending]
     await asyncio.gather(*writes, return_exceptions=True)
     ownership.check_not_overdue()
-
-
-def _versions_of(reply: Entries) -> list[tuple[str, bytes, int, int]]:
-    return [(one.map, one.key, one.hlc, one.origin) for one in reply.entries]
-
-
-_Unsettled = tuple[Ownership, Settling]
-"""A partition and one comparison of it. A later epoch replaces that comparison, and ends its queries."""
-
-
-class _Unequal(NamedTuple):
-    """A remote replica whose digest differed from the local one."""
-
-    ownership: Ownership
-    is_empty: bool
-    """Whether the replica was empty. If so, all that it has received since came from this owner."""

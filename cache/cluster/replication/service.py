@@ -36,6 +36,7 @@ from cache.cluster.replication.ownership import (
 )
 from cache.cluster.replication.recent import RecentReads
 from cache.cluster.replication.replica import PartitionReplica, apply_plain
+from cache.cluster.replication.settling import Settling
 from cache.cluster.replication.transit import DelayedTtls, RoundTrips
 from cache.cluster.replication.usage import RESULT_BYTES_MIN, MapUsage
 from cache.cluster.scope import Scope
@@ -96,6 +97,8 @@ class ReplicationService:
         self.comparisons = [0] * config.partition_count
         """For each partition: how often another member has requested digests of this replica."""
         self.owned: dict[int, Ownership] = {}
+        self.settling: dict[Ownership, Settling] = {}
+        """The owned partitions that wait for a comparison before they serve. `Settler` maintains them."""
         self.serving: list[PartitionReplica | None] = [None] * config.partition_count
         """For each partition: its replica if this member serves it now, otherwise None. Hot path."""
         self.validity = partitions.stalls.validity

@@ -16,10 +16,11 @@ from cache.cluster.maps.messages import Modification, Modify, Value
 from cache.cluster.maps.pipeline import Pipeline
 from cache.cluster.owner.operations import pack_reply
 from cache.cluster.owner.quorum import HEDGE_DELAY
+from cache.cluster.replication.comparing import Comparer
 from cache.cluster.replication.former_holders import FORMER_SECONDS
 from cache.cluster.replication.messages import OperationRecord
-from cache.cluster.replication.repair import SETTLE_TIMEOUT, Repair
 from cache.cluster.replication.replica import PartitionReplica
+from cache.cluster.replication.settler import SETTLE_TIMEOUT
 from cache.cluster.wire.messages import NEVER
 from cache.codec import encode_key, encode_value
 from cache.errors import BatchError, CacheError, NoQuorumError
@@ -1098,7 +1099,7 @@ def test_a_promoted_backup_that_dies_amid_its_merges_restores_no_evicted_value(
         await users.set_many({"bob": 1, "eve": 1})
         await users.delete("bob")
 
-        with patch.object(node_of(cluster, lacking)._services.repair, "_drop"):
+        with patch.object(node_of(cluster, lacking)._services.repair.merger, "drop"):
             await cluster.kill(owner)
             await cluster.sleep(0.5)
             await cluster.kill(lacking)
@@ -1248,8 +1249,10 @@ async def test_a_promoted_backup_compares_no_buckets_with_an_empty_joiner(
     await cluster.member(owner).map("users").set("ada", 1)
     await cluster.sleep(0.1)
 
-    compare = Repair._differing_buckets
-    with patch.object(Repair, "_differing_buckets", autospec=True, side_effect=compare) as compared:
+    compare = Comparer.differing_buckets
+    with patch.object(
+        Comparer, "differing_buckets", autospec=True, side_effect=compare
+    ) as compared:
         await cluster.kill(owner)
         assert 1 == await cluster.member((owner + 1) % 4).map("users").get("ada")
 

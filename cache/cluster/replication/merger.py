@@ -1,0 +1,156 @@
+"""Merges the entries of other replicas into the partitions that this member owns.
+
+The later version of a key wins. The owner commits the winners like a write, so its backups get them, too.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from typing import Final
+
+from cache.cluster.ids import Address
+from cache.cluster.replication.budget import EVICTED_MAX
+from cache.cluster.replication.commits import Commits
+from cache.cluster.replication.comparing import CALL_TIMEOUT
+from cache.cluster.replication.differences import Key
+from cache.cluster.replication.merges import Merges
+from cache.cluster.replication.messages import (
+    Entries,
+    EntryRecord,
+    FetchEntries,
+    KeyVersion,
+    OperationRecord,
+)
+from cache.cluster.replication.operations import without_keys
+from cache.cluster.replication.ownership import Ownership, PendingWrite
+from cache.cluster.replication.service import ReplicationService
+from cache.cluster.replication.transit import TRANSIT_MAX, is_expiring
+from cache.errors import CodecError, UnavailableError
+from cache.metrics import Metrics
+
+FETCH_KEYS_FIRST: Final = 256
+"""Keys in the first request of a fetch. Each later one has twice as many as the last reply covered."""
+
+
+class Merger:
+    """Fetches entries from other replicas, and commits those that are later than the owner's."""
+
+    def __init__(
+        self, replication: ReplicationService, commits: Commits, merges: Merges, metrics: Metrics
+    ) -> None:
+        self._replication = replication
+        self._commits = commits
+        self._merges = merges
+        self._config = replication.config
+        self._clock = replication.clock
+        self._rpc = replication.rpc
+        self._keys_fetched = metrics.counter("repair.keys_fetched")
+        self.won = metrics.counter("repair.merge_won")
+        """Counts the merged entries that were later than the owner's."""
+        self._lost = metrics.counter("repair.merge_lost")
+
+    async def fetch(self, ownership: Ownership, keys: Sequence[Key], address: Address) -> None:
+        """Merge the entries of `keys` and their operations from the replica at `address`, chunk by chunk."""
+        start, count, was_late = 0, FETCH_KEYS_FIRST, False
+        while requested := list(keys[start : start + count]):
+            message = FetchEntries(partition=ownership.partition, keys=requested)
+            sent_at = self._clock.monotonic()
+            try:
+                response = await self._entries(message, address)
+            except CodecError:  # The request would exceed a frame.
+                if not (count := len(requested) // 2):
+                    raise
+                continue
+            transit = self._clock.monotonic() - sent_at - self._replication.round_trips.to(address)
+            is_first_delay, was_late = transit > TRANSIT_MAX and not was_late, transit > TRANSIT_MAX
+            if is_first_delay and any(is_expiring(one.value, one.ttl) for one in response.entries):
+                continue  # It may have been a stall, which must not shorten the times to live.
+            self._keys_fetched.add(len(response.entries))
+            self.merge(ownership, response.entries, response.operations, sent_at)
+            last = response.entries[-1] if response.entries else None
+            received = len(requested) if last is None else requested.index((last.map, last.key)) + 1
+            start += received
+            count = min(2 * received, self._config.limits.batch_keys_max)
+
+    async def _entries(self, message: FetchEntries, address: Address) -> Entries:
+        """Fetch one chunk of entries with all their operations, which may take several replies."""
+        first = reply = await self._rpc.call(address, message, timeout=CALL_TIMEOUT)
+        assert isinstance(first, Entries)
+        assert isinstance(reply, Entries)
+        operations = list(first.operations)
+        while reply.has_more:
+            rest = FetchEntries(message.partition, message.keys, operations[-1].id)
+            reply = await self._rpc.call(address, rest, timeout=CALL_TIMEOUT)
+            assert isinstance(reply, Entries)
+            if _versions_of(reply) != _versions_of(first):
+                raise UnavailableError("the entries changed while their operations were fetched")
+            operations += reply.operations
+        return Entries(first.entries, operations)
+
+    def merge(
+        self,
+        ownership: Ownership,
+        records: Sequence[EntryRecord],
+        operations: Sequence[OperationRecord],
+        counted_from: float,
+        *,
+        is_offer: bool = False,
+    ) -> asyncio.Future[None] | None:
+        """Commit those of `records` that are later than the owner's entries.
+
+        Their times to live count from the instant `counted_from`. The operations of an offer count even if
+        the owner has its entries, because they may take several messages.
+        """
+        if self._replication.owned.get(ownership.partition) is not ownership:
+            return None
+        if self._replication.has_lower_quorum and (
+            settling := self._replication.settling.get(ownership)
+        ):
+            if settling.awaits_witness(ownership.row.replicas):
+                settling.postpone(records, operations, counted_from)
+                return None
+            settling.note_fetched(records)
+            records = settling.with_tombstones(records)
+        replica, changes = ownership.replica, []
+        overtaken: dict[Key, None] = {}
+        for name, key, entry in self._replication.screened(replica, records, counted_from):
+            held = replica.entry(name, key)
+            if held is not None and self._merges.is_merging:
+                self._merges.on_difference(name, key, held.version, entry.version)
+            if replica.prevails(name, key, entry):
+                changes.append((name, key, entry))
+            elif held is not None and held.version > entry.version:
+                overtaken[name, key] = None
+        self.won.add(len(changes))
+        self._lost.add(len(records) - len(changes))
+        self._merges.count(
+            won=len(changes),
+            lost=len(records) - len(changes),
+            tombstones=sum(entry.value is None for _, _, entry in changes),
+        )
+        # An operation whose version lost has had no effect, so a retry must run it again.
+        effective = without_keys(operations, overtaken)
+        if not changes and (overtaken or not effective or not is_offer):
+            return None
+        if not ownership.settled:
+            names = (*ownership.merged_maps, *(name for name, _, _ in changes))
+            ownership.merged_maps = tuple(dict.fromkeys(names))
+        # A merge acknowledges no write. If it failed below the write quorum, a dump would never be loaded.
+        pending = self._commits.commit(
+            ownership, changes, effective, merging=True, needs_quorum=False
+        )
+        return None if pending is None else pending.future
+
+    def drop(
+        self, ownership: Ownership, victims: Sequence[KeyVersion]
+    ) -> list[PendingWrite | None]:
+        """Evict `victims` on all replicas."""
+        return [
+            self._commits.commit(ownership, (), dropping=victims[start : start + EVICTED_MAX])
+            for start in range(0, len(victims), EVICTED_MAX)
+        ]
+
+
+def _versions_of(reply: Entries) -> list[tuple[str, bytes, int, int]]:
+    return [(one.map, one.key, one.hlc, one.origin) for one in reply.entries]

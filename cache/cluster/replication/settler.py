@@ -1,0 +1,226 @@
+"""Brings the owner of a new epoch up to date before it serves.
+
+The owner fetches the later versions from the members that may be ahead (see `ahead.py`). It does not fill
+their replicas first, because that takes time in proportion to the data. It only resends the writes that
+callers may retry. The pure state of each partition is in `settling.py`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Collection, Iterator, Sequence
+from typing import Final
+
+from cache.cluster.config.limits import payload_bytes_max
+from cache.cluster.hlc import LOADED
+from cache.cluster.ids import Address, MemberId
+from cache.cluster.replication.chunks import chunks, in_frames
+from cache.cluster.replication.commits import Commits
+from cache.cluster.replication.comparing import CALL_TIMEOUT, DIGEST_BATCH, RETRY_INTERVAL, Comparer
+from cache.cluster.replication.differences import Key, difference
+from cache.cluster.replication.merger import Merger
+from cache.cluster.replication.messages import Offer
+from cache.cluster.replication.ownership import Ownership
+from cache.cluster.replication.sending import CONFIRM_TIMEOUT
+from cache.cluster.replication.service import ReplicationService
+from cache.cluster.replication.settling import EvictionWitness, Settling
+from cache.errors import CacheError, UnavailableError
+
+logger = logging.getLogger(__name__)
+
+SETTLE_TIMEOUT: Final = 10.0
+"""Seconds after which the owner of a new epoch serves although a live replica has not responded.
+Members that cannot reach each other for longer are treated as split. Without a lower `write_quorum` no
+acknowledged write is at stake, so the limit is `CONFIRM_TIMEOUT`.
+"""
+
+SETTLES_AT_ONCE: Final = 16
+"""Partitions that a new owner queries from one holder concurrently. Each takes several round trips."""
+
+_Unsettled = tuple[Ownership, Settling]
+"""A partition and one comparison of it. A later epoch replaces that comparison, and ends its queries."""
+
+
+class Settler:
+    """Compares each partition that has a new epoch with its other replicas, and then lets it serve.
+
+    Args:
+        on_settled: called for each partition just before it is served.
+    """
+
+    def __init__(
+        self,
+        replication: ReplicationService,
+        commits: Commits,
+        comparer: Comparer,
+        merger: Merger,
+        on_settled: Callable[[Ownership], None],
+    ) -> None:
+        self._replication = replication
+        self._commits = commits
+        self._comparer = comparer
+        self._merger = merger
+        self._on_settled = on_settled
+        self._config = replication.config
+        self._clock = replication.clock
+        self._scope = replication.scope
+        self._settling = replication.settling
+
+    def follow_table(self) -> None:
+        """Query the holders that may be ahead, and stop waiting for those that are gone.
+
+        A new comparison replaces a running one, because a rollback may have undone what that one merged.
+        """
+        owned, fresh = self._replication.owned, dict[MemberId, list[_Unsettled]]()
+        members = self._replication.partitions.table.addresses
+        for ownership in list(self._settling):
+            if owned.get(ownership.partition) is not ownership or ownership.ahead:
+                del self._settling[ownership]
+        for ownership, settling in list(self._settling.items()):
+            for holder in settling.gone(members):
+                ownership.skipped += (holder,)
+                self._mark_queried(ownership, settling, holder)
+        for ownership in owned.values():
+            if ahead := ownership.ahead:
+                self._settling[ownership], ownership.ahead = Settling(ahead), ()
+                for holder in ahead:
+                    fresh.setdefault(holder, []).append((ownership, self._settling[ownership]))
+        for holder, batch in fresh.items():
+            self._scope.spawn_if_open(
+                self._learn_with_retries(holder, batch), name=f"settle.{holder}"
+            )
+
+    async def _learn_with_retries(self, holder: MemberId, taken: Sequence[_Unsettled]) -> None:
+        """Fetch later versions from `holder`, retrying for up to `SETTLE_TIMEOUT` seconds."""
+        timeout = SETTLE_TIMEOUT if self._replication.has_lower_quorum else CONFIRM_TIMEOUT
+        give_up_at = self._clock.monotonic() + timeout
+        while todo := [one for one in taken if self._waits_for(*one, holder)]:
+            if self._clock.monotonic() >= give_up_at:
+                for ownership, settling in todo:
+                    self._note_difference(ownership)
+                    self._mark_queried(ownership, settling, holder)
+                return
+            try:
+                for start in range(0, len(todo), DIGEST_BATCH):
+                    await self._learn(holder, todo[start : start + DIGEST_BATCH], timeout)
+            except CacheError as error:
+                logger.debug("repair.settling_failed holder=%s error=%s", holder, error)
+                await asyncio.sleep(RETRY_INTERVAL)
+
+    def _waits_for(self, ownership: Ownership, settling: Settling, holder: MemberId) -> bool:
+        return self._settling.get(ownership) is settling and holder in settling.unasked
+
+    def _note_difference(self, ownership: Ownership) -> None:
+        """Request a repair, because a backup may lack writes that the former owner acknowledged.
+
+        Callers request none for equal replicas, because a handover of the partition waits for the repair.
+        """
+        if self._replication.has_lower_quorum:
+            self._replication.request_repair(ownership.partition)
+
+    async def _learn(self, holder: MemberId, batch: Sequence[_Unsettled], timeout: float) -> None:
+        address = self._replication.address_of(holder)
+        if address is None:
+            raise UnavailableError(f"the table has no address of {holder}")
+        owned = [ownership for ownership, _ in batch]
+        found = await self._comparer.compare(address, owned, timeout=min(timeout, CALL_TIMEOUT))
+        is_empty = {one.ownership: one.is_empty for one in found}
+        todo: list[tuple[Ownership, Settling, bool]] = []
+        for ownership, settling in batch:
+            if differs := ownership in is_empty:
+                self._note_difference(ownership)
+            # An empty holder has nothing to fetch, but a complete one lacks the inherited writes.
+            is_complete = holder in ownership.row.replicas
+            compares = differs and (is_complete or not is_empty[ownership])
+            if compares or self._is_witness(ownership, holder):
+                todo.append((ownership, settling, differs))
+            else:
+                self._mark_queried(ownership, settling, holder)
+        queue = iter(todo)
+        workers = (self._learn_each(holder, address, queue) for _ in range(SETTLES_AT_ONCE))
+        for error in await asyncio.gather(*workers, return_exceptions=True):
+            if error is not None:
+                raise error
+
+    async def _learn_each(
+        self, holder: MemberId, address: Address, queue: Iterator[tuple[Ownership, Settling, bool]]
+    ) -> None:
+        """Query `holder` for each partition in `queue`, which also says whether its digest differs."""
+        for ownership, settling, differs in queue:
+            if not self._waits_for(ownership, settling, holder):
+                continue
+            partition, replica = ownership.partition, ownership.replica
+            buckets = (
+                await self._comparer.differing_buckets(partition, replica, address)
+                if differs
+                else []
+            )
+            later: list[Key] = []
+            outdated: set[Key] = set()
+            written: set[Key] = set()
+            for some in buckets:
+                theirs = await self._comparer.versions(partition, some, address)
+                ahead, behind = difference(replica.versions(some), theirs)
+                later += settling.not_fetched(behind, theirs)
+                outdated.update(ahead)
+                if holder in ownership.row.replicas:
+                    settling.unshared |= dict.fromkeys(ahead)
+                written |= {*ahead, *behind} & {(v.map, v.key) for v in theirs if v.origin < LOADED}
+            # A retry keeps the first comparison, because merges have changed both replicas since.
+            if self._is_witness(ownership, holder) and holder not in settling.witnesses:
+                watermarks = await self._comparer.watermarks(partition, address)
+                settling.witnesses[holder] = EvictionWitness(watermarks, outdated, written)
+            await self._merger.fetch(ownership, later, address)
+            self._mark_queried(ownership, settling, holder)
+
+    def _is_witness(self, ownership: Ownership, holder: MemberId) -> bool:
+        """Return whether a key that `holder` lacks may show an eviction that other replicas have missed.
+
+        A joining member also lacks the keys that it has yet to receive.
+        """
+        return self._replication.has_lower_quorum and holder in ownership.row.replicas
+
+    def _mark_queried(self, ownership: Ownership, settling: Settling, holder: MemberId) -> None:
+        """Stop waiting for `holder`, and serve the partition if it was the last one."""
+        if self._waits_for(ownership, settling, holder):
+            del settling.unasked[holder]
+            if not settling.unasked:
+                self._finish_settling(ownership, settling)
+
+    def _finish_settling(self, ownership: Ownership, settling: Settling) -> None:
+        """Apply the postponed merges, repeat the missed evictions, and serve the partition."""
+        # Merge first, because the new watermarks would reject the old entries that every replica kept.
+        for records, operations, counted_from in settling.postponed:
+            self._merger.merge(ownership, records, operations, counted_from)
+        del self._settling[ownership]
+        if self._replication.owned.get(ownership.partition) is ownership:
+            self._merger.drop(ownership, settling.missed_evictions(ownership.replica))
+            self._share_inherited(ownership, settling.unshared)
+        ownership.settled, ownership.is_incomplete = True, False
+        self._on_settled(ownership)
+        self._replication.refresh_serving(ownership.partition)
+
+    def _share_inherited(self, ownership: Ownership, keys: Collection[Key]) -> None:
+        """Resend those of `keys` whose writes may be retried, with their records.
+
+        A retry could otherwise take effect twice:
+
+        1. An increment reaches only the first backup, which is then promoted.
+        2. It sends a second increment to the other backup. Both are equal now, so no repair follows.
+        3. The other backup becomes the owner, and runs the retry of the first increment again.
+        """
+        if not keys:
+            return
+        replica, bytes_max = ownership.replica, payload_bytes_max(self._config.limits)
+        replica.operations.discard_finished(self._replication.callers)
+        recorded = replica.operations.keys_with_records(keys)
+        # Smaller chunks would separate the keys of a transaction from its record.
+        for entries in chunks(replica, recorded, bytes_max, self._clock.monotonic):
+            whole = Offer(ownership.partition, entries, replica.operations.about(entries))
+            for part in in_frames(whole, bytes_max):
+                held = [(one.map, one.key, replica.entry(one.map, one.key)) for one in part.entries]
+                changes = [(name, key, entry) for name, key, entry in held if entry is not None]
+                self._commits.commit(
+                    ownership, changes, part.operations, merging=True, needs_quorum=False
+                )
