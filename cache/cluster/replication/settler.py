@@ -32,7 +32,8 @@ logger = logging.getLogger(__name__)
 SETTLE_TIMEOUT: Final = 10.0
 """Seconds after which the owner of a new epoch serves although a live replica has not responded.
 Members that cannot reach each other for longer are treated as split. Without a lower `write_quorum` no
-acknowledged write is at stake, so the limit is `CONFIRM_TIMEOUT`.
+acknowledged write is at stake, so the limit is `CONFIRM_TIMEOUT`. The owner checks the limit only between
+attempts. Once a replica has sent its digests, each further request may take `CALL_TIMEOUT`.
 """
 
 SETTLES_AT_ONCE: Final = 16
