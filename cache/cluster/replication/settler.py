@@ -47,7 +47,7 @@ class Settler:
     """Compares each partition that has a new epoch with its other replicas, and then lets it serve.
 
     Args:
-        on_settled: called for each partition just before it is served.
+        on_settled: called for each partition when its comparison ends, before it is served.
     """
 
     def __init__(
@@ -89,38 +89,38 @@ class Settler:
                     fresh.setdefault(holder, []).append((ownership, self._settling[ownership]))
         for holder, batch in fresh.items():
             self._scope.spawn_if_open(
-                self._learn_with_retries(holder, batch), name=f"settle.{holder}"
+                self._query_with_retries(holder, batch), name=f"settle.{holder}"
             )
 
-    async def _learn_with_retries(self, holder: MemberId, taken: Sequence[_Unsettled]) -> None:
-        """Fetch later versions from `holder`, retrying for up to `SETTLE_TIMEOUT` seconds."""
+    async def _query_with_retries(self, holder: MemberId, taken: Sequence[_Unsettled]) -> None:
+        """Fetch later versions from `holder`. Retry until the limit that `SETTLE_TIMEOUT` describes."""
         timeout = SETTLE_TIMEOUT if self._replication.has_lower_quorum else CONFIRM_TIMEOUT
         give_up_at = self._clock.monotonic() + timeout
         while todo := [one for one in taken if self._waits_for(*one, holder)]:
             if self._clock.monotonic() >= give_up_at:
                 for ownership, settling in todo:
-                    self._note_difference(ownership)
+                    self._request_repair(ownership)
                     self._mark_queried(ownership, settling, holder)
                 return
             try:
                 for start in range(0, len(todo), DIGEST_BATCH):
-                    await self._learn(holder, todo[start : start + DIGEST_BATCH], timeout)
+                    await self._query(holder, todo[start : start + DIGEST_BATCH], timeout)
             except CacheError as error:
                 logger.debug("repair.settling_failed holder=%s error=%s", holder, error)
                 await asyncio.sleep(RETRY_INTERVAL)
 
     def _waits_for(self, ownership: Ownership, settling: Settling, holder: MemberId) -> bool:
-        return self._settling.get(ownership) is settling and holder in settling.unasked
+        return self._settling.get(ownership) is settling and holder in settling.awaited
 
-    def _note_difference(self, ownership: Ownership) -> None:
+    def _request_repair(self, ownership: Ownership) -> None:
         """Request a repair, because a backup may lack writes that the former owner acknowledged.
 
-        Callers request none for equal replicas, because a handover of the partition waits for the repair.
+        Do not call this for equal replicas, because a handover of the partition waits for the repair.
         """
         if self._replication.has_lower_quorum:
             self._replication.request_repair(ownership.partition)
 
-    async def _learn(self, holder: MemberId, batch: Sequence[_Unsettled], timeout: float) -> None:
+    async def _query(self, holder: MemberId, batch: Sequence[_Unsettled], timeout: float) -> None:
         address = self._replication.address_of(holder)
         if address is None:
             raise UnavailableError(f"the table has no address of {holder}")
@@ -130,7 +130,7 @@ class Settler:
         todo: list[tuple[Ownership, Settling, bool]] = []
         for ownership, settling in batch:
             if differs := ownership in is_empty:
-                self._note_difference(ownership)
+                self._request_repair(ownership)
             # An empty holder has nothing to fetch, but a complete one lacks the inherited writes.
             is_complete = holder in ownership.row.replicas
             compares = differs and (is_complete or not is_empty[ownership])
@@ -139,12 +139,12 @@ class Settler:
             else:
                 self._mark_queried(ownership, settling, holder)
         queue = iter(todo)
-        workers = (self._learn_each(holder, address, queue) for _ in range(SETTLES_AT_ONCE))
+        workers = (self._query_each(holder, address, queue) for _ in range(SETTLES_AT_ONCE))
         for error in await asyncio.gather(*workers, return_exceptions=True):
             if error is not None:
                 raise error
 
-    async def _learn_each(
+    async def _query_each(
         self, holder: MemberId, address: Address, queue: Iterator[tuple[Ownership, Settling, bool]]
     ) -> None:
         """Query `holder` for each partition in `queue`, which also says whether its digest differs."""
@@ -162,12 +162,13 @@ class Settler:
             written: set[Key] = set()
             for some in buckets:
                 theirs = await self._comparer.versions(partition, some, address)
-                ahead, behind = difference(replica.versions(some), theirs)
-                later += settling.not_fetched(behind, theirs)
-                outdated.update(ahead)
+                later_here, later_there = difference(replica.versions(some), theirs)
+                later += settling.not_fetched(later_there, theirs)
+                outdated.update(later_here)
                 if holder in ownership.row.replicas:
-                    settling.unshared |= dict.fromkeys(ahead)
-                written |= {*ahead, *behind} & {(v.map, v.key) for v in theirs if v.origin < LOADED}
+                    settling.unshared |= dict.fromkeys(later_here)
+                not_loaded = {(one.map, one.key) for one in theirs if one.origin < LOADED}
+                written |= {*later_here, *later_there} & not_loaded
             # A retry keeps the first comparison, because merges have changed both replicas since.
             if self._is_witness(ownership, holder) and holder not in settling.witnesses:
                 watermarks = await self._comparer.watermarks(partition, address)
@@ -185,8 +186,8 @@ class Settler:
     def _mark_queried(self, ownership: Ownership, settling: Settling, holder: MemberId) -> None:
         """Stop waiting for `holder`, and serve the partition if it was the last one."""
         if self._waits_for(ownership, settling, holder):
-            del settling.unasked[holder]
-            if not settling.unasked:
+            del settling.awaited[holder]
+            if not settling.awaited:
                 self._finish_settling(ownership, settling)
 
     def _finish_settling(self, ownership: Ownership, settling: Settling) -> None:

@@ -45,7 +45,7 @@ class Settling:
     """The state of one partition that its new owner does not serve yet."""
 
     def __init__(self, holders: Iterable[MemberId]) -> None:
-        self.unasked = dict.fromkeys(holders)
+        self.awaited = dict.fromkeys(holders)
         """The holders that the owner still waits for."""
         self.witnesses: dict[MemberId, EvictionWitness] = {}
         self.postponed: list[tuple[Sequence[EntryRecord], Sequence[OperationRecord], float]] = []
@@ -59,11 +59,11 @@ class Settling:
 
         A live holder is awaited even if the table drops it from the partition; see `FormerHolders`.
         """
-        return [one for one in self.unasked if one not in members]
+        return [one for one in self.awaited if one not in members]
 
     def awaits_witness(self, replicas: Collection[MemberId]) -> bool:
         """Return whether the owner has yet to compare one of the complete `replicas`."""
-        return any(one in replicas and one not in self.witnesses for one in self.unasked)
+        return any(one in replicas and one not in self.witnesses for one in self.awaited)
 
     def postpone(
         self,
