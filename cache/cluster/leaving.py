@@ -30,7 +30,9 @@ from cache.errors import CacheError
 logger = logging.getLogger(__name__)
 
 HANDOVER_SECONDS: Final = 2.0
-"""Seconds after a handover in which the new owner may leave without having received its table."""
+"""Seconds for which a handover counts as recent. The new owner may leave before it receives its table, so a
+recent owner that stops with it stays until the write-behind queue is flushed.
+"""
 
 DRAIN_POLL_INTERVAL: Final = 0.02
 """Seconds between two checks of a drain's progress."""
@@ -159,7 +161,8 @@ class Leaving:
     async def hand_over(self) -> DrainReceipt:
         """Migrate all replicas within `config.leave_timeout`, then leave the cluster.
 
-        1. Flush the write-behind queues, and wait until the members that stay serve and have enough memory.
+        1. Flush the write-behind queues. Wait until the owners have the queues that a merge has left here,
+           and until the members that stay serve and have enough memory.
         2. Announce the leave, so that the coordinator moves the partitions. Serve until they have moved.
         3. Dump the entries that no member took.
         4. Stop serving. Flush the write-behind queues again if no member or dump has taken them.

@@ -78,7 +78,7 @@ class DumpWriter:
         self.version_at_leave = partitions.table.id.version
         if self._folder.path is not None:
             partitions.subscribe(lambda old, new: self._follow(new))
-            # `Repair` follows a table earlier, so `Ownership.skipped` is up to date for this subscriber.
+            # `Settler` follows a table earlier, so `Ownership.skipped` is up to date for this subscriber.
             partitions.subscribe(self._note_leavers)
             self._follow(partitions.table)
 

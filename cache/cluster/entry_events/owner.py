@@ -39,7 +39,7 @@ BATCH_BYTES: Final = 1024 * 1024
 """Limits of one response: changes examined, and bytes of values sent."""
 
 UNKNOWN_OWNER: Final = b"?"
-"""The former owner in the log if the settling has changed a map. No reader knows it, so each sees a gap."""
+"""Replaces the former owner's id in the log if the settling has changed the map. Readers then see a gap."""
 
 
 class _Watched:

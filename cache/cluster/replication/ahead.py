@@ -3,9 +3,9 @@
 A member is *ahead* if it may have a write that the owner lacks. Unacknowledged writes count, too, because a
 later merge could split one:
 
-1. The owner changes keys a and b together, and dies when only the second backup has the write.
-2. The first backup is promoted, and writes a.
-3. Repair brings b from the second backup, but its a loses by version.
+1. The owner changes the keys `x` and `y` together, and dies when only the second backup has the write.
+2. The first backup is promoted, and writes `x`.
+3. A repair fetches `y` from the second backup. That backup's `x` loses by version.
 
 Every new epoch needs the comparison, even after what looks like a handover. The owner may have missed the
 table of another owner that has died since, or rolled back writes that a backup has kept.

@@ -19,7 +19,8 @@ from cache.cluster.partitions.table import Table
 FORMER_SECONDS: Final = 10.0
 """Seconds for which a dropped holder counts. An owner gets a table or is declared dead in less time.
 
-That applies to the default `GossipConfig`; see `former_seconds`.
+Backups also serve no reads for this long after a change of coordinator; see `may_have_lost_table`.
+The value applies to the default `GossipConfig`; see `former_seconds`.
 """
 
 

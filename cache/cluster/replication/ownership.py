@@ -482,7 +482,7 @@ class Ownership:
         self.former_owner: MemberId | None = None
         """The owner in this member's previous table, until the partition is first served."""
         self.merged_maps: tuple[str, ...] = ()
-        """The maps that the settling has changed, until the partition is served. No listener got events."""
+        """The maps that got entries during the settling, which emits no events. Serving resets this."""
         self.frozen = False
         """True during a handover, when the partition is not served."""
         self.settled = True
@@ -492,7 +492,7 @@ class Ownership:
         self.ahead: Sequence[MemberId] = ()
         """The members to compare before serving, until `Settler` begins that comparison."""
         self.skipped: tuple[MemberId, ...] = ()
-        """The holders that died or left before that comparison. They may have had later writes."""
+        """The holders that died or left before `Settler` compared them. They may have had later writes."""
         self.held_by = row.replicas[1:]
         """The holders as a tuple, by which writes to different partitions are batched."""
         self.holders: dict[MemberId, None] = dict.fromkeys(self.held_by)

@@ -1,8 +1,8 @@
 """The replicas that a member holds, and the decision whether it may serve or write a partition now.
 
 The other parts of replication are built on this state: `commits.py` and `sending.py` write as the owner,
-`holder.py` receives writes as a backup, `handover.py` releases partitions, `repair.py` makes replicas equal,
-and `upkeep.py` expires entries.
+`holder.py` receives writes as a backup, `handover.py` releases partitions, `settler.py` prepares the owner of
+a new epoch, `repair.py` makes replicas equal, and `upkeep.py` expires entries.
 """
 
 from __future__ import annotations
