@@ -156,6 +156,8 @@ COUNTERS: Final[Mapping[str, tuple[str, str]]] = {
     "repair.merge_won": ("Entries from another replica that were newer.", NORMAL),
     "repair.partitions_differed": ("Comparisons in which two replicas differed.",
         "Outside joins and failures, check the network."),
+    "repair.settling_timeouts": ("Comparisons of a new owner in which a live replica did not respond.",
+        "Check the load and the network of the member that `repair.settling_timeout` names."),
     "replication.absurd_versions": ("Writes ignored, because their version lay far in the future.",
         "Set the clocks of the hosts."),
     "replication.evicted": ("Entries that were evicted to stay within a limit.",

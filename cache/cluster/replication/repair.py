@@ -82,7 +82,9 @@ class Repair:
         self.merges = Merges()
         self._comparer = Comparer(replication)
         self.merger = Merger(replication, commits, self.merges, metrics)
-        self._settler = Settler(replication, commits, self._comparer, self.merger, self._on_settled)
+        self._settler = Settler(
+            replication, commits, self._comparer, self.merger, metrics, self._on_settled
+        )
         self._copier = Copier(replication, metrics, self.merger.merge)
         self._bringing_up: dict[MemberId, float] = {}
         """For each joining member that this one fills: when complete replicas were last reported."""

@@ -26,6 +26,7 @@ from cache.cluster.replication.sending import CONFIRM_TIMEOUT
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.replication.settling import EvictionWitness, Settling
 from cache.errors import CacheError, UnavailableError
+from cache.metrics import Metrics
 
 logger = logging.getLogger(__name__)
 
@@ -56,6 +57,7 @@ class Settler:
         commits: Commits,
         comparer: Comparer,
         merger: Merger,
+        metrics: Metrics,
         on_settled: Callable[[Ownership], None],
     ) -> None:
         self._replication = replication
@@ -67,6 +69,7 @@ class Settler:
         self._clock = replication.clock
         self._scope = replication.scope
         self._settling = replication.settling
+        self._timeouts = metrics.counter("repair.settling_timeouts")
 
     def follow_table(self) -> None:
         """Query the holders that may be ahead, and stop waiting for those that are gone.
@@ -98,6 +101,12 @@ class Settler:
         give_up_at = self._clock.monotonic() + timeout
         while todo := [one for one in taken if self._waits_for(*one, holder)]:
             if self._clock.monotonic() >= give_up_at:
+                self._timeouts.add(len(todo))
+                logger.warning(
+                    "repair.settling_timeout holder=%s partitions=%d: this owner serves without the"
+                    " writes that only that member may have; check its load and its network",
+                    *(holder, len(todo)),
+                )
                 for ownership, settling in todo:
                     self._request_repair(ownership)
                     self._mark_queried(ownership, settling, holder)

@@ -953,9 +953,12 @@ async def test_a_copy_that_cannot_be_asked_holds_up_nothing_for_ever(cluster: Te
     cluster.cut(other, heir)
     await cluster.kill(owner)
 
-    await cluster.sleep(2 * SETTLE_TIMEOUT)
+    with patch("cache.cluster.replication.settler.logger") as logger:
+        await cluster.sleep(2 * SETTLE_TIMEOUT)
 
     assert 10 == await users.get(key)
+    assert cluster.members[other].id in [call.args[1] for call in logger.warning.call_args_list]
+    assert node_of(cluster, heir).stats().readings["repair.settling_timeouts"] > 0
 
 
 @pytest.mark.slow
