@@ -102,9 +102,11 @@ def test_the_port_passes_the_suite_of_redis_py(redis_servers: RedisServers) -> N
     theirs = real.result()
     known = {name for name in ours.failed if name.endswith(INVENTORIES + RECONFIGURING)}
     unpassed = {*theirs.passed, *ours.failed} - {*ours.passed, *theirs.failed}
-    lacking = {name for name in unpassed - known if not is_late(name, ours)}
+    late = {name for name in unpassed if is_late(name, ours)}
+    lacking = unpassed - known - late
     crossing = {name for name in lacking if "must be in one partition" in ours.failed.get(name, "")}
     print(f"redis-server: {theirs}\nport: {ours} ({len(crossing)} by CROSSSLOT)")  # noqa: T201
+    print(f"timed tests that failed: {sorted(late)}")  # noqa: T201
 
     assert len(theirs.passed) > 400
     assert len(INVENTORIES + RECONFIGURING) == len(known)
