@@ -21,8 +21,9 @@ def _address(request: Request) -> str:
 
 
 def _place(scope: MutableMapping[str, Any], counts: Limiter) -> tuple[object, ...]:
-    """Identify the route, and the position of `counts` among the limiters that the request has passed."""
-    turns = scope.setdefault("cache.limiters", {})
+    """Identify the route, and the position of `counts` among its limiters with the same rate."""
+    # Other rates have other keys anyway. If they counted, a deploy that adds one would restart these counts.
+    turns = scope.setdefault("cache.limiters", {}).setdefault((counts._limit, counts._window), {})
     turn = turns.setdefault(counts, len(turns) + 1)
     route = scope["route"]
     # Recent versions of FastAPI keep the prefix of `include_router` out of the route's path.

@@ -23,13 +23,25 @@ async def statuses(app: FastAPI, *paths: str) -> list[int]:
 async def respond() -> None: ...
 
 
-async def test_each_limiter_of_a_route_has_its_own_counts() -> None:
+@pytest.mark.parametrize("same_rate", ["2/h", "2/60m"])
+async def test_each_limiter_of_a_route_has_its_own_counts(same_rate: str) -> None:
     """A limit by user may fall back to the address, which the limit by address counts too."""
     cache: LocalCache[Any] = LocalCache()
     app = FastAPI(dependencies=[Depends(limiter(cache, "2/h"))])
-    app.get("/", dependencies=[Depends(limiter(cache, "2/h"))])(respond)
+    app.get("/", dependencies=[Depends(limiter(cache, same_rate))])(respond)
 
     assert [200, 200, 429] == await statuses(app, "/", "/", "/")
+
+
+async def test_a_deploy_that_adds_a_limiter_keeps_the_counts_of_other_rates() -> None:
+    """Old and new workers serve together during a rolling deploy, and must share one count."""
+    cache: LocalCache[Any] = LocalCache()
+    old, new = FastAPI(), FastAPI(dependencies=[Depends(limiter(cache, "100/s"))])
+    for app in (old, new):
+        app.get("/", dependencies=[Depends(limiter(cache, "2/h"))])(respond)
+
+    assert [200] == await statuses(old, "/")
+    assert [200, 429] == await statuses(new, "/", "/")
 
 
 async def test_repeated_calls_of_a_limiter_in_one_request_share_a_count() -> None:
