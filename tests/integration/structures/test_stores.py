@@ -1324,6 +1324,47 @@ def test_members_that_stop_together_without_dumps_store_every_write(delay_ms: in
 
 
 @pytest.mark.sim
+@pytest.mark.xfail(raises=AssertionError, reason="the last table does not reach the stalled member")
+@pytest.mark.parametrize("stall_after_ms", [1, 3])
+def test_a_replaced_backup_that_stops_last_overwrites_no_newer_row(stall_after_ms: int) -> None:
+    """A leaving backup stalls briefly, and the others replace it, accept writes and stop.
+
+    Without their last table, it would promote itself and flush the writes that it had queued before.
+    """
+    rows = RecordingStore()
+    acknowledged: list[int] = []
+
+    async def scene(cluster: TestCluster) -> None:
+        users = cluster.member(0).map("users")
+        await users.set_many(dict.fromkeys(range(20), "old"))
+        leave = asyncio.ensure_future(cluster.remove_member(2))
+        await cluster.sleep(stall_after_ms / 1000)
+        await cluster.pause(2)
+        await cluster.sleep(0.1)
+
+        async def write(key: int) -> None:
+            with suppress(CacheError, ProcessKilledError):
+                await users.set(key, "new")
+                acknowledged.append(key)
+
+        async def stop(index: int) -> None:
+            await cluster.sleep(0.05)
+            await cluster.remove_member(index)
+
+        async def resume() -> None:
+            await cluster.sleep(0.4)
+            await cluster.resume(2)
+
+        await asyncio.gather(leave, stop(0), stop(1), resume(), *map(write, range(20)))
+
+        assert acknowledged
+        assert [] == [key for key in acknowledged if rows.rows[key] != "new"]
+
+    stores = {"users": StoreConfig(store=rows, write="behind")}
+    run_cluster(scene, size=3, partition_count=8, stores=stores)
+
+
+@pytest.mark.sim
 @pytest.mark.parametrize("alone", [0, 2])
 @pytest.mark.parametrize("seed", [1, 2])
 def test_members_that_stop_together_during_a_merge_store_every_write(alone: int, seed: int) -> None:
