@@ -167,7 +167,7 @@ class Leaving:
         3. Dump the entries that no member took.
         4. Stop serving. Flush the write-behind queues again if no member or dump has taken them.
         5. Wait until the backups have all acknowledged writes.
-        6. Withdraw from discovery, and send the leave message.
+        6. In a full stop with stores, send the table to the others. Withdraw from discovery, and leave.
 
         A migration needs the member's tasks. If they were cancelled, the leave has no time and dumps at once.
         """
@@ -211,6 +211,8 @@ class Leaving:
                 "leaving.incomplete partitions=%d queued=%d: no store, member or dump has taken these writes",
                 *(remaining, queued),
             )
+        if self._replication.config.stores and not self._has_successor():
+            await self._replication.partitions.share_table()
         await self._finder.withdraw()
         await self._membership.leave()
         return DrainReceipt(

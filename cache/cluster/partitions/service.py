@@ -53,6 +53,9 @@ WERE_LEAVING: Final = ": their holders were leaving, so dumps may have the entri
 CALL_TIMEOUT: Final = 1.0
 """Timeout of one table request in seconds. Failed requests are retried."""
 
+SHARE_TIMEOUT: Final = 0.25
+"""Seconds that a leave waits for responses to its table. A stalled member reads the table when it resumes."""
+
 RETRY_INTERVAL: Final = 0.1
 """Seconds between two attempts to reach a member that did not respond."""
 
@@ -423,6 +426,17 @@ class PartitionService:
         if known is None:
             return True  # It was gone before this member joined; those who saw it die have warned.
         return known.state is MemberState.LEFT or (known.live and known.leaving)
+
+    async def share_table(self) -> None:
+        """Send this member's table to the other leaving members, because no coordinator stays to do that.
+
+        A push ends when its coordinator begins to leave. A stalled member could then miss its removal from a
+        row, outlast the others, and flush its outdated write-behind queue over their later writes.
+        """
+        others = [one for one in self._membership.members() if one.id != self._me and one.leaving]
+        with suppress(TimeoutError):
+            async with time_limit(SHARE_TIMEOUT):
+                await asyncio.gather(*map(self._push_once, others))
 
     async def refresh(self) -> None:
         """Fetch the coordinator's table. Concurrent callers share one request."""

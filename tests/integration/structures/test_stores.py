@@ -1324,7 +1324,6 @@ def test_members_that_stop_together_without_dumps_store_every_write(delay_ms: in
 
 
 @pytest.mark.sim
-@pytest.mark.xfail(raises=AssertionError, reason="the last table does not reach the stalled member")
 @pytest.mark.parametrize("stall_after_ms", [1, 3])
 def test_a_replaced_backup_that_stops_last_overwrites_no_newer_row(stall_after_ms: int) -> None:
     """A leaving backup stalls briefly, and the others replace it, accept writes and stop.
