@@ -430,10 +430,13 @@ class PartitionService:
     async def share_table(self) -> None:
         """Send this member's table to the other leaving members, because no coordinator stays to do that.
 
-        A push ends when its coordinator begins to leave. A stalled member could then miss its removal from a
-        row, outlast the others, and flush its outdated write-behind queue over their later writes.
+        A stalled member could otherwise miss its removal from a row, outlast the others, and flush its
+        outdated write-behind queue over their later writes.
         """
         others = [one for one in self._membership.members() if one.id != self._me and one.leaving]
+        # Send the whole table. A stalled member reads the unconfirmed pushes first, and would then reject
+        # the changes since its last confirmed table.
+        self._confirmed.clear()
         with suppress(TimeoutError):
             async with time_limit(SHARE_TIMEOUT):
                 await asyncio.gather(*map(self._push_once, others))

@@ -1325,10 +1325,14 @@ def test_members_that_stop_together_without_dumps_store_every_write(delay_ms: in
 
 @pytest.mark.sim
 @pytest.mark.parametrize("stall_after_ms", [1, 3])
-def test_a_replaced_backup_that_stops_last_overwrites_no_newer_row(stall_after_ms: int) -> None:
+@pytest.mark.parametrize("has_crash", [False, True])
+def test_a_replaced_backup_that_stops_last_overwrites_no_newer_row(
+    stall_after_ms: int, has_crash: bool
+) -> None:
     """A leaving backup stalls briefly, and the others replace it, accept writes and stop.
 
     Without their last table, it would promote itself and flush the writes that it had queued before.
+    After the crash, only the coordinator sends that table, and it does not know which table the backup has.
     """
     rows = RecordingStore()
     acknowledged: list[int] = []
@@ -1346,15 +1350,20 @@ def test_a_replaced_backup_that_stops_last_overwrites_no_newer_row(stall_after_m
                 await users.set(key, "new")
                 acknowledged.append(key)
 
-        async def stop(index: int) -> None:
-            await cluster.sleep(0.05)
-            await cluster.remove_member(index)
+        async def stop(index: int, delay: float) -> None:
+            await cluster.sleep(delay)
+            with suppress(ProcessKilledError):
+                await cluster.remove_member(index)
 
         async def resume() -> None:
-            await cluster.sleep(0.4)
+            await cluster.sleep(0.2)
+            if has_crash:
+                await cluster.kill(1)
+            await cluster.sleep(0.6 if has_crash else 0.2)
             await cluster.resume(2)
 
-        await asyncio.gather(leave, stop(0), stop(1), resume(), *map(write, range(20)))
+        stops = stop(0, 0.3 if has_crash else 0.05), stop(1, 0.05)
+        await asyncio.gather(leave, *stops, resume(), *map(write, range(20)))
 
         assert acknowledged
         assert [] == [key for key in acknowledged if rows.rows[key] != "new"]
