@@ -111,7 +111,7 @@ class Inspection:
         me = self._replication.member
         replicas = self._replication.replicas.values()
         now = self._replication.clock.monotonic()
-        settling = sum(one.settling for one in self._replication.owned.values())
+        settling = sum(one.only_settles for one in self._replication.owned.values())
         return NodeStats(
             name=member_name(me),
             address=self._membership.local().address,

@@ -104,9 +104,7 @@ class Merger:
         """
         if self._replication.owned.get(ownership.partition) is not ownership:
             return None
-        if self._replication.has_lower_quorum and (
-            settling := self._replication.settling.get(ownership)
-        ):
+        if self._replication.has_lower_quorum and (settling := ownership.settling):
             if settling.awaits_witness(ownership.row.replicas):
                 settling.postpone(records, operations, counted_from)
                 return None

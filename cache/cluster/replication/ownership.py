@@ -30,6 +30,7 @@ from cache.cluster.replication.differences import Key
 from cache.cluster.replication.entries import Entry
 from cache.cluster.replication.messages import KeyVersion, OperationRecord
 from cache.cluster.replication.replica import PartitionReplica
+from cache.cluster.replication.settling import Settling
 from cache.errors import CacheError, IndeterminateError, NoQuorumError, UnavailableError
 
 T = TypeVar("T")
@@ -448,7 +449,6 @@ class Ownership:
     """State of one partition on its owner."""
 
     __slots__ = (
-        "ahead",
         "epoch",
         "fence",
         "former_owner",
@@ -466,7 +466,7 @@ class Ownership:
         "replica_count_min",
         "retiring",
         "row",
-        "settled",
+        "settling",
         "skipped",
         "store_calls",
         "stores_resume_at",
@@ -485,12 +485,10 @@ class Ownership:
         """The maps that got entries during the settling, which emits no events. Serving resets this."""
         self.frozen = False
         """True during a handover, when the partition is not served."""
-        self.settled = True
-        """False at the start of an epoch, until the other replicas have been compared."""
+        self.settling: Settling | None = None
+        """The comparison with other replicas that must end before this owner serves in its epoch."""
         self.is_incomplete = False
         """Whether this replica was promoted before it was filled, until the owner has queried all members."""
-        self.ahead: Sequence[MemberId] = ()
-        """The members to compare before serving, until `Settler` begins that comparison."""
         self.skipped: tuple[MemberId, ...] = ()
         """The holders that died or left before `Settler` compared them. They may have had later writes."""
         self.held_by = row.replicas[1:]
@@ -547,10 +545,15 @@ class Ownership:
     @property
     def serving(self) -> bool:
         """Whether operations may run here now."""
-        return self.settled and not self.frozen and self.fence <= self.epoch
+        return self.settling is None and not self.frozen and self.fence <= self.epoch
 
     @property
-    def settling(self) -> bool:
+    def settled(self) -> bool:
+        """Whether no comparison with other replicas is outstanding."""
+        return self.settling is None
+
+    @property
+    def only_settles(self) -> bool:
         """Whether this owner only waits for the comparison with the other replicas."""
         return not self.settled and self.fence <= self.epoch
 
@@ -590,9 +593,12 @@ class Ownership:
         )
 
     def unsettle(self, ahead: Sequence[MemberId]) -> None:
-        """Serve nothing until the holders in `ahead` have been compared. They may have later writes."""
+        """Serve nothing until the holders in `ahead` have been compared. They may have later writes.
+
+        A new comparison replaces a running one, because a rollback may have undone what that one merged.
+        """
         if ahead:
-            self.settled, self.ahead = False, ahead
+            self.settling = Settling(ahead)
 
     def update(self, row: Row) -> None:
         """Follow a newer table in which this member still owns the partition."""

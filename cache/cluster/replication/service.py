@@ -36,7 +36,6 @@ from cache.cluster.replication.ownership import (
 )
 from cache.cluster.replication.recent import RecentReads
 from cache.cluster.replication.replica import PartitionReplica, apply_plain
-from cache.cluster.replication.settling import Settling
 from cache.cluster.replication.transit import DelayedTtls, RoundTrips
 from cache.cluster.replication.usage import RESULT_BYTES_MIN, MapUsage
 from cache.cluster.scope import Scope
@@ -97,8 +96,6 @@ class ReplicationService:
         self.comparisons = [0] * config.partition_count
         """For each partition: how often another member has requested digests of this replica."""
         self.owned: dict[int, Ownership] = {}
-        self.settling: dict[Ownership, Settling] = {}
-        """The owned partitions that wait for a comparison before they serve. `Settler` maintains them."""
         self.serving: list[PartitionReplica | None] = [None] * config.partition_count
         """For each partition: its replica if this member serves it now, otherwise None. Hot path."""
         self.validity = partitions.stalls.validity
@@ -314,7 +311,9 @@ class ReplicationService:
         if ownership is not None and self.serving[partition] is not None:
             return ownership
         may_lack_writes = ownership is None or ownership.is_incomplete or self.backups_may_lag
-        is_early = reading and ownership is not None and ownership.settling and not may_lack_writes
+        is_early = (
+            reading and ownership is not None and ownership.only_settles and not may_lack_writes
+        )
         if ownership is None or not (ownership.serving or is_early) or self.has_retired:
             raise self.not_served(partition)
         if self.awaits_dumps and not merging:

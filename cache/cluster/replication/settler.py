@@ -68,28 +68,23 @@ class Settler:
         self._config = replication.config
         self._clock = replication.clock
         self._scope = replication.scope
-        self._settling = replication.settling
         self._timeouts = metrics.counter("repair.settling_timeouts")
 
     def follow_table(self) -> None:
-        """Query the holders that may be ahead, and stop waiting for those that are gone.
-
-        A new comparison replaces a running one, because a rollback may have undone what that one merged.
-        """
-        owned, fresh = self._replication.owned, dict[MemberId, list[_Unsettled]]()
+        """Query the holders that may be ahead, and stop waiting for those that are gone."""
         members = self._replication.partitions.table.addresses
-        for ownership in list(self._settling):
-            if owned.get(ownership.partition) is not ownership or ownership.ahead:
-                del self._settling[ownership]
-        for ownership, settling in list(self._settling.items()):
-            for holder in settling.gone(members):
-                ownership.skipped += (holder,)
-                self._mark_queried(ownership, settling, holder)
-        for ownership in owned.values():
-            if ahead := ownership.ahead:
-                self._settling[ownership], ownership.ahead = Settling(ahead), ()
-                for holder in ahead:
-                    fresh.setdefault(holder, []).append((ownership, self._settling[ownership]))
+        fresh: dict[MemberId, list[_Unsettled]] = {}
+        for ownership in self._replication.owned.values():
+            if (settling := ownership.settling) is None:
+                continue
+            if settling.has_begun:
+                for holder in settling.gone(members):
+                    ownership.skipped += (holder,)
+                    self._mark_queried(ownership, settling, holder)
+            else:
+                settling.has_begun = True
+                for holder in settling.awaited:
+                    fresh.setdefault(holder, []).append((ownership, settling))
         for holder, batch in fresh.items():
             self._scope.spawn_if_open(
                 self._query_with_retries(holder, batch), name=f"settle.{holder}"
@@ -119,7 +114,8 @@ class Settler:
                 await asyncio.sleep(RETRY_INTERVAL)
 
     def _waits_for(self, ownership: Ownership, settling: Settling, holder: MemberId) -> bool:
-        return self._settling.get(ownership) is settling and holder in settling.awaited
+        is_owner = self._replication.owned.get(ownership.partition) is ownership
+        return is_owner and ownership.settling is settling and holder in settling.awaited
 
     def _request_repair(self, ownership: Ownership) -> None:
         """Request a repair, because a backup may lack writes that the former owner acknowledged.
@@ -204,11 +200,9 @@ class Settler:
         # Merge first, because the new watermarks would reject the old entries that every replica kept.
         for records, operations, counted_from in settling.postponed:
             self._merger.merge(ownership, records, operations, counted_from)
-        del self._settling[ownership]
-        if self._replication.owned.get(ownership.partition) is ownership:
-            self._merger.drop(ownership, settling.missed_evictions(ownership.replica))
-            self._share_inherited(ownership, settling.unshared)
-        ownership.settled, ownership.is_incomplete = True, False
+        self._merger.drop(ownership, settling.missed_evictions(ownership.replica))
+        self._share_inherited(ownership, settling.unshared)
+        ownership.settling, ownership.is_incomplete = None, False
         self._on_settled(ownership)
         self._replication.refresh_serving(ownership.partition)
 

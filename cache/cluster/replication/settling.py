@@ -47,6 +47,8 @@ class Settling:
     def __init__(self, holders: Iterable[MemberId]) -> None:
         self.awaited = dict.fromkeys(holders)
         """The holders that the owner still waits for."""
+        self.has_begun = False
+        """Whether the owner has started to query them."""
         self.witnesses: dict[MemberId, EvictionWitness] = {}
         self.postponed: list[tuple[Sequence[EntryRecord], Sequence[OperationRecord], float]] = []
         """Fetched entries, their operations, and the instant from which their times to live count."""

@@ -414,7 +414,7 @@ def test_a_frozen_owner_serves_again_after_a_newer_table() -> None:
 def test_a_promoted_owner_does_not_serve_before_copies_were_compared() -> None:
     """A quorum write may be on another copy only."""
     ownership = owning(B)
-    ownership.settled = False
+    ownership.unsettle([B])
 
     ownership.update(Row(1, (A, B), ()))
 
