@@ -46,8 +46,7 @@ class Merger:
         self._clock = replication.clock
         self._rpc = replication.rpc
         self._keys_fetched = metrics.counter("repair.keys_fetched")
-        self.won = metrics.counter("repair.merge_won")
-        """Counts the merged entries that were later than the owner's."""
+        self._won = metrics.counter("repair.merge_won")
         self._lost = metrics.counter("repair.merge_lost")
 
     async def fetch(self, ownership: Ownership, keys: Sequence[Key], address: Address) -> None:
@@ -120,7 +119,7 @@ class Merger:
                 changes.append((name, key, entry))
             elif held is not None and held.version > entry.version:
                 overtaken[name, key] = None
-        self.won.add(len(changes))
+        self._won.add(len(changes))
         self._lost.add(len(records) - len(changes))
         self._merges.count(
             won=len(changes),

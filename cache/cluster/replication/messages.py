@@ -258,7 +258,7 @@ class Evictions(WireMessage, frozen=True):
 class Offer(WireMessage, frozen=True, tag=50):
     """Member to owner: merge these entries by version. The table does not list the sender as a replica.
 
-    The response is `Offered` once every replica has them.
+    The response is `Done` once every replica has them.
     """
 
     partition: int
@@ -267,13 +267,6 @@ class Offer(WireMessage, frozen=True, tag=50):
     """Operation records for the keys of `entries`."""
     evictions: Evictions | None = None
     """Evictions from a dump, which the owner repeats. Such an offer has no entries."""
-
-
-class Offered(WireMessage, frozen=True, tag=51):
-    """Reply with the numbers of offered entries that won and lost the merge."""
-
-    won: int
-    lost: int
 
 
 class RetireBackup(WireMessage, frozen=True, tag=52):

@@ -37,12 +37,13 @@ from cache.cluster.replication.differences import by_map, difference
 from cache.cluster.replication.evictions import victims_of
 from cache.cluster.replication.merger import Merger
 from cache.cluster.replication.merges import MergeReport, Merges
-from cache.cluster.replication.messages import Evictions, Offer, Offered
+from cache.cluster.replication.messages import Evictions, Offer
 from cache.cluster.replication.ownership import Ownership, after
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.replication.settler import Settler
 from cache.cluster.transport.rpc import Peer
 from cache.cluster.waiters import wait_for_event
+from cache.cluster.wire.messages import Done
 from cache.cluster.wire.registry import Reply
 from cache.errors import CacheError, UnavailableError
 from cache.metrics import Metrics
@@ -414,16 +415,14 @@ class Repair:
             self._replication.has_received_entries = True
         if message.evictions is not None:
             await self._evict(ownership, message.evictions)
-            return Offered(won=0, lost=0)
-        won = self.merger.won.value
+            return Done()
         now = self._clock.monotonic()
         confirmed = self.merger.merge(
             ownership, message.entries, message.operations, now, is_offer=True
         )
-        won = self.merger.won.value - won
         if confirmed is not None:
             await confirmed
-        return Offered(won=won, lost=len(message.entries) - won)
+        return Done()
 
     async def _evict(self, ownership: Ownership, evictions: Evictions) -> None:
         if self._replication.hlc.observe(evictions.hlc, self._clock.wall()):

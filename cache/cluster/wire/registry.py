@@ -96,7 +96,6 @@ from cache.cluster.replication.messages import (
     FetchVersions,
     KeyVersions,
     Offer,
-    Offered,
     Replicate,
     ReplicateBundle,
     Replicated,
@@ -229,7 +228,6 @@ Reply = (
     | Versions
     | KeyVersions
     | Entries
-    | Offered
     | StartProgress
     | Value
     | Many
