@@ -305,26 +305,27 @@ class Leaving:
 
         Members that stop together may have begun a handover. The old owner has then stopped flushing, and the
         new one lacks the table or still compares the replicas. Both stay until one has flushed the queue.
+        The backup of a dead owner stays until a table names the next owner.
         """
         since = self._replication.clock.monotonic() - HANDOVER_SECONDS
         while True:
             await self._behind.flush(deadline, is_last_chance=True)
             may_wait = is_last and self._replication.clock.monotonic() < deadline
-            if not (may_wait and self._has_recent_queue(since)):
+            if not (may_wait and self._membership.standing().has_quorum):
+                return
+            if not (self._has_recent_queue(since) or self._queued_for_dead_owners()):
                 return
             await asyncio.sleep(DRAIN_POLL_INTERVAL)
 
     def _has_recent_queue(self, since: float) -> bool:
         """Return whether a partition that this member has owned after `since` has queued writes here.
 
-        Other backups do not wait for a promotion. They may lag, and would overwrite the owner's last flush.
+        Other backups of a live owner do not wait. They may lag, and would overwrite its last flush.
         """
         replicas, owned = self._replication.replicas, self._replication.owned
         held = self._replication.partitions.table.held_by(self._replication.member)
         recent = (p for p in held if p in owned or self._demoted_at.get(p, -math.inf) >= since)
-        return self._membership.standing().has_quorum and any(
-            self._behind.queued_in(replicas[p]) for p in recent if p in replicas
-        )
+        return any(self._behind.queued_in(replicas[p]) for p in recent if p in replicas)
 
     async def _until_replicated(self, deadline: float) -> int:
         """Wait until the backups have the writes that a lower write quorum has acknowledged without them.

@@ -1324,6 +1324,25 @@ def test_members_that_stop_together_without_dumps_store_every_write(delay_ms: in
 
 
 @pytest.mark.sim
+@pytest.mark.parametrize("hung", [0, 2])
+def test_members_that_stop_together_store_the_queue_of_a_hung_owner(hung: int) -> None:
+    """They stop waiting for it when it is declared dead, which is before a table promotes its backups."""
+    rows, written = RecordingStore(), dict[Key, int].fromkeys(range(60), 1)
+
+    async def scene(cluster: TestCluster) -> None:
+        await cluster.member(1).map("users").set_many(written)
+        await cluster.pause(hung)
+
+        await asyncio.gather(cluster.remove_member(1), cluster.remove_member(2 - hung))
+        await cluster.kill(hung)
+
+    stores = {"users": StoreConfig(store=rows, write="behind")}
+    run_cluster(scene, size=3, seed=1, partition_count=16, stores=stores)
+
+    assert written == rows.rows
+
+
+@pytest.mark.sim
 @pytest.mark.parametrize("stall_after_ms", [1, 3])
 @pytest.mark.parametrize("has_crash", [False, True])
 def test_a_replaced_backup_that_stops_last_overwrites_no_newer_row(
