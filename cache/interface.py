@@ -233,6 +233,10 @@ class Cache(ABC, Generic[V]):
         """
         await self.delete(key)
 
+    async def _invalidate(self, key: Key) -> bool:
+        """Like `delete`, but keep the key's row in a map's store. A running load is not stored."""
+        return await self.delete(key)
+
     def _as_read(self, value: object) -> object:
         """Return `value` as a read would return it, without I/O. Raises `CodecError` like a write."""
         return value
@@ -367,6 +371,9 @@ class NamespacedCache(Cache[V]):
 
     async def _drop_cached(self, key: Key) -> None:
         await self._cache._drop_cached(self._outer(key))
+
+    async def _invalidate(self, key: Key) -> bool:
+        return await self._cache._invalidate(self._outer(key))
 
     def _or_own(self, ttl: Ttl) -> Ttl:
         return self._ttl if isinstance(ttl, Default) else ttl

@@ -101,6 +101,8 @@ class Modification(IntEnum):
     INCREMENT = 7
     NOTHING = 8
     """A read that is ordered before the writes that follow it in a pipeline."""
+    INVALIDATE = 9
+    """Like `DELETE`, but a map that writes to a store only expires the key, which keeps its row."""
 
 
 class SetMany(WireMessage, frozen=True, tag=66):

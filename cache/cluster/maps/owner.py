@@ -12,6 +12,8 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, TypeVar, get_args
 
+from msgspec.structs import replace
+
 from cache.cluster.loads.leases import Leases
 from cache.cluster.maps.messages import (
     Counted,
@@ -330,8 +332,10 @@ class MapOwner:
 
     def _on_modify(self, message: Modify, peer: Peer | None) -> ReplyOrAwaitable:
         self._replication.check_size(message.key, message.value)
-        removes = is_removal(message)
-        return self._write(message, partial(self._decide, modify, outdates=removes))
+        if message.name == Modification.INVALIDATE and message.map not in self.stores.writing:
+            message = replace(message, name=Modification.DELETE)
+        outdates = is_removal(message) or message.name == Modification.INVALIDATE
+        return self._write(message, partial(self._decide, modify, outdates=outdates))
 
     def _on_execute(self, message: Execute, peer: Peer | None) -> ReplyOrAwaitable:
         if message.others:
@@ -426,7 +430,7 @@ class MapOwner:
             raise
         if outdates:
             self._leases.outdate((message.partition, message.map, message.key))
-        if entry is None and outdates and message.map in self.stores.writing:
+        if entry is None and is_removal(message) and message.map in self.stores.writing:
             entry = stamper.tombstone()  # The key is absent here, but the store may have it.
         if entry is None:
             self._expire_idle(ownership, message.map, (message.key,))

@@ -57,6 +57,11 @@ def modify(message: Modify, replica: PartitionReplica, stamper: Stamper) -> Outc
             if held is None or entry is None:
                 return None, None
             return stamper.touched(entry, stamper.expires_at(ttl)), APPLIED
+        case Modification.INVALIDATE:
+            entry = replica.entry(message.map, message.key)
+            if held is None or entry is None:
+                return None, None
+            return stamper.touched(entry, stamper.now), APPLIED
         case _:
             raise RemoteProtocolError(f"unknown operation {message.name}")
 

@@ -1464,3 +1464,83 @@ def test_a_blocking_refresh_to_nothing_removes_the_cached_value_and_keeps_the_ro
 
         assert users.ttl("ada") is None
         assert "new" == users.get("ada")
+
+
+@pytest.mark.parametrize("write", ["through", "behind"])
+@pytest.mark.parametrize("read", [True, False])
+def test_invalidating_a_cached_call_deletes_no_row(
+    write: Any, read: bool
+) -> None:  # Any: a literal
+    """Another program has changed the row, and the next call returns its new value."""
+    rows = RecordingStore()
+
+    async def scene(cluster: TestCluster) -> None:
+        for index in range(3):
+            users = node_of(cluster, index).map("users")
+
+            @users.namespace("shop").cached(key="ada")
+            async def find() -> object:
+                return rows.rows.get("shop:ada")
+
+            rows.rows["shop:ada"] = "old"
+            await run_on(cluster, index, find.invalidate)
+            await _flushed(cluster)
+            assert "old" == await run_on(cluster, index, find)
+            rows.rows["shop:ada"] = "new"
+
+            assert await run_on(cluster, index, find.invalidate)
+            await _flushed(cluster)
+
+            assert {"shop:ada": "new"} == rows.rows
+            assert "new" == await run_on(cluster, index, find)
+
+    config = StoreConfig(store=rows, read=read, write=write)
+    run_cluster(scene, size=3, partition_count=8, stores={"users": config})
+
+
+@pytest.mark.parametrize("write", ["through", "behind"])
+@pytest.mark.parametrize("read", [True, False])
+def test_invalidating_a_cached_call_discards_its_load(
+    write: Any, read: bool
+) -> None:  # Any: a literal
+    """The load runs on another member, so only the key's owner can discard its result."""
+
+    async def scene(cluster: TestCluster) -> None:
+        began, may_end = asyncio.Event(), asyncio.Event()
+
+        async def find() -> str:
+            began.set()
+            await may_end.wait()
+            return "old"
+
+        here, there = (node_of(cluster, n).map("users").cached(key="ada")(find) for n in (0, 1))
+        loading = asyncio.ensure_future(run_on(cluster, 0, here))
+        await began.wait()
+
+        await run_on(cluster, 1, there.invalidate)
+        may_end.set()
+
+        assert "old" == await loading
+        assert await cluster.member(2).map("users").get("ada") is None
+
+    config = StoreConfig(store=RecordingStore(), read=read, write=write)
+    run_cluster(scene, size=3, partition_count=8, stores={"users": config})
+
+
+@cluster_test("simulated", **behind())
+async def test_invalidating_a_cached_call_keeps_a_queued_write(cluster: TestCluster) -> None:
+    """The write is acknowledged, so it stays readable and reaches the store."""
+    rows = _fresh(cluster)
+    users = node_of(cluster, 0).map("users")
+
+    @users.cached(key="ada")
+    async def find() -> str:
+        return "computed"
+
+    await cluster.member(1).map("users").set("ada", "queued")
+
+    await run_on(cluster, 0, find.invalidate)
+
+    assert "queued" == await run_on(cluster, 0, find)
+    await _flushed(cluster)
+    assert {"ada": "queued"} == rows.rows
