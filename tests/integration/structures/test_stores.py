@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from functools import partial
+from pathlib import Path
 from random import Random
 from typing import Any
 from unittest.mock import patch
@@ -1389,6 +1390,53 @@ def test_a_replaced_backup_that_stops_last_overwrites_no_newer_row(
 
     stores = {"users": StoreConfig(store=rows, write="behind")}
     run_cluster(scene, size=3, partition_count=8, stores=stores)
+
+
+@pytest.mark.sim
+@pytest.mark.parametrize(
+    ("delay", "compares", "stored"),
+    [(0.5, False, {"new"}), (7.0, True, {"new"}), (7.0, False, {"old", "new"})],
+)
+def test_an_outdated_dump_overwrites_rows_only_without_newer_dumps_and_versions(
+    delay: float, compares: bool, stored: set[str], tmp_path: Path
+) -> None:
+    """A backup stalls during a full stop, dumps an outdated queue, and starts `delay` before the others.
+
+    The last case is a documented limit: after `join_timeout` it flushes that queue.
+    """
+    rows = RecordingStore(compares=compares)
+
+    async def scene(cluster: TestCluster) -> None:
+        for index in range(3):
+            await cluster.add_member(dump_dir=str(tmp_path / str(index)))
+        await cluster.wait_for_convergence()
+        peers = tuple(member.address for member in cluster.members)
+        users, new = cluster.member(0).map("users"), dict.fromkeys(range(20), "new")
+        await users.set_many(dict.fromkeys(new, "old"))
+
+        async def after(seconds: float, step: Callable[[], Awaitable[object]]) -> None:
+            await cluster.sleep(seconds)
+            await step()
+
+        await asyncio.gather(
+            cluster.remove_member(2),
+            after(0.01, partial(cluster.pause, 2)),
+            after(0.11, partial(users.set_many, new)),
+            *(after(0.16, partial(cluster.remove_member, index)) for index in (0, 1)),
+            after(0.51, partial(cluster.resume, 2)),
+        )
+        await asyncio.gather(
+            cluster.restart(2, peers=peers),
+            *(after(delay, partial(cluster.restart, index, peers=peers)) for index in (0, 1)),
+        )
+        await cluster.wait_for_convergence()
+        await cluster.sleep(3)
+
+        assert new == await cluster.member(0).map("users").get_many(list(new))
+        assert stored == set(rows.rows.values())
+
+    stores = {"users": StoreConfig(store=rows, write="behind")}
+    run_cluster(scene, size=0, seed=0, partition_count=8, stores=stores)
 
 
 @pytest.mark.sim
