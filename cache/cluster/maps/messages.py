@@ -256,6 +256,13 @@ def is_removal(request: object) -> bool:
     return type(request) is Modify and request.name in (Modification.DELETE, Modification.POP)
 
 
+def discards_value(request: object) -> bool:
+    """Return whether a request deletes or invalidates its key. That frees memory, and revokes its lease."""
+    return is_removal(request) or (
+        type(request) is Modify and request.name == Modification.INVALIDATE
+    )
+
+
 def is_touch(request: object) -> bool:
     """Return whether a request changes only the time to live of its key."""
     return type(request) is Modify and request.name in (Modification.TOUCH, Modification.PERSIST)

@@ -35,6 +35,7 @@ from cache.cluster.maps.messages import (
     SetMany,
     TimeToLive,
     Value,
+    discards_value,
     is_removal,
     is_touch,
 )
@@ -303,7 +304,7 @@ class MapOwner:
         if message.map in self.stores.through:
             return self.through.write(message, decide, self._repeated, self.stores.deadline())
         ownership = self.stores.admit(
-            message.map, message.partition, message.key, frees=is_removal(message)
+            message.map, message.partition, message.key, frees=discards_value(message)
         )
         if (response := self._repeated(message, ownership)) is not None:
             return response
@@ -334,8 +335,7 @@ class MapOwner:
         self._replication.check_size(message.key, message.value)
         if message.name == Modification.INVALIDATE and message.map not in self.stores.writing:
             message = replace(message, name=Modification.DELETE)
-        outdates = is_removal(message) or message.name == Modification.INVALIDATE
-        return self._write(message, partial(self._decide, modify, outdates=outdates))
+        return self._write(message, partial(self._decide, modify, outdates=discards_value(message)))
 
     def _on_execute(self, message: Execute, peer: Peer | None) -> ReplyOrAwaitable:
         if message.others:

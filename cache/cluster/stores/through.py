@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple
 
 from cache.cluster.hlc import loaded_above
 from cache.cluster.loads.leases import Leases
-from cache.cluster.maps.messages import Execute, Modify, is_removal
+from cache.cluster.maps.messages import Execute, Modify, discards_value
 from cache.cluster.owner.committed import check_committed, once_committed
 from cache.cluster.owner.replies import ReplyOrAwaitable, confirmed
 from cache.cluster.partitions.table import Table
@@ -134,7 +134,7 @@ class WriteThrough:
         # Any: a request about one key.
         try:
             self._replication.check_same_epoch(message.partition, table)
-            ownership = self._replication.admit(message.partition, frees=is_removal(message))
+            ownership = self._replication.admit(message.partition, frees=discards_value(message))
             try:
                 if (response := repeated(message, ownership)) is not None:
                     return response

@@ -1592,3 +1592,25 @@ async def test_invalidating_a_cached_call_keeps_a_queued_write(cluster: TestClus
     assert "queued" == await run_on(cluster, 0, find)
     await _flushed(cluster)
     assert {"ada": "queued"} == rows.rows
+
+
+@pytest.mark.parametrize("write", ["through", "behind"])
+def test_a_full_member_invalidates_a_cached_call(write: Any) -> None:  # Any: a literal
+    """Like a delete, an invalidation needs no memory. A rejection would leave the old value."""
+
+    async def scene(cluster: TestCluster) -> None:
+        node = node_of(cluster, 0)
+
+        @node.map("users").cached(key="ada")
+        async def find() -> str:
+            return "old"
+
+        await run_on(cluster, 0, find)
+
+        with patch.object(node._services.replication.budget, "full_bytes", 0):
+            assert await run_on(cluster, 0, find.invalidate)
+
+        assert await cluster.member(0).map("users").get("ada") is None
+
+    config = StoreConfig(store=RecordingStore(), write=write)
+    run_cluster(scene, size=1, partition_count=8, stores={"users": config})
