@@ -234,7 +234,10 @@ class Cache(ABC, Generic[V]):
         await self.delete(key)
 
     async def _invalidate(self, key: Key) -> bool:
-        """Like `delete`, but keep the key's row in a map's store. A running load is not stored."""
+        """Remove the cached value of `key`, and keep its row in a map's store; return whether it was present.
+
+        Unlike `_drop_cached`, this also discards the result of a running load.
+        """
         return await self.delete(key)
 
     def _as_read(self, value: object) -> object:

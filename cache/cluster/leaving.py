@@ -30,8 +30,8 @@ from cache.errors import CacheError
 logger = logging.getLogger(__name__)
 
 HANDOVER_SECONDS: Final = 2.0
-"""Seconds for which a handover counts as recent. The new owner may leave before it receives its table, so a
-recent owner that stops with it stays until the write-behind queue is flushed.
+"""Seconds after a handover in which the former owner's last flush also waits for that partition's queue.
+In a full stop, the new owner may leave before it receives its table.
 """
 
 DRAIN_POLL_INTERVAL: Final = 0.02

@@ -554,7 +554,7 @@ class Ownership:
 
     @property
     def only_settles(self) -> bool:
-        """Whether this owner only waits for the comparison with the other replicas."""
+        """Whether this owner waits for the comparison with the other replicas, and is not fenced."""
         return not self.settled and self.fence <= self.epoch
 
     def check_quorum(self, setting: str, quorum: int) -> None:

@@ -118,7 +118,7 @@ class Settler:
         return is_owner and ownership.settling is settling and holder in settling.awaited
 
     def _request_repair(self, ownership: Ownership) -> None:
-        """Request a repair, because a backup may lack writes that the former owner acknowledged.
+        """With a lower write quorum, request a repair, because a backup may lack acknowledged writes.
 
         Do not call this for equal replicas, because a handover of the partition waits for the repair.
         """
