@@ -30,6 +30,7 @@ from cache.engines import Engine, LoopEngine, Method, SyncFactory, engine_for
 from cache.entries import ABSENT
 from cache.errors import CacheError, ConfigError, LockLostError, SessionLostError
 from cache.flights import Loaded
+from cache.forks import watch
 from cache.interface import Cache, CacheEntry, CacheStats, ConnectedCache, V
 from cache.keys import K, Key, Ttl, check_keys, check_tags
 from cache.opening import open_cache
@@ -376,7 +377,8 @@ class SyncCache(Generic[V]):
 class SyncLock:
     """A lock from `SyncCache.lock` or `SyncCache.consistent_lock`. It is not reentrant.
 
-    Threads may share it, and one thread may release what another acquired.
+    Threads may share it, and one thread may release what another acquired. A forked child does not hold its
+    parent's lock.
     """
 
     def __init__(
@@ -389,6 +391,7 @@ class SyncLock:
         self._holds: dict[int, DistributedLock | _ConsistentHold] = {}
         self._blocks: list[int] = []
         """The thread that began each open `with` block. The block ends only that thread's hold."""
+        watch(self, SyncLock._forked)
 
     def acquire(self, *, wait: Wait | None = None) -> LockToken:
         """Wait for the lock, and return its fencing token. The lock is renewed until `release`.
@@ -429,6 +432,9 @@ class SyncLock:
         with suppress(ValueError):
             self._blocks.remove(thread)
         self._leave(thread, *outcome)
+
+    def _forked(self) -> None:
+        self._holds.clear()
 
     def _leave(self, thread: int, *outcome: object) -> bool:
         if (hold := self._holds.pop(thread, None)) is None:

@@ -362,3 +362,16 @@ finally:
 """)
 
     assert [0.0, 11.0] == values
+
+
+@pytest.mark.slow
+def test_a_child_does_not_hold_its_parents_lock() -> None:
+    """Its `release` must not report a release that has not happened."""
+    outcome = run("""
+with SyncCache.open("cluster://127.0.0.1:0/users?partitions=16&preset=local") as users:
+    lock = users.lock("ada")
+    lock.acquire()
+    print(json.dumps([result(fork(lock.release)), lock.locked(), lock.release()]))
+""")
+
+    assert [False, True, True] == outcome
