@@ -44,6 +44,7 @@ from cache.errors import (
     SessionLostError,
     WrongTypeError,
 )
+from cache.keys import INT64_MAX, INT64_MIN
 from cache.retries import RetryPolicy
 from cache.serializers import Serializer
 from cache.values import ValueCodec
@@ -311,3 +312,14 @@ def check_name(what: str, name: str) -> bytes:
             "begin with NUL"
         )
     return encoded
+
+
+def check_integer(name: str, number: int) -> int:
+    """Return `number`, the argument `name` of a call.
+
+    Raises:
+        ConfigError: the number is not an `int` of 64 bits.
+    """
+    if type(number) is not int or not INT64_MIN <= number <= INT64_MAX:
+        raise ConfigError(f"{name}={number!r}: must be a whole number of 64 bits")
+    return number

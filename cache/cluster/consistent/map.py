@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from typing import Final, Generic, TypeVar, cast
 
-from cache.cluster.consistent.access import GroupAccess
+from cache.cluster.consistent.access import GroupAccess, check_integer
 from cache.cluster.consistent.state.commands import (
     BATCH_MAX,
     CommandResult,
@@ -60,7 +60,9 @@ class _Cell(Generic[V]):
         command = (
             MapSet(self._name, self._key, encoded)
             if if_version is None
-            else MapExchangeVersion(self._name, self._key, if_version, encoded)
+            else MapExchangeVersion(
+                self._name, self._key, check_integer("if_version", if_version), encoded
+            )
         )
         result = await self._access.apply(command, CommandResult)
         return result.number if result.done else 0
@@ -69,7 +71,9 @@ class _Cell(Generic[V]):
         command = (
             MapDelete(self._name, self._key)
             if if_version is None
-            else MapExchangeVersion(self._name, self._key, if_version, None)
+            else MapExchangeVersion(
+                self._name, self._key, check_integer("if_version", if_version), None
+            )
         )
         return (await self._access.apply(command, CommandResult)).done
 
@@ -87,7 +91,8 @@ class _Cell(Generic[V]):
         def advance(query: MapGet, entry: MapEntry) -> tuple[list[Versioned[V]], MapGet]:
             return [self._versioned(entry)], MapGet(query.name, query.key, entry.version)
 
-        return Watch(self._access, MapGet(self._name, self._key, known), MapEntry, advance)
+        first = MapGet(self._name, self._key, check_integer("version", known))
+        return Watch(self._access, first, MapEntry, advance)
 
     def _encode(self, value: V) -> bytes:
         # A stored None would read as absent, yet make `add` and `compare_and_set(None, …)` fail.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 
-from cache.cluster.consistent.access import GroupAccess
+from cache.cluster.consistent.access import GroupAccess, check_integer
 from cache.cluster.consistent.state.commands import (
     COUNT_MAX,
     CommandResult,
@@ -19,7 +19,6 @@ from cache.cluster.consistent.state.commands import (
 )
 from cache.durations import Wait, seconds_of
 from cache.errors import ConfigError
-from cache.keys import INT64_MAX, INT64_MIN
 
 
 class ConsistentCounter:
@@ -46,7 +45,7 @@ class ConsistentCounter:
         Raises:
             WrongTypeError: the sum would overflow 64 bits; the counter is unchanged.
         """
-        command = CounterAdd(self._access.name, _checked_integer("delta", delta))
+        command = CounterAdd(self._access.name, check_integer("delta", delta))
         return (await self._access.apply(command, CommandResult)).number
 
     async def get(self, *, lease: bool = False) -> int:
@@ -57,7 +56,7 @@ class ConsistentCounter:
 
     async def compare_and_set(self, expected: int, value: int) -> bool:
         """Set the number if it is `expected`; return whether it was."""
-        numbers = _checked_integer("expected", expected), _checked_integer("value", value)
+        numbers = check_integer("expected", expected), check_integer("value", value)
         return (
             await self._access.apply(CounterExchange(self._access.name, *numbers), CommandResult)
         ).done
@@ -176,9 +175,3 @@ def _count(access: GroupAccess, name: str, count: int) -> int:
     if type(count) is not int or not 1 <= count <= COUNT_MAX:
         raise ConfigError(f"{access.label}: {name}={count!r}: must be 1 to {COUNT_MAX}")
     return count
-
-
-def _checked_integer(name: str, number: int) -> int:
-    if type(number) is not int or not INT64_MIN <= number <= INT64_MAX:
-        raise ConfigError(f"{name}={number!r}: must be a whole number of 64 bits")
-    return number

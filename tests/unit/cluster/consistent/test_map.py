@@ -251,3 +251,19 @@ def test_none_is_not_stored() -> None:
         assert await table.compare_and_set("k", await table.get("k"), 1)
 
     play(scene)
+
+
+@pytest.mark.parametrize("bad", ["1", True, 1.5, 2**64])
+def test_a_bad_version_is_refused_before_it_is_sent(bad: int) -> None:
+    """The group would reject it with an error that invites a retry and blames the library's version."""
+
+    async def scene(replicas: Ground) -> None:
+        register = consistent(replicas, replicas.client()).register("x")
+        with pytest.raises(ConfigError, match="if_version="):
+            await register.set(1, if_version=bad)
+        with pytest.raises(ConfigError, match="if_version="):
+            await register.delete(if_version=bad)
+        with pytest.raises(ConfigError, match="version="):
+            register.watch(bad)
+
+    play(scene, names=("a",))
