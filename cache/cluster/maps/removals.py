@@ -216,7 +216,7 @@ class Removals:
     ) -> int:
         """Delete keys of one partition; return how many the operation has deleted in all."""
         if ownership.pending:
-            confirmations += _unconfirmed(ownership, message.map)
+            confirmations += _unconfirmed(ownership, message.map, self._clock.monotonic())
         records = ownership.replica.operations
         if not keys and (
             not records or records.get(message.operation + ownership.partition) is None
@@ -279,7 +279,7 @@ class Removals:
             present = [
                 key for key in keys if key in live and replica.version(name, key)[0] < timestamp
             ]
-            confirmations += _unconfirmed(ownership, name)
+            confirmations += _unconfirmed(ownership, name, self._clock.monotonic())
             removal = self._begin(ownership, message, present, timestamp)
             stamper, done = self._replication.stamper(name), [removal.done]
             deletes = [
@@ -295,13 +295,13 @@ class Removals:
         return count
 
 
-def _unconfirmed(ownership: Ownership, map_name: str) -> Confirmations:
+def _unconfirmed(ownership: Ownership, map_name: str, now: float) -> Confirmations:
     """Return the confirmations of the pending writes that may have removed keys of a map.
 
     A removal waits for them, because a backup may still have those keys. It waits even if it finds keys,
     because a retry spares later writes and may then commit nothing.
     """
     confirmations = list(ownership.unconfirmed(map_name).values())
-    if discard := ownership.last_discard(map_name):
+    if discard := ownership.last_discard(map_name, now=now):
         confirmations.append(discard)
     return confirmations

@@ -4,8 +4,9 @@ The owner applies a write before it replicates it. If the owner died in between,
 write on the next owner, possibly after other writes. An earlier reader would have seen a value that never
 existed. This applies to reads, and to conditional writes that change nothing, such as a rejected `add`.
 
-A write that finds its key absent also waits for the key's eviction or idle expiry. A backup would otherwise
-keep the value after an acknowledged delete. Reads do not wait for these, because that value is not outdated.
+A write that finds its key absent also waits for the key's eviction, its idle expiry, or the `touch` or
+invalidation that expired it on a map with a store. A backup would otherwise keep the value after an
+acknowledged removal. Reads do not wait for these, because they may miss such a key at any time.
 
 The check must directly follow the read, because a write may be rolled back during an await. A handler that
 returns a coroutine therefore calls `once_committed` itself.
@@ -85,6 +86,8 @@ def _unconfirmed(replication: ReplicationService, request: Reading) -> list[Unco
             continue
         if write := ownership.last_write(request.map, key):
             writes.append(write)
-        if isinstance(request, Writing) and (write := ownership.last_discard(request.map, key)):
-            writes.append(write)
+        if isinstance(request, Writing):
+            now = replication.clock.monotonic()
+            if write := ownership.last_discard(request.map, key, now=now):
+                writes.append(write)
     return writes

@@ -180,13 +180,15 @@ class PendingWrite:
         """Let a rollback restore `entry` for the change at `index`."""
         self.before = [*self.before[:index], entry, *self.before[index + 1 :]]
 
-    def discards(self, map_name: str, key: bytes | None) -> bool:
-        """Return whether this write evicts or expires `key`. None stands for any key of the map."""
+    def discards(self, map_name: str, key: bytes | None, now: float) -> bool:
+        """Return whether this write has evicted or expired `key` by `now`. None stands for any key."""
         for victim in self.evicted:
             if key in (None, victim.key) and victim.map == map_name:
                 return True
         return self.merging and any(
-            key in (None, changed) and name == map_name and entry.value is None
+            key in (None, changed)
+            and name == map_name
+            and (entry.value is None or entry.expires_at <= now)
             for name, changed, entry in self.changes
         )
 
@@ -663,10 +665,12 @@ class Ownership:
                 return None if write.is_over else write
         return None
 
-    def last_discard(self, map_name: str, key: bytes | None = None) -> PendingWrite | None:
+    def last_discard(
+        self, map_name: str, key: bytes | None = None, *, now: float
+    ) -> PendingWrite | None:
         """Return the last unconfirmed write that evicts or expires `key`, by default any key of the map."""
         for write in reversed(self.pending):
-            if isinstance(write, PendingWrite) and write.discards(map_name, key):
+            if isinstance(write, PendingWrite) and write.discards(map_name, key, now):
                 return None if write.is_over else write
         return None
 

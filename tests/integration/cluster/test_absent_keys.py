@@ -284,3 +284,32 @@ def test_a_removal_waits_for_every_pending_eviction(name: str) -> None:
         operation_timeout=timeout,
         limits=LimitsConfig(memory_bytes_max=LIMIT_BYTES),
     )
+
+
+EXPIRIES: Final[dict[str, Callable[[Users], Awaitable[object]]]] = {
+    "invalidate": lambda users: users._invalidate(KEY),
+    "touch": lambda users: users.touch(KEY, LATENCY / 100),
+}
+"""Calls that remove a key from a map with a store, and keep its row."""
+
+
+@pytest.mark.parametrize("second", EXPIRIES)
+@pytest.mark.parametrize("first", EXPIRIES)
+def test_the_removal_of_a_key_that_another_call_has_expired_waits_for_the_backup(
+    first: str, second: str
+) -> None:
+    """The first call may time out, and the backup would serve the value after the owner's death."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        owner, users = await stored(cluster)
+        expiring = asyncio.ensure_future(run_on(cluster, owner, lambda: EXPIRIES[first](users)))
+        await cluster.sleep(LATENCY / 4)
+        assert value_on(cluster, 1 - owner)
+        assert not value_on(cluster, owner)
+
+        await run_on(cluster, owner, lambda: EXPIRIES[second](users))
+
+        assert None is value_on(cluster, 1 - owner)
+        await expiring
+
+    run_cluster(scenario, size=2, partition_count=1, stores=stores(is_through=True))
