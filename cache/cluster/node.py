@@ -69,6 +69,7 @@ from cache.cluster.transport.base import Transport
 from cache.cluster.work_link import WorkLink
 from cache.durations import DEFAULT
 from cache.errors import ClosedError, ConfigError
+from cache.exits.hypercorn import defer_sigterm_under_hypercorn
 from cache.file_locks import HAS_FILE_LOCKS
 from cache.file_owners import make_folders
 from cache.forks import watch
@@ -245,6 +246,7 @@ class Node:
         self._state = _State.STARTING
         self._guard = LoopGuard(self._name)
         watch(self, Node._forked)
+        defer_sigterm_under_hypercorn()
         errors: list[Exception] = []
         task = self._scope.spawn(self._try_start(errors), name="start")
         self._starting[task] = None

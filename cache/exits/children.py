@@ -7,6 +7,7 @@ import sys
 import weakref
 from collections.abc import Callable
 from types import ModuleType
+from typing import Any
 
 
 def is_child_exiting() -> bool:
@@ -31,6 +32,14 @@ def is_pool_child() -> bool:
 def is_uvicorn_worker() -> bool:
     """Return whether the master of uvicorn has started this process."""
     return _target_module().startswith("uvicorn.")
+
+
+def hypercorn_stop_event() -> Any:  # Any: an event of `multiprocessing`
+    """Return the event by which the master of Hypercorn stops this worker; None in any other process."""
+    if not _target_module().startswith("hypercorn."):
+        return None
+    process = sys.modules["multiprocessing.process"].current_process()
+    return process._kwargs.get("shutdown_event")
 
 
 def _target_module() -> str:

@@ -309,6 +309,28 @@ async def test_a_busy_worker_of_gunicorn_dumps_before_its_kill(hook: str, runtim
 
 
 @pytest.mark.processes
+@pytest.mark.parametrize("ending", ["SIGTERM to all", "SIGTERM to a worker", "SIGKILL to a worker"])
+async def test_the_workers_of_hypercorn_keep_the_entries(ending: str, runtime: Path) -> None:
+    """When one worker has exited, the master sends SIGTERM to the others, which have no handler."""
+    command = ["-m", "hypercorn", "-w", f"{WORKERS}", "-b", "127.0.0.1:{port}", "fastapi_app:app"]
+
+    async with serving(command, runtime) as server:
+        workers = await server.all_workers(
+            "/health", right=lambda answer: answer["members"] == WORKERS and answer["whole"]
+        )
+        for number in range(KEYS):
+            await server.ask("PUT", f"/prices/k{number}?price={number}")
+        number = signal.Signals[ending.split(maxsplit=1)[0]]
+        os.kill(-server.process.pid if ending.endswith("all") else min(workers), number)
+        await asyncio.wait_for(server.process.wait(), 50)
+
+    async with serving(command, runtime, "-w", "1") as server:
+        found = [(await server.ask("GET", f"/prices/k{number}"))["price"] for number in range(KEYS)]
+
+    assert found == list(range(KEYS))
+
+
+@pytest.mark.processes
 async def test_a_worker_of_gunicorn_quits_if_another_thread_gets_the_signal(runtime: Path) -> None:
     """The kernel picks another thread for the master's SIGQUIT while Ctrl-C's SIGINT is pending."""
     config = runtime / "hooks.py"
