@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from cache.clock import Clock
-from cache.cluster.consistent.access import GroupAccess, GroupContext
+from cache.cluster.consistent.access import GroupAccess, GroupContext, check_name
 from cache.cluster.consistent.election import ConsistentElection
 from cache.cluster.consistent.group import Group
 from cache.cluster.consistent.lock import ConsistentLock
@@ -139,6 +139,7 @@ class Consistent:
         return ConsistentLog(access, entries_max=entries_max, bytes_max=bytes_max)
 
     def _access(self, what: str, name: str, serializer: Serializer | None = None) -> GroupAccess:
+        check_name(what, name)  # The choice of the group hashes it.
         group = self._groups(name)
         context = self._contexts.get(group.name)
         if context is None:

@@ -98,7 +98,7 @@ class Updates:
         """Return the time to live, in seconds, that the options of a write specify.
 
         Raises:
-            ConfigError: more than one option is given, or `expire_at` is NaN or has no time zone.
+            ConfigError: more than one option is given, or `expire_at` is no instant or has no time zone.
         """
         _at_most_one(
             ttl=not isinstance(ttl, Default), expire_at=expire_at is not None, keep_ttl=keep_ttl
@@ -109,8 +109,14 @@ class Updates:
             if expire_at.tzinfo is None:
                 raise ConfigError(f"expire_at={expire_at!r}: needs a time zone")
             expire_at = expire_at.timestamp()
-        if math.isnan(expire_at):
-            raise ConfigError("expire_at=nan: must be a Unix timestamp or a datetime")
+        try:
+            is_instant = not math.isnan(expire_at)
+        except (TypeError, OverflowError):
+            is_instant = False
+        if not is_instant:
+            raise ConfigError(
+                f"expire_at={expire_at!r:.80}: must be a Unix timestamp or a datetime"
+            )
         return max(0.0, float(expire_at) - self._access.router.clock.wall())
 
 

@@ -14,6 +14,7 @@ from cache.cluster.consistent.session import KEEP_ALIVES
 from cache.cluster.locks.caller import LockToken
 from cache.errors import (
     CacheError,
+    ConfigError,
     CorruptStorageError,
     LockTimeoutError,
     RejectedError,
@@ -296,3 +297,12 @@ async def test_cancelled_waiters_leave_room_for_other_calls(cluster: TestCluster
             assert count == await node.consistent.counter("c").add(1)
 
     await cluster.member((await cluster.wait_for_leader() + 1) % 3).run(wait_and_cancel)
+
+
+@consensus_test("simulated", size=3)
+async def test_a_name_that_is_no_text_is_rejected(cluster: TestCluster) -> None:
+    """The name selects the group, so it must be checked before that."""
+    names: list[Any] = [b"x", "\ud800", 7]  # Any: the bad input
+    for name in names:
+        with pytest.raises(ConfigError, match="counter name"):
+            consistent(cluster, 0).counter(name)

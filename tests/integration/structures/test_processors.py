@@ -134,8 +134,9 @@ async def test_options_that_contradict_each_other_are_refused(cluster: TestClust
         await users.set("k", 1, ttl=3, keep_ttl=True)
     with pytest.raises(ConfigError, match="ttl and expire_at: give one of them"):
         await users.set("k", 1, ttl=3, expire_at=5.0)
-    with pytest.raises(ConfigError, match="expire_at=nan: must be a Unix timestamp"):
-        await users.set("k", 1, expire_at=float("nan"))
+    for no_instant in (float("nan"), 10**400, "tomorrow"):
+        with pytest.raises(ConfigError, match=r"expire_at=.*: must be a Unix timestamp"):
+            await users.set("k", 1, expire_at=no_instant)  # type: ignore[arg-type]  # The bad input.
     with pytest.raises(ConfigError, match="if_version='x'"):
         await users.set("k", 1, if_version="x")
 
