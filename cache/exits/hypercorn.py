@@ -25,26 +25,26 @@ def defer_sigterm_under_hypercorn() -> None:
     is_main = threading.current_thread() is threading.main_thread()
     if is_main and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
         if (stopping := hypercorn_stop_event()) is not None:
-            signal.signal(signal.SIGTERM, _SigtermHandler(asyncio.get_running_loop(), stopping))
+            signal.signal(signal.SIGTERM, _SigtermHandler(stopping))
 
 
 class _SigtermHandler:
-    """Leaves the stop to the master. Without one it ends the event loop, and the member writes a dump."""
+    """Waits for the master to stop this worker. Otherwise it exits, and the member writes a dump."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, stopping: Any) -> None:  # Any: an event
-        self._loop = loop
+    def __init__(self, stopping: Any) -> None:  # Any: an event of `multiprocessing`
         self._stopping = stopping
-        self._has_signal = False
+        self._is_exiting = False
         watch(self, _SigtermHandler._in_child, signals=[signal.SIGTERM])
 
     def __call__(self, *_: object) -> None:
-        if not self._has_signal:  # A second exit would interrupt the dump.
-            self._has_signal = True
-            with suppress(RuntimeError):  # The loop has closed, so the worker is exiting.
-                self._loop.call_soon_threadsafe(self._loop.call_later, STOP_TIMEOUT, self._exit)
+        # Look the loop up now, because the first member may have run in another one during the import.
+        with suppress(RuntimeError):  # No loop runs, so the worker is starting or exiting.
+            loop = asyncio.get_running_loop()
+            loop.call_soon_threadsafe(loop.call_later, STOP_TIMEOUT, self._exit)
 
     def _exit(self) -> None:
-        if not self._stopping.is_set():
+        if not (self._is_exiting or self._stopping.is_set()):
+            self._is_exiting = True  # A second exit would interrupt the dump.
             sys.exit(128 + signal.SIGTERM)
 
     def _in_child(self) -> None:

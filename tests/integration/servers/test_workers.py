@@ -103,6 +103,15 @@ STOPS_BEFORE_THE_LOOP: Final = """
 def post_worker_init(worker):
     stop()
 """
+WARMS_AT_IMPORT: Final = """
+import asyncio, cache
+
+async def warm():
+    async with cache.open("cluster://siblings/warm"):
+        pass
+
+asyncio.run(warm())
+"""
 STARTING_HOOK: Final = """
 def post_worker_init(worker):
     from flask_app import prices
@@ -328,6 +337,26 @@ async def test_the_workers_of_hypercorn_keep_the_entries(ending: str, runtime: P
         found = [(await server.ask("GET", f"/prices/k{number}"))["price"] for number in range(KEYS)]
 
     assert found == list(range(KEYS))
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("prelude", [WARMS_AT_IMPORT], ids=["loop"])
+async def test_a_worker_of_hypercorn_dumps_at_sigterm_whatever_its_import_opened(
+    prelude: str, runtime: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The import of the application sets a handler before the lifespan starts the async cache."""
+    monkeypatch.setenv("XDG_RUNTIME_DIR", str(runtime))
+    monkeypatch.setenv("PYTHONPATH", str(runtime), prepend=os.pathsep)
+    (runtime / "mixed.py").write_text(f"{prelude}\nfrom fastapi_app import app")
+    command = ["-m", "hypercorn", "-b", "127.0.0.1:{port}", "mixed:app"]
+
+    async with serving(command, runtime) as server:
+        response = await server.ask("PUT", "/prices/apple?price=3")
+        os.kill(response["worker"], signal.SIGTERM)
+        await asyncio.wait_for(server.process.wait(), 15)
+
+    async with cache.open("cluster://siblings/fastapi-shop") as shop:
+        assert 3 == await shop.namespace("prices").get("apple")
 
 
 @pytest.mark.processes
