@@ -14,6 +14,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from cache.exits.children import hypercorn_stop_event
+from cache.exits.sigterm import claim_sigterm
 from cache.forks import watch
 
 STOP_TIMEOUT: Final = 2.0
@@ -21,11 +22,10 @@ STOP_TIMEOUT: Final = 2.0
 
 
 def defer_sigterm_under_hypercorn() -> None:
-    """Handle SIGTERM if the running event loop belongs to a worker of Hypercorn that has no handler."""
+    """Handle SIGTERM in a worker of Hypercorn, unless the application handles that signal."""
     is_main = threading.current_thread() is threading.main_thread()
-    if is_main and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
-        if (stopping := hypercorn_stop_event()) is not None:
-            signal.signal(signal.SIGTERM, _SigtermHandler(stopping))
+    if is_main and (stopping := hypercorn_stop_event()) is not None and claim_sigterm():
+        signal.signal(signal.SIGTERM, _SigtermHandler(stopping))
 
 
 class _SigtermHandler:

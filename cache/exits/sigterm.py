@@ -104,6 +104,18 @@ def library_handles_sigterm() -> bool:
     return isinstance(signal.getsignal(signal.SIGTERM), _SigtermHandler)
 
 
+def claim_sigterm() -> bool:
+    """Prepare for another handler of SIGTERM; return False if the current one must stay.
+
+    The handler of a `SyncCache` yields unless it is running, because it would kill an async cache's member.
+    """
+    handler = signal.getsignal(signal.SIGTERM)
+    if isinstance(handler, _SigtermHandler) and not handler._is_leaving:
+        handler._stop_watching()
+        return True
+    return handler is signal.SIG_DFL
+
+
 class _UvicornSignals(list[int]):
     """Replaces the list of signals that uvicorn raises again after it has restored the previous handlers.
 

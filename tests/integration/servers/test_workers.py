@@ -112,6 +112,11 @@ async def warm():
 
 asyncio.run(warm())
 """
+OPENS_AT_IMPORT: Final = """
+import cache
+
+blocking = cache.SyncCache.open("cluster://siblings/blocking")
+"""
 STARTING_HOOK: Final = """
 def post_worker_init(worker):
     from flask_app import prices
@@ -340,7 +345,7 @@ async def test_the_workers_of_hypercorn_keep_the_entries(ending: str, runtime: P
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize("prelude", [WARMS_AT_IMPORT], ids=["loop"])
+@pytest.mark.parametrize("prelude", [WARMS_AT_IMPORT, OPENS_AT_IMPORT], ids=["loop", "blocking"])
 async def test_a_worker_of_hypercorn_dumps_at_sigterm_whatever_its_import_opened(
     prelude: str, runtime: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
