@@ -315,7 +315,7 @@ def check_name(what: str, name: str) -> bytes:
 
 
 def check_integer(name: str, number: int) -> int:
-    """Return `number`, the argument `name` of a call.
+    """Return `number` if it is valid. `name` is the argument's name in the error message.
 
     Raises:
         ConfigError: the number is not an `int` of 64 bits.

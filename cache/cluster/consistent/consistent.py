@@ -139,7 +139,7 @@ class Consistent:
         return ConsistentLog(access, entries_max=entries_max, bytes_max=bytes_max)
 
     def _access(self, what: str, name: str, serializer: Serializer | None = None) -> GroupAccess:
-        check_name(what, name)  # The choice of the group hashes it.
+        check_name(what, name)  # Check first, because `_groups` hashes the name.
         group = self._groups(name)
         context = self._contexts.get(group.name)
         if context is None:

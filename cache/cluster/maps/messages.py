@@ -257,7 +257,7 @@ def is_removal(request: object) -> bool:
 
 
 def discards_value(request: object) -> bool:
-    """Return whether a request deletes or invalidates its key. That frees memory, and revokes its lease."""
+    """Return whether a request deletes or invalidates its key. Both free memory and revoke its lease."""
     return is_removal(request) or (
         type(request) is Modify and request.name == Modification.INVALIDATE
     )

@@ -668,7 +668,7 @@ class Ownership:
     def last_discard(
         self, map_name: str, key: bytes | None = None, *, now: float
     ) -> PendingWrite | None:
-        """Return the last unconfirmed write that evicts or expires `key`, by default any key of the map."""
+        """Return the last unconfirmed write that has evicted or expired `key` (None: any key) by `now`."""
         for write in reversed(self.pending):
             if isinstance(write, PendingWrite) and write.discards(map_name, key, now):
                 return None if write.is_over else write

@@ -41,7 +41,7 @@ SETTLES_AT_ONCE: Final = 16
 """Partitions that a new owner queries from one holder concurrently. Each takes several round trips."""
 
 _Unsettled = tuple[Ownership, Settling]
-"""A partition and one comparison of it. A later epoch replaces that comparison, and ends its queries."""
+"""A partition and one comparison of it. The queries end when another comparison replaces this one."""
 
 
 class Settler:
