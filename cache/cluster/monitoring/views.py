@@ -404,7 +404,7 @@ def _problems_of_members(
         detail = "The others carry everything." if is_whole else "The others have taken over."
         yield _problem("look", f"{named('dead')} died.", detail, "Start a replacement.")
     if named("suspect"):
-        detail = "Calls for its keys wait until it answers or is declared dead."
+        detail = "Calls wait until the owner of their key answers or is declared dead."
         todo = nothing if has_outage else "Nothing to do yet."
         yield _problem("wait", f"No answer from {named('suspect')}.", detail, todo)
     if named("leaving") and not _serves_after_leaves(view):
