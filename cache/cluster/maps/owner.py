@@ -303,8 +303,10 @@ class MapOwner:
         """
         if message.map in self.stores.through:
             return self.through.write(message, decide, self._repeated, self.stores.deadline())
+        frees = discards_value(message)
+        queues = is_removal(message) if frees else not is_touch(message)
         ownership = self.stores.admit(
-            message.map, message.partition, message.key, frees=discards_value(message)
+            message.map, message.partition, message.key, frees=frees, queues=queues
         )
         if (response := self._repeated(message, ownership)) is not None:
             return response

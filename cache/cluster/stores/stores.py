@@ -326,8 +326,13 @@ class Stores:
 
     # -- writes ------------------------------------------------------------------------------
 
-    def admit(self, map_name: str, partition: int, key: bytes, *, frees: bool) -> Ownership:
+    def admit(
+        self, map_name: str, partition: int, key: bytes, *, frees: bool, queues: bool
+    ) -> Ownership:
         """Check that `key` may be written now; return the ownership of its partition.
+
+        A write that `frees` memory is admitted however much is held. Only one that `queues` a row for a
+        write-behind store needs room in the queue.
 
         Raises:
             OverloadedError: the map's write-behind queue is full. See also `ReplicationService.admit`.
@@ -338,7 +343,8 @@ class Stores:
             if self.queue_intents(map_name, ownership):
                 raise UnavailableError(f"map {map_name!r} first finished earlier writes")
             waiting = ownership.replica.entry(queue_of(map_name), key)
-            if waiting is None or waiting.value is None:  # Otherwise the key is queued already.
+            is_queued = waiting is not None and waiting.value is not None
+            if queues and not is_queued:
                 self._check_capacity(self.behind[map_name])
         return ownership
 

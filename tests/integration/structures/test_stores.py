@@ -19,7 +19,14 @@ from cache.cluster.maps.messages import Get
 from cache.cluster.near.settings import NearCache
 from cache.cluster.owner.replies import confirmed
 from cache.codec import encode_key
-from cache.errors import BatchError, CacheError, IndeterminateError, RejectedError, StoreError
+from cache.errors import (
+    BatchError,
+    CacheError,
+    IndeterminateError,
+    OverloadedError,
+    RejectedError,
+    StoreError,
+)
 from cache.flights import Loaded
 from cache.keys import Key
 from cache.sync import SyncCache
@@ -1614,3 +1621,29 @@ def test_a_full_member_invalidates_a_cached_call(write: Any) -> None:  # Any: a 
 
     config = StoreConfig(store=RecordingStore(), write=write)
     run_cluster(scene, size=1, partition_count=8, stores={"users": config})
+
+
+def test_a_full_queue_admits_the_calls_that_queue_nothing() -> None:
+    """An invalidation and a `touch` never reach the store. A delete does, so it needs room."""
+    rows = RecordingStore()
+    rows.rows.update(ada="old", bob="old")
+
+    async def calls(node: Node) -> None:
+        users = node.map("users")
+
+        @users.cached(key="ada")
+        async def find() -> str:
+            return "computed"
+
+        await users.get_many(["ada", "bob"])
+        rows.is_down = True
+        await users.set("eve", 1)
+
+        assert await find.invalidate()
+        assert await users.touch("bob", 60)
+        with pytest.raises(OverloadedError):
+            await users.delete("bob")
+        rows.is_down = False
+
+    config = StoreConfig(store=rows, write="behind", queue_max=1)
+    run_cluster(lambda cluster: cluster.member(0).run(calls), size=1, stores={"users": config})
