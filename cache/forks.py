@@ -99,9 +99,11 @@ def _watched() -> dict[ref[Any], _Hooks]:  # Any: owners of all types
 
     def before() -> None:
         _wait_for_imports()
+        # Other threads and the garbage collector change the registry. Listing its keys is atomic. Listing its
+        # items is not, because each new tuple can start a collection in Python 3.11.
         owners = forking[threading.get_ident()] = [
-            (owner, hooks)
-            for reference, hooks in list(watched.items())  # `list` is atomic; other threads run.
+            (owner, watched[reference])
+            for reference in list(watched)
             if (owner := reference()) is not None
         ]
         for owner, hooks in owners:

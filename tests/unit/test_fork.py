@@ -375,3 +375,21 @@ with SyncCache.open("cluster://127.0.0.1:0/users?partitions=16&preset=local") as
 """)
 
     assert [False, True, True] == outcome
+
+
+@pytest.mark.slow
+def test_a_garbage_collection_during_a_fork_skips_no_hook() -> None:
+    """A collected lock leaves the hooks' registry. Without its hooks, the child's first call would hang."""
+    outcome = run("""
+import gc
+
+with SyncCache.open("cluster://127.0.0.1:0/users?partitions=16&preset=local") as users:
+    locks = [users.lock(number) for number in range(5000)]
+    gc.collect()
+    cycle = [users.lock("ada")]
+    cycle.append(cycle)
+    del cycle
+    print(json.dumps(result(fork(lambda: users.add("bob", 1)))))
+""")
+
+    assert outcome is True
