@@ -263,6 +263,13 @@ def discards_value(request: object) -> bool:
     )
 
 
+def keeps_row(request: object) -> bool:
+    """Return whether a request is of a kind that never writes to the map's store."""
+    return is_touch(request) or (
+        type(request) is Modify and request.name in (Modification.INVALIDATE, Modification.NOTHING)
+    )
+
+
 def is_touch(request: object) -> bool:
     """Return whether a request changes only the time to live of its key."""
     return type(request) is Modify and request.name in (Modification.TOUCH, Modification.PERSIST)

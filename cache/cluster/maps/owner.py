@@ -38,6 +38,7 @@ from cache.cluster.maps.messages import (
     discards_value,
     is_removal,
     is_touch,
+    keeps_row,
 )
 from cache.cluster.near.owner import NearOwner
 from cache.cluster.owner.changes import ChangeFeed
@@ -303,8 +304,7 @@ class MapOwner:
         """
         if message.map in self.stores.through:
             return self.through.write(message, decide, self._repeated, self.stores.deadline())
-        frees = discards_value(message)
-        queues = is_removal(message) if frees else not is_touch(message)
+        frees, queues = discards_value(message), not keeps_row(message)
         ownership = self.stores.admit(
             message.map, message.partition, message.key, frees=frees, queues=queues
         )

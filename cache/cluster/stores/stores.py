@@ -331,8 +331,8 @@ class Stores:
     ) -> Ownership:
         """Check that `key` may be written now; return the ownership of its partition.
 
-        A write that `frees` memory is admitted however much is held. Only one that `queues` a row for a
-        write-behind store needs room in the queue.
+        The memory limit does not apply to a write that `frees` memory. `queue_max` applies only to a write
+        that `queues` a row for a write-behind store.
 
         Raises:
             OverloadedError: the map's write-behind queue is full. See also `ReplicationService.admit`.

@@ -1641,6 +1641,9 @@ def test_a_full_queue_admits_the_calls_that_queue_nothing() -> None:
 
         assert await find.invalidate()
         assert await users.touch("bob", 60)
+        async with users.pipeline() as pipeline:
+            pipeline.get("bob")
+            pipeline.touch("bob", 60)
         with pytest.raises(OverloadedError):
             await users.delete("bob")
         rows.is_down = False
