@@ -25,16 +25,16 @@ def defer_sigterm_under_hypercorn() -> None:
     """Handle SIGTERM in a worker of Hypercorn, unless the application handles that signal."""
     is_main = threading.current_thread() is threading.main_thread()
     if is_main and (stopping := hypercorn_stop_event()) is not None and claim_sigterm():
-        signal.signal(signal.SIGTERM, _SigtermHandler(stopping))
+        signal.signal(signal.SIGTERM, _DeferredExit(stopping))
 
 
-class _SigtermHandler:
-    """Waits for the master to stop this worker. Otherwise it exits, and the member writes a dump."""
+class _DeferredExit:
+    """Exits `STOP_TIMEOUT` after SIGTERM, unless the master is stopping. The member then writes a dump."""
 
     def __init__(self, stopping: Any) -> None:  # Any: an event of `multiprocessing`
         self._stopping = stopping
         self._is_exiting = False
-        watch(self, _SigtermHandler._in_child, signals=[signal.SIGTERM])
+        watch(self, _DeferredExit._in_child, signals=[signal.SIGTERM])
 
     def __call__(self, *_: object) -> None:
         # Look the loop up now, because the first member may have run in another one during the import.

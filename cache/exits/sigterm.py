@@ -100,14 +100,14 @@ def _set_handler(leave: Leave) -> None:
 
 
 def library_handles_sigterm() -> bool:
-    """Return whether the library handles SIGTERM in this process."""
+    """Return whether SIGTERM runs the handler of a `SyncCache`. The one in `hypercorn.py` does not count."""
     return isinstance(signal.getsignal(signal.SIGTERM), _SigtermHandler)
 
 
 def claim_sigterm() -> bool:
     """Prepare for another handler of SIGTERM; return False if the current one must stay.
 
-    The handler of a `SyncCache` yields unless it is running, because it would kill an async cache's member.
+    The handler of a `SyncCache` would kill an async cache's member, so it stays only if its leave has begun.
     """
     handler = signal.getsignal(signal.SIGTERM)
     if isinstance(handler, _SigtermHandler) and not handler._is_leaving:
