@@ -40,7 +40,13 @@ from cache.exits.pools import call_after_parent, wait_for_children
 from cache.exits.uwsgi import check_thread_can_run, running_uwsgi
 from cache.forks import watch
 from cache.interface import ConnectedCache
-from cache.threads import late_lock, reserve_standard_descriptors, running_loop, thread_library
+from cache.threads import (
+    late_lock,
+    reserve_standard_descriptors,
+    running_loop,
+    singleton,
+    thread_library,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -455,7 +461,7 @@ async def _close(cache: Closable) -> None:
         logger.exception("cache.close_failed cache=%r", cache)
 
 
-@functools.cache
+@singleton
 def loop_thread() -> LoopThread:
     """Return the `LoopThread` of this process."""
     return LoopThread()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import functools
 import inspect
 import threading
 from collections.abc import Awaitable, Callable, Iterable
@@ -19,6 +18,7 @@ from cache.errors import CacheError, ClosedError
 from cache.forks import watch
 from cache.keys import Key, Ttl, check_tags, has_prefix
 from cache.sharing import private_error
+from cache.threads import singleton
 from cache.waits import CURRENT, Waits
 
 F = TypeVar("F")
@@ -351,7 +351,7 @@ class SingleFlight(Generic[V]):
             await cancel_and_wait(self._tasks)
 
 
-@functools.cache
+@singleton
 def _followers() -> WeakKeyDictionary[SingleFlight[Any], None]:  # Any: values of every type
     # The process has one registry, because a cache that has never connected has no flights to register with.
     return WeakKeyDictionary()

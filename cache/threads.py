@@ -141,6 +141,21 @@ def late_lock() -> Callable[[], threading.Lock]:
     return lambda: made.get(None) or made.setdefault(None, threading.Lock())
 
 
+def singleton(make: Callable[[], R]) -> Callable[[], R]:
+    """Decorate `make` so that all calls return one object, which the first call creates.
+
+    `functools.cache` would give each thread its own object if their first calls overlap. Here they may also
+    each run `make`, but all get the first result. A lock could stay locked in a forked child.
+    """
+    made: dict[None, R] = {}
+
+    @functools.wraps(make)
+    def get() -> R:
+        return made[None] if made else made.setdefault(None, make())
+
+    return get
+
+
 async def resolve(host: str) -> list[str]:
     """Return the IP addresses of `host`, IPv4 first, as users expect of "localhost".
 

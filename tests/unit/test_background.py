@@ -4,6 +4,7 @@ import asyncio
 import errno
 import itertools
 import os
+import subprocess
 import sys
 import threading
 import traceback
@@ -315,3 +316,24 @@ def test_a_finalizer_does_not_wait_for_a_start_whose_caller_was_interrupted(
     assert is_refused.wait(5)
     assert background.loop().is_running()
     background.stop()
+
+
+RACING_FIRST_CALLS = """
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from cache.background import LoopThread, loop_thread
+
+both, renew = threading.Barrier(2), LoopThread._renew
+LoopThread._renew = lambda self: (both.wait(10), renew(self))
+with ThreadPoolExecutor(2) as pool:
+    print(len(set(pool.map(lambda _: loop_thread().loop(), range(2)))))
+"""
+
+
+def test_the_first_calls_of_two_threads_share_one_loop() -> None:
+    """With two loops, one call of a client would raise `WrongLoopError`. This needs a new process."""
+    command = [sys.executable, "-c", RACING_FIRST_CALLS]
+
+    ended = subprocess.run(command, capture_output=True, text=True, timeout=15, check=True)
+
+    assert (ended.stdout, ended.stderr) == ("1\n", "")
