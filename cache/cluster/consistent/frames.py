@@ -7,6 +7,7 @@ serialises the writes.
 
 * A *torn* frame is left by a process that was killed during its write: another mark or the end of the file
   comes before its length is reached. Its writer never acknowledged it, so readers skip it.
+  A full disk tears a frame, too. If the next mark begins with the missing bytes, the frame is valid.
 * A *damaged* frame has all its bytes and a wrong checksum. It may have been acknowledged, so it is reported.
 """
 

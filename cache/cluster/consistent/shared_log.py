@@ -66,6 +66,10 @@ class Beginning:
     state_bytes: int
 
 
+class CompletableRecordError(OSError):
+    """A torn record lacks only bytes with which the next frame begins, so readers may still apply it."""
+
+
 class SharedLog:
     """Reads and writes the log files for one process."""
 
@@ -205,13 +209,15 @@ class SharedLog:
         """Append a record with one write.
 
         Raises:
-            OSError: the record was not written completely, so readers skip it.
+            CompletableRecordError: the record was not written completely, but the next append completes it.
+            OSError: the record was not written completely, and readers skip it.
         """
         assert self._file is not None
         assert len(record) <= FRAME_BYTES_MAX, "records are kept below the limit by their writer"
         data = frame(self._mark, record)
-        if os.write(self._file, data) < len(data):
-            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        if missing := data[os.write(self._file, data) :]:
+            error = CompletableRecordError if self._mark.startswith(missing) else OSError
+            raise error(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     def read(self) -> tuple[list[bytes | None], bool]:
         """Return the next records, with None for damaged or missing ones, and whether they are the last."""

@@ -37,6 +37,7 @@ from cache.cluster.consistent.shared_log import (
     MOUNTS,
     NOT_LOCAL,
     Beginning,
+    CompletableRecordError,
     SharedLog,
     file_system,
 )
@@ -337,7 +338,8 @@ class SharedReplica:
         try:
             self._log.append(self._written[number].data)
         except OSError as error:
-            self._written.pop(number).fail(self._error_of(error), may_be_read=False)
+            may_be_read = isinstance(error, CompletableRecordError)
+            self._written.pop(number).fail(self._error_of(error), may_be_read=may_be_read)
 
     def _end_file(self) -> None:
         """Append an end record, which makes all processes continue with the next file."""

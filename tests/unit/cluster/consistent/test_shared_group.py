@@ -6,6 +6,7 @@ import asyncio
 import errno
 import os
 import resource
+import secrets
 import shutil
 from collections.abc import Awaitable, Callable
 from pathlib import Path
@@ -482,6 +483,28 @@ def test_a_full_disk_is_named_and_nothing_is_half_applied(tmp_path: Path) -> Non
             resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
         assert await machine.process().counter("n").add() == 2
         assert await counter.add() == 3
+
+    play(tmp_path, scene)
+
+
+@pytest.mark.parametrize(("missing", "is_applied"), [(1, True), (2, False)])
+def test_a_torn_record_is_called_rejected_only_if_the_next_one_cannot_complete_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, missing: int, is_applied: bool
+) -> None:
+    """The record of a session's second command ends with `finished_through`, which is 1."""
+    monkeypatch.setattr(secrets, "token_bytes", lambda size: b"\x01" + os.urandom(size - 1))
+    write = os.write
+
+    async def scene(machine: Machine) -> None:
+        counter = machine.process().counter("n")
+        await counter.add()
+
+        with monkeypatch.context() as patches:
+            patches.setattr(os, "write", lambda file, data: write(file, data[:-missing]))
+            with pytest.raises(IndeterminateError if is_applied else UnavailableError):
+                await counter.add(10)
+
+        assert (12 if is_applied else 2) == await counter.add()
 
     play(tmp_path, scene)
 
