@@ -114,7 +114,7 @@ class LogFile:
         """Append an entry with one write, which the system does not interleave with others.
 
         Raises:
-            OSError: the entry is incomplete, so no reader counts it.
+            OSError: the entry is incomplete. It may still count, if the next frame completes it.
         """
         data = frame(self._mark, msgspec.msgpack.encode(entry))
         if os.write(self._file, data) < len(data):
