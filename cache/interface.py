@@ -233,7 +233,7 @@ class Cache(ABC, Generic[V]):
         """
         await self.delete(key)
 
-    async def _invalidate(self, key: Key) -> bool:
+    async def _invalidate_cached(self, key: Key) -> bool:
         """Remove the cached value of `key`, and keep its row in a map's store; return whether it was present.
 
         Unlike `_drop_cached`, this also discards the result of a running load.
@@ -375,8 +375,8 @@ class NamespacedCache(Cache[V]):
     async def _drop_cached(self, key: Key) -> None:
         await self._cache._drop_cached(self._outer(key))
 
-    async def _invalidate(self, key: Key) -> bool:
-        return await self._cache._invalidate(self._outer(key))
+    async def _invalidate_cached(self, key: Key) -> bool:
+        return await self._cache._invalidate_cached(self._outer(key))
 
     def _or_own(self, ttl: Ttl) -> Ttl:
         return self._ttl if isinstance(ttl, Default) else ttl

@@ -210,8 +210,8 @@ class SyncCache(Generic[V]):
     def _drop_cached(self, key: Key) -> None:
         self._run(self._cache._drop_cached, key)
 
-    def _invalidate(self, key: Key) -> bool:
-        return self._run(self._cache._invalidate, key)
+    def _invalidate_cached(self, key: Key) -> bool:
+        return self._run(self._cache._invalidate_cached, key)
 
     @overload
     def pop(self, key: Key) -> V | None: ...

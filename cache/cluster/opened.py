@@ -54,7 +54,7 @@ BOUND: Final = (
     *sorted(Cache.__abstractmethods__ - {"close", "stats"}),
     "decr",
     "_drop_cached",
-    "_invalidate",
+    "_invalidate_cached",
     "_peek",
     "_peek_again",
     "_peek_entry",
@@ -407,7 +407,7 @@ class OpenedCache(ConnectedCache[V], Generic[V, L]):
     # -- operations before the map is open -----------------------------------------------------------
 
     _drop_cached = _after_opening(Cache._drop_cached)
-    _invalidate = _after_opening(Cache._invalidate)
+    _invalidate_cached = _after_opening(Cache._invalidate_cached)
     _peek = _after_opening(Cache._peek)
     _peek_again = _after_opening(Cache._peek_again)
     _peek_entry = _after_opening(Cache._peek_entry)

@@ -268,7 +268,7 @@ class Decisions(ABC, Generic[Refresh]):
         """Remove the value of a call; return whether it was there."""
         key, tags = self.plan.key_for(args, kwargs), self.plan.spelling_tags(args, kwargs)
         self._flights.outdate(key)
-        remove = getattr(self.cache, "_invalidate", self.cache.delete)
+        remove = getattr(self.cache, "_invalidate_cached", self.cache.delete)
         was_present: bool = await self._request(None, remove, key)
         return await self._invalidate_tags(tags) > 0 or was_present
 

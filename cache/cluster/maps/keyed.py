@@ -265,7 +265,7 @@ class KeyOperations(OwnedReads[V]):
         # An expiry never reaches the store, and the shortest time to live is over at once.
         await self.touch(key, math.ulp(0.0))
 
-    async def _invalidate(self, key: Key) -> bool:
+    async def _invalidate_cached(self, key: Key) -> bool:
         self._flights.outdate(key)
         removed = await self._access.modify(Modification.INVALIDATE, key) is not None
         self._counts.deletes += removed

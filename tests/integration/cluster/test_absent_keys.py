@@ -287,7 +287,7 @@ def test_a_removal_waits_for_every_pending_eviction(name: str) -> None:
 
 
 EXPIRIES: Final[dict[str, Callable[[Users], Awaitable[object]]]] = {
-    "invalidate": lambda users: users._invalidate(KEY),
+    "invalidate": lambda users: users._invalidate_cached(KEY),
     "touch": lambda users: users.touch(KEY, LATENCY / 100),
 }
 """Calls that remove a key from a map with a store, and keep its row."""

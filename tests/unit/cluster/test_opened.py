@@ -73,7 +73,7 @@ async def test_open_it_costs_nothing() -> None:
     awaited = {name for name in dir(Cache) if not name.startswith("_")}
     assert awaited - {"cached", "namespace", "stats", "close"} | {
         "_drop_cached",
-        "_invalidate",
+        "_invalidate_cached",
         "_peek",
         "_peek_again",
         "_peek_entry",

@@ -307,6 +307,19 @@ async def test_hits_of_a_custom_cache_are_copied() -> None:
     assert [1] == await rows()
 
 
+async def test_invalidate_ignores_a_helper_of_that_name_in_a_custom_cache() -> None:
+    """The decorator calls a private hook of `Cache`, which a subclass must not override by accident."""
+    inner = LocalCache[Any]()
+    methods = {name: staticmethod(getattr(inner, name)) for name in Cache.__abstractmethods__}
+    methods["_invalidate"] = staticmethod(inner.exists)
+    rows = type("Custom", (Cache,), methods)().cached(key="k")(lambda: [1])
+    await rows()
+
+    await rows.invalidate()
+
+    assert not await inner.exists(rows.key_for())
+
+
 def test_a_result_without_time_to_live_names_the_remedy() -> None:
     with pytest.raises(ValueError, match=r"^Loaded: ttl=0: .*store=False"):
         Loaded("token", ttl=0)
