@@ -430,8 +430,8 @@ class PartitionService:
     async def share_table(self) -> None:
         """Send this member's table to the other leaving members, because no coordinator stays to do that.
 
-        A stalled member could otherwise miss its removal from a row, outlast the others, and flush its
-        outdated write-behind queue over their later writes.
+        A stalled member could otherwise miss that it is no longer a backup, outlast the others, and flush
+        its outdated write-behind queue over their later writes.
         """
         others = [one for one in self._membership.members() if one.id != self._me and one.leaving]
         # Send the whole table. A stalled member reads the unconfirmed pushes first, and would then reject

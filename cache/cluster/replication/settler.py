@@ -131,14 +131,14 @@ class Settler:
             raise UnavailableError(f"the table has no address of {holder}")
         owned = [ownership for ownership, _ in batch]
         found = await self._comparer.compare(address, owned, timeout=min(timeout, CALL_TIMEOUT))
-        is_empty = {one.ownership: one.is_empty for one in found}
+        unequal = {one.ownership: one for one in found}
         todo: list[tuple[Ownership, Settling, bool]] = []
         for ownership, settling in batch:
-            if differs := ownership in is_empty:
+            if differs := ownership in unequal:
                 self._request_repair(ownership)
             # An empty holder has nothing to fetch, but a complete one lacks the inherited writes.
             is_complete = holder in ownership.row.replicas
-            compares = differs and (is_complete or not is_empty[ownership])
+            compares = differs and (is_complete or not unequal[ownership].is_empty)
             if compares or self._is_witness(ownership, holder):
                 todo.append((ownership, settling, differs))
             else:
