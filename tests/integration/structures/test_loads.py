@@ -676,6 +676,29 @@ async def test_a_loader_that_is_cancelled_as_its_factory_returns_releases_the_le
     assert cluster.now() - started < LEASE_SECONDS / 2
 
 
+@cluster_test("simulated", size=2, partition_count=8, limits=LimitsConfig(in_flight_max=64))
+async def test_more_cancelled_loads_than_fit_on_a_link_release_their_leases(
+    cluster: TestCluster,
+) -> None:
+    users, keys = node_of(cluster, 1).map("users"), [f"k{i}" for i in range(200)]
+    given_up = Loads(released=False)
+
+    async def cancel_all() -> None:
+        callers = [asyncio.ensure_future(users.get_or_set(key, given_up.on(1))) for key in keys]
+        await cluster.sleep(1.0)
+        assert len(keys) == len(given_up.started)
+        for caller in callers:
+            caller.cancel()
+        await asyncio.wait(callers)
+
+    await run_on(cluster, 1, cancel_all)
+    started = cluster.now()
+    for key in keys:
+        await run_on(cluster, 1, partial(users.get_or_set, key, Loads().on(1)))
+
+    assert cluster.now() - started < LEASE_SECONDS / 2
+
+
 @cluster_test("simulated", size=3, partition_count=8)
 async def test_a_write_on_any_member_beats_a_load_on_any_other(cluster: TestCluster) -> None:
     """Also a delete of what is not there yet: nothing from before it is stored."""
