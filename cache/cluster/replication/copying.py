@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final
 
 from cache.cluster.ids import Address
-from cache.cluster.replication.chunks import Cutter
+from cache.cluster.replication.chunks import OVERHEAD_BYTES, Cutter
 from cache.cluster.replication.differences import Key, by_map
 from cache.cluster.replication.messages import (
     CopyEntries,
@@ -259,7 +259,9 @@ class Copier:
             message = Replicate(*place, entries=[], operations=[], evicted=watermarks)
             await replication.rpc.call(address, message, timeout=window.timeout(0))
         passed_on = operations.to_pass_on(self._clock.monotonic())
-        for done, size in in_chunks(passed_on, replication.config.chunk_bytes):
+        # Each chunk costs a round trip, so records count with their size on the wire, as entries do.
+        chunk_bytes = replication.config.chunk_bytes
+        for done, size in in_chunks(passed_on, chunk_bytes, overhead_bytes=OVERHEAD_BYTES):
             message = Replicate(*place, entries=[], operations=done, evicted=[])
             await window.open()
             call = replication.rpc.call(address, message, timeout=window.timeout(size))

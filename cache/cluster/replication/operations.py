@@ -462,14 +462,17 @@ def _about(keys: Iterable[tuple[str, bytes]]) -> Callable[[OperationRecord], boo
 
 
 def in_chunks(
-    operations: Iterable[OperationRecord], chunk_bytes: int
+    operations: Iterable[OperationRecord], chunk_bytes: int, *, overhead_bytes: int = RECORD_BYTES
 ) -> Iterator[tuple[list[OperationRecord], int]]:
-    """Yield lists of operations with their sizes. A list is full when it reaches `chunk_bytes`."""
+    """Yield lists of operations with their sizes. A list is full when it reaches `chunk_bytes`.
+
+    Each record counts with its map, key and result, plus `overhead_bytes`.
+    """
     chunk: list[OperationRecord] = []
     size = 0
     for operation in operations:
         chunk.append(operation)
-        size += _sent_size(operation)
+        size += _sent_size(operation, overhead_bytes)
         if size >= chunk_bytes:
             yield chunk, size
             chunk, size = [], 0
@@ -500,9 +503,9 @@ def _record(operation: int, kept: Completed) -> OperationRecord:
     return kept
 
 
-def _sent_size(one: OperationRecord) -> int:
+def _sent_size(one: OperationRecord, overhead_bytes: int = RECORD_BYTES) -> int:
     """Return the approximate bytes of a record in a message. Each record repeats the name of its map."""
-    return RECORD_BYTES + len(one.map.encode()) + len(one.key) + len(one.result or b"")
+    return overhead_bytes + len(one.map.encode()) + len(one.key) + len(one.result or b"")
 
 
 def _size(kept: Completed) -> int:

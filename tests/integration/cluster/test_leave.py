@@ -499,3 +499,17 @@ def test_a_last_member_without_a_dump_reports_every_queued_write_that_is_lost(
         leave_timeout=8.0,
         stores={"m": StoreConfig(store=store, write="behind")},
     )
+
+
+@cluster_test("simulated", size=2, replica_count=1, partition_count=16, leave_timeout=8.0)
+async def test_the_records_of_a_bulk_write_do_not_hold_up_a_leave(cluster: TestCluster) -> None:
+    """The records of a caller's last write move with the entries, and each chunk costs a round trip."""
+    users = cluster.member(0).map("users")
+    await users.set_many({f"k{number}": number for number in range(20_000)})
+    cluster.link(0, 1, latency=0.04)
+    cluster.link(1, 0, latency=0.04)
+
+    receipt = await cluster.remove_member(1)
+
+    assert receipt["complete"]
+    assert 20_000 == await users.size()
