@@ -287,7 +287,8 @@ def _outages(picture: Picture) -> Iterator[Problem]:
         title, todo = f"{view['seen_by']} waits for approval.", "Run `cache approve` at a member."
         yield _problem("act", title, "It has found a cluster, and rejects every call.", todo)
     elif not _standing(view).has_quorum:
-        detail = f"{view['quorum_count']} are here, and member_quorum is {view['member_quorum']}."
+        here = many(view["quorum_count"], "is", "are")
+        detail = f"{here} here, and member_quorum is {view['member_quorum']}."
         yield _problem("act", "Too few members to serve.", detail, "Start the missing ones.")
     elif 0 < holder_count < needed:
         detail = f"{holders} data, and {setting} is {needed}."
