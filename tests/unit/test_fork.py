@@ -389,7 +389,12 @@ with SyncCache.open("cluster://127.0.0.1:0/users?partitions=16&preset=local") as
     cycle = [users.lock("ada")]
     cycle.append(cycle)
     del cycle
-    print(json.dumps(result(fork(lambda: users.add("bob", 1)))))
+
+    def add_and_leave():
+        with users:  # Without the leave, the parent would warn of a death.
+            return users.add("bob", 1)
+
+    print(json.dumps(result(fork(add_and_leave))))
 """)
 
     assert outcome is True
