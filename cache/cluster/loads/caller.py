@@ -175,8 +175,6 @@ class OwnerAttempt(Attempt):
         """Epoch in which the owner granted the lease."""
         self._replaces: tuple[int, int] | None = None
         """Size and hash of the value that the key had then."""
-        self._retries_release = True
-        """False after a failed request for the lease, because retries would add to the owner's overload."""
         self.must_reload = False
         """Whether the value was not stored, although the key may still have an older one."""
         self.has_loader_error = False
@@ -192,11 +190,7 @@ class OwnerAttempt(Attempt):
         while True:
             request = BeginLoad(*self._lease, min_ttl, list(self._tags), self._ttl, polls)
             call = self._router.call_owner(self._partition, request, until)
-            try:
-                reply = await limit(call, WAIT_SECONDS if polls else 0.0)
-            except CacheError:
-                self._retries_release = False
-                raise
+            reply = await limit(call, WAIT_SECONDS if polls else 0.0)
             assert isinstance(reply, LoadTurn)
             if reply.turn == LOAD_FAILED:
                 self.has_loader_error = True
@@ -226,7 +220,7 @@ class OwnerAttempt(Attempt):
     def _release(self, packed_error: bytes | None) -> None:
         outcome = LoadOutcome.NOTHING if packed_error is None else LoadOutcome.ERROR
         request = EndLoad(*self._lease, outcome, packed_error or b"", 0.0, self._epoch)
-        self._router.notify_owner(self._partition, request, retries=self._retries_release)
+        self._router.notify_owner(self._partition, request)
 
 
 def _limit_before_lease(access: MapAccess, factory: Factory[Any]) -> RequestLimit:

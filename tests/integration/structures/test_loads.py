@@ -677,26 +677,26 @@ async def test_a_loader_that_is_cancelled_as_its_factory_returns_releases_the_le
 
 
 @cluster_test("simulated", size=2, partition_count=8, limits=LimitsConfig(in_flight_max=64))
-async def test_more_cancelled_loads_than_fit_on_a_link_release_their_leases(
+async def test_the_error_of_a_load_on_a_full_link_does_not_reach_the_callers_next_load(
     cluster: TestCluster,
 ) -> None:
-    users, keys = node_of(cluster, 1).map("users"), [f"k{i}" for i in range(200)]
-    given_up = Loads(released=False)
+    users = node_of(cluster, 1).map("users")
+    names = (f"k{i}" for i in range(400))
+    keys = [key for key in names if await cluster.owner_of(users.partition_of(key)) == 0][:100]
+    failing = Loads(ValueError("the database is down"), released=False)
+    cluster.link(0, 1, latency=0.005)
+    cluster.link(1, 0, latency=0.005)
 
-    async def cancel_all() -> None:
-        callers = [asyncio.ensure_future(users.get_or_set(key, given_up.on(1))) for key in keys]
+    async def fail_and_load_again() -> list[object]:
+        callers = [asyncio.ensure_future(users.get_or_set(key, failing.on(1))) for key in keys]
         await cluster.sleep(1.0)
-        assert len(keys) == len(given_up.started)
-        for caller in callers:
-            caller.cancel()
-        await asyncio.wait(callers)
+        assert 100 == len(failing.started)
+        failing.released.set()
+        await asyncio.gather(*callers, return_exceptions=True)
+        again = (users.get_or_set(key, Loads().on(1)) for key in keys)
+        return await asyncio.gather(*again, return_exceptions=True)
 
-    await run_on(cluster, 1, cancel_all)
-    started = cluster.now()
-    for key in keys:
-        await run_on(cluster, 1, partial(users.get_or_set, key, Loads().on(1)))
-
-    assert cluster.now() - started < LEASE_SECONDS / 2
+    assert ["loaded"] * 100 == await run_on(cluster, 1, fail_and_load_again)
 
 
 @cluster_test("simulated", size=3, partition_count=8)
