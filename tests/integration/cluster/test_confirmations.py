@@ -33,10 +33,10 @@ async def placed(cluster: TestCluster) -> tuple[int, int, list[int]]:
     return partition, owner, [i for i in await cluster.copies("users", KEY) if i != owner]
 
 
-def increment(partition: int) -> Modify:
+def increment(partition: int, number: int = 7) -> Modify:
     """Return a request to add 1 to the key, as its caller repeats it."""
     place = ("users", partition, encode_key(KEY))
-    return Modify(*place, 7, Modification.INCREMENT, encode_value(0), NEVER, 1)
+    return Modify(*place, number, Modification.INCREMENT, encode_value(0), NEVER, 1)
 
 
 # -- writes ----------------------------------------------------------------------------------------
@@ -185,18 +185,19 @@ async def test_only_the_owner_reports_that_a_copy_is_complete(cluster: TestClust
     assert [False] == reported
 
 
-@cluster_test("simulated", size=3, partition_count=8)
+@cluster_test("simulated", size=3, partition_count=8, chunk_bytes=1024)
 async def test_a_new_copy_has_the_results_that_make_retries_safe(cluster: TestCluster) -> None:
-    """It may own the partition when the caller asks again."""
+    """It may own the partition when the caller retries. The results fill several chunks."""
     partition, owner, (holder,) = await placed(cluster)
-    request, structures = increment(partition), node_of(cluster, owner)._services.map_owner
-    await run_on(cluster, owner, lambda: structures.dispatch(request))
+    numbers, structures = range(7, 57), node_of(cluster, owner)._services.map_owner
+    for number in numbers:
+        await run_on(cluster, owner, partial(structures.dispatch, increment(partition, number)))
 
     await cluster.kill(holder)
     await cluster.wait_for_convergence()
 
     copy = node_of(cluster, 3 - owner - holder)._services.replication.replicas[partition]
-    assert copy.operations.get(request.operation) is not None
+    assert [] == [number for number in numbers if copy.operations.get(number) is None]
 
 
 @cluster_test("simulated", size=4, partition_count=8)

@@ -69,6 +69,25 @@ async def test_blocking_calls_pass_ttl_and_tags(stale: int) -> None:
         await opened.close()
 
 
+def test_invalidating_a_blocking_cached_call_deletes_no_row() -> None:
+    store = RecordingStore()
+    store.rows["ada"] = "old"
+    stores = {"users": StoreConfig(store=store)}
+
+    with SyncCache[str].open("cluster://127.0.0.1:0/users?partitions=1", stores=stores) as users:
+
+        @users.cached(key="ada")
+        def find() -> str:
+            return "computed"
+
+        assert "old" == find()
+        store.rows["ada"] = "new"
+
+        assert find.invalidate()
+
+        assert "new" == find()
+
+
 def test_loaded_rows_count_towards_the_size_of_a_reply(monkeypatch: pytest.MonkeyPatch) -> None:
     store = RecordingStore()
     store.rows.update(dict.fromkeys(range(8), bytes(1000)))
