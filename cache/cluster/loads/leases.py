@@ -10,6 +10,7 @@ The next owner does not store a value that was loaded under an earlier lease. Th
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Any, Final
@@ -107,6 +108,18 @@ class Leases:
     def finish(self, key: LeaseKey, turn: int = LOAD_BUSY, value: bytes = b"") -> None:
         """End a lease, and pass `turn` and `value` to its waiters. By default they retry."""
         self.granted.pop(key).end(turn, value)
+
+    def release(self, key: LeaseKey, turn: int = LOAD_BUSY, value: bytes = b"") -> None:
+        """Like `finish`, for a holder that stores nothing. A running query of the store keeps the lease.
+
+        Other readers may wait for that query, and its row is only valid under the lease.
+        """
+        lease = self.granted[key]
+        if lease.query is None:
+            self.finish(key, turn, value)
+        else:
+            lease.token, lease.holder, lease.renewed_at, lease.marks = b"", "", math.inf, b""
+            lease.end(turn, value)
 
     def outdate(self, key: LeaseKey) -> None:
         """End the lease of a key that was written or deleted."""

@@ -140,11 +140,11 @@ class LoadService:
             return self._confirm(message)
         match message.outcome:
             case LoadOutcome.NOTHING:
-                self.leases.finish(key)
+                self.leases.release(key)
             case LoadOutcome.ERROR:
-                self.leases.finish(key, LOAD_FAILED, message.value)
+                self.leases.release(key, LOAD_FAILED, message.value)
             case LoadOutcome.PASS:
-                self.leases.finish(key, LOAD_PRESENT, message.value)
+                self.leases.release(key, LOAD_PRESENT, message.value)
             case _:
                 return self._store(message, key, lease)
         return Done()

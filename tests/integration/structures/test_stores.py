@@ -391,6 +391,45 @@ async def test_a_write_whose_caller_gave_up_is_finished(cluster: TestCluster) ->
     assert 2 == await cluster.member(0).map("users").get("ada")
 
 
+@pytest.mark.parametrize("ending", ["cancelled", "fails", "stores nothing"])
+def test_a_query_that_readers_share_outlasts_the_call_that_holds_its_lease(ending: str) -> None:
+    """A `get` joins the query of a `get_or_set`, or starts one while the factory runs."""
+    rows = RecordingStore()
+
+    async def scene(cluster: TestCluster) -> None:
+        users, may_end = node_of(cluster, 0).map("users"), asyncio.Event()
+
+        async def factory() -> Loaded[str]:
+            await may_end.wait()
+            if ending == "fails":
+                raise ValueError("no such user")
+            return Loaded("computed", store=False)
+
+        def add_row() -> None:
+            rows.rows["ada"], rows.before = "row", 0.5
+
+        async def load() -> None:
+            if ending == "cancelled":
+                add_row()
+            holder = asyncio.ensure_future(users.get_or_set("ada", factory, ttl=60))
+            await cluster.sleep(0.1)
+            add_row()
+            reader = asyncio.ensure_future(cluster.member(1).map("users").get("ada"))
+            await cluster.sleep(0.1)
+            if ending == "cancelled":
+                holder.cancel()
+            may_end.set()
+            await asyncio.gather(holder, return_exceptions=True)
+            assert "row" == await reader
+
+        await run_on(cluster, 0, load)
+
+        assert (1 if ending == "cancelled" else 2) == len(rows.loads)
+        assert await cluster.copies("users", "ada")
+
+    run_cluster(scene, size=2, partition_count=8, stores={"users": StoreConfig(store=rows)})
+
+
 @cluster_test("simulated", partition_count=8, **through())
 async def test_what_the_store_refused_does_not_appear_when_its_owner_dies(
     cluster: TestCluster,
