@@ -4,6 +4,9 @@ A lease belongs to one attempt, which a token identifies. It ends with the attem
 is gone, or after `LEASE_SECONDS` without a renewal. A write, a delete or a tag invalidation outdates it: the
 waiters retry, and the owner does not store the holder's result.
 
+A query of the map's store runs under the key's lease, too. It holds the lease itself while no attempt does:
+after a plain read has started it, or after the holder has given up. The next attempt takes over both.
+
 A lease is valid for one epoch of the partition, because neither leases nor their outdating is replicated.
 The next owner does not store a value that was loaded under an earlier lease. The caller reloads the key.
 """
@@ -55,8 +58,13 @@ class Lease:
     check: Any = None  # Any: as above
     """The query that decides whether the holder may run its factory. It stays here after it ends."""
 
-    def end(self, turn: int, value: bytes) -> None:
-        """Notify the waiters."""
+    @property
+    def is_held_by_query(self) -> bool:
+        """Whether no attempt holds the lease, so that it ends with its query."""
+        return not self.token
+
+    def notify_waiters(self, turn: int, value: bytes) -> None:
+        """Pass a `LOAD_…` turn and its value to the current waiters."""
         waiters, self.waiters = self.waiters, {}
         for wake in waiters:
             wake(turn, value)
@@ -100,6 +108,27 @@ class Leases:
         assert key not in self.granted, "one lease per key"
         self.granted[key] = lease
 
+    def grant_to_query(self, key: LeaseKey, ownership: object, version: Version) -> Lease:
+        """Grant a lease to a query that no attempt has started. It needs no token and no renewal."""
+        self.grant(key, Lease(b"", "", ownership, version, frozenset(), renewed_at=math.inf))
+        return self.granted[key]
+
+    def take_over(self, key: LeaseKey, wanted: Lease) -> None:
+        """Give the lease that a query holds to an attempt, which would otherwise be granted `wanted`.
+
+        The row gets the attempt's time to live, and its tags too. If one of those tags was invalidated during
+        the query, the attempt gets a new lease instead.
+        """
+        lease = self.granted[key]
+        assert lease.is_held_by_query, "one attempt per lease"
+        if lease.invalidated.keys() & wanted.tags:
+            self.finish(key)
+            self.grant(key, wanted)
+            return
+        lease.token, lease.holder, lease.renewed_at = wanted.token, wanted.holder, wanted.renewed_at
+        lease.ttl, lease.is_reload = wanted.ttl, wanted.is_reload
+        lease.tags |= wanted.tags
+
     def held(self, key: LeaseKey, token: bytes, ownership: object) -> Lease | None:
         """Return the lease if the attempt with `token` still holds it."""
         lease = self.granted.get(key)
@@ -107,19 +136,20 @@ class Leases:
 
     def finish(self, key: LeaseKey, turn: int = LOAD_BUSY, value: bytes = b"") -> None:
         """End a lease, and pass `turn` and `value` to its waiters. By default they retry."""
-        self.granted.pop(key).end(turn, value)
+        self.granted.pop(key).notify_waiters(turn, value)
 
     def release(self, key: LeaseKey, turn: int = LOAD_BUSY, value: bytes = b"") -> None:
-        """Like `finish`, for a holder that stores nothing. A running query of the store keeps the lease.
+        """End an attempt that stores nothing, and pass `turn` and `value` to the waiters.
 
-        Other readers may wait for that query, and its row is only valid under the lease.
+        A running query of the store keeps the lease, because other readers may wait for its row.
         """
         lease = self.granted[key]
         if lease.query is None:
             self.finish(key, turn, value)
         else:
-            lease.token, lease.holder, lease.renewed_at, lease.marks = b"", "", math.inf, b""
-            lease.end(turn, value)
+            lease.token, lease.holder, lease.renewed_at = b"", "", math.inf
+            lease.marks, lease.check = b"", None
+            lease.notify_waiters(turn, value)
 
     def outdate(self, key: LeaseKey) -> None:
         """End the lease of a key that was written or deleted."""

@@ -83,20 +83,21 @@ class LoadService:
             return LoadTurn(LOAD_PRESENT, value)
         key = (message.partition, message.map, message.key)
         lease = self.leases.current(key, ownership, now, self._replication.is_alive)
-        if lease is None:
-            self.leases.grant(
-                key,
-                Lease(
-                    token=message.token,
-                    holder=self._replication.member if peer is None else peer.member or "",
-                    ownership=ownership,
-                    version=None if entry is None else entry.version,
-                    tags=frozenset(message.tags),
-                    renewed_at=now,
-                    ttl=message.ttl,
-                    is_reload=message.min_ttl > 0,
-                ),
+        if lease is None or lease.is_held_by_query:
+            wanted = Lease(
+                token=message.token,
+                holder=self._replication.member if peer is None else peer.member or "",
+                ownership=ownership,
+                version=None if entry is None else entry.version,
+                tags=frozenset(message.tags),
+                renewed_at=now,
+                ttl=message.ttl,
+                is_reload=message.min_ttl > 0,
             )
+            if lease is None:
+                self.leases.grant(key, wanted)
+            else:  # If the attempt waited instead, each next read of an absent row could come first.
+                self.leases.take_over(key, wanted)
             self._given.add()
         elif lease.token != message.token:
             return _wait(lease) if message.polls else LoadTurn(LOAD_BUSY, lease.marks)
@@ -185,10 +186,9 @@ class LoadService:
             self.leases.finish(key, LOAD_PRESENT, message.value)
             return Done()
         del self.leases.granted[key]  # The waiters get the value once the backups have it.
+        notify = lease.notify_waiters
         pending.watch(
-            lambda error: (
-                lease.end(LOAD_BUSY, b"") if error else lease.end(LOAD_PRESENT, message.value)
-            )
+            lambda error: notify(LOAD_BUSY, b"") if error else notify(LOAD_PRESENT, message.value)
         )
         return after(Done(), pending)
 

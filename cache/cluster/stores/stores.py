@@ -600,11 +600,11 @@ class Stores:
             self._leases.finish(at)
             return LoadTurn(LOAD_PRESENT, waiting.value[1:])
         lease.renewed_at = self._replication.clock.monotonic()
-        lease.check = lease.check or self._queries(name, {place: ownership})[place]
-        await lease.check.waiters.wait(WAIT_SECONDS)
-        if place not in lease.check.rows:
+        check = lease.check = lease.check or self._queries(name, {place: ownership})[place]
+        await check.waiters.wait(WAIT_SECONDS)
+        if place not in check.rows:
             return busy
-        if isinstance(row := lease.check.rows[place], StoreError):
+        if isinstance(row := check.rows[place], StoreError):
             if self._leases.held(at, request.token, ownership) is lease:
                 self._leases.finish(at)
             raise StoreError(str(row)) from row.__cause__
@@ -655,9 +655,7 @@ class Stores:
         if lease is None:
             entry = ownership.replica.entry(map_name, place[1])
             version = None if entry is None else entry.version
-            # The query ends its own lease, which therefore needs no token and no renewal.
-            lease = Lease(b"", "", ownership, version, frozenset(), renewed_at=math.inf)
-            self._leases.grant(at, lease)
+            lease = self._leases.grant_to_query(at, ownership, version)
         return lease
 
     async def _query(
@@ -687,7 +685,7 @@ class Stores:
                 raw = with_tags(untagged(raw), sorted(lease.tags.union(tags_of(raw))))
             self._keep(ownership, map_name, key, (raw, lease.ttl if ttl == NEVER else ttl), held)
             self._leases.finish(at, LOAD_PRESENT, row[0])
-        elif not is_valid or not lease.token:
+        elif not is_valid or lease.is_held_by_query:
             self._leases.finish(at)
         return is_valid
 

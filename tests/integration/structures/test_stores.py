@@ -431,6 +431,56 @@ def test_a_query_that_readers_share_outlasts_the_call_that_holds_its_lease(endin
 
 
 @cluster_test("simulated", partition_count=8, **through())
+async def test_readers_of_an_absent_row_do_not_keep_a_factory_from_running(
+    cluster: TestCluster,
+) -> None:
+    """The owner's next read starts a query before a request from another member can arrive."""
+    rows, owner = _fresh(cluster), await _owner(cluster, "ada")
+    rows.before = 0.02
+    cluster.link((owner + 1) % 3, owner, latency=0.001)
+
+    async def poll() -> None:
+        while await node_of(cluster, owner).map("users").get("ada") is None:
+            assert len(rows.loads) < 10
+
+    polling = asyncio.ensure_future(run_on(cluster, owner, poll))
+    await cluster.sleep(0.01)
+    users = node_of(cluster, (owner + 1) % 3).map("users")
+
+    await run_on(cluster, (owner + 1) % 3, partial(users.get_or_set, "ada", lambda: 1, ttl=60))
+
+    await polling
+
+
+@pytest.mark.parametrize("row", ["row", None])
+@pytest.mark.parametrize("first", ["get", "get_or_set"])
+def test_the_next_call_takes_over_a_query_with_its_own_ttl_and_tags(
+    first: str, row: str | None
+) -> None:
+    """The call that started the query has given up."""
+    rows = RecordingStore()
+    rows.before = 0.5
+    rows.rows.update({"ada": row} if row else {})
+
+    async def calls(node: Node) -> None:
+        users = node.map("users")
+        call = users.get("ada") if first == "get" else users.get_or_set("ada", str, ttl=3600)
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(call, 0.1)
+
+        found = await users.get_or_set("ada", lambda: "computed", ttl=60, tags=["t"])
+
+        assert (row or "computed", 1) == (found, len(rows.loads))
+        assert pytest.approx(60, abs=1) == await users.ttl("ada")
+        assert 1 == await users.invalidate_tags("t")
+
+    async def scene(cluster: TestCluster) -> None:
+        await cluster.member(0).run(calls)
+
+    run_cluster(scene, size=2, partition_count=8, stores={"users": StoreConfig(store=rows)})
+
+
+@cluster_test("simulated", partition_count=8, **through())
 async def test_what_the_store_refused_does_not_appear_when_its_owner_dies(
     cluster: TestCluster,
 ) -> None:

@@ -36,6 +36,50 @@ def test_a_lease_belongs_to_its_token_and_its_term(leases: Leases) -> None:
     assert leases.held(OTHER, b"one", TERM) is None
 
 
+@pytest.mark.parametrize("is_querying", [False, True])
+def test_only_a_running_query_keeps_a_released_lease(leases: Leases, *, is_querying: bool) -> None:
+    """It needs no renewal. The waiters are notified in either case."""
+    told: list[tuple[int, bytes]] = []
+    held = leases.granted[KEY]
+    held.query = held.check = object() if is_querying else None
+    held.waiters[lambda turn, value: told.append((turn, value))] = None
+
+    leases.release(KEY, LOAD_PRESENT, b"value")
+
+    assert [(LOAD_PRESENT, b"value")] == told
+    assert leases.held(KEY, b"one", TERM) is None
+    assert is_querying == (leases.current(KEY, TERM, ABANDONED_SECONDS, everybody) is held)
+    assert held.check is None
+
+
+def test_a_released_query_keeps_its_tags_and_the_invalidated_ones() -> None:
+    leases, held = Leases(), lease(tags=("mine",))
+    held.query = object()
+    leases.grant(KEY, held)
+    leases.invalidate(KEY[0], KEY[1], ["other"])
+
+    leases.release(KEY)
+
+    assert ["other"] == list(held.invalidated)
+    leases.invalidate(KEY[0], KEY[1], ["mine"])
+    assert KEY not in leases.granted
+
+
+@pytest.mark.parametrize("invalidated", ["mine", "other"])
+def test_an_attempt_takes_over_a_query_unless_its_tag_was_invalidated(invalidated: str) -> None:
+    """The query may have read the row before that invalidation."""
+    leases = Leases()
+    querying = leases.grant_to_query(KEY, TERM, None)
+    leases.invalidate(KEY[0], KEY[1], [invalidated])
+
+    leases.take_over(KEY, lease(tags=("mine",)))
+
+    held = leases.held(KEY, b"one", TERM)
+    assert held is not None
+    assert ({"mine"}, invalidated == "other") == (held.tags, held is querying)
+    assert leases.current(KEY, TERM, LEASE_SECONDS, everybody) is None
+
+
 def test_a_lease_that_is_not_renewed_ends(leases: Leases) -> None:
     """The lease expires exactly on time, and its waiters are notified to retry."""
     told: list[tuple[int, bytes]] = []
