@@ -687,16 +687,16 @@ async def test_the_error_of_a_load_on_a_full_link_does_not_reach_the_callers_nex
     cluster.link(0, 1, latency=0.005)
     cluster.link(1, 0, latency=0.005)
 
-    async def fail_and_load_again() -> list[object]:
+    async def fail_and_load_again() -> None:
         callers = [asyncio.ensure_future(users.get_or_set(key, failing.on(1))) for key in keys]
         await cluster.sleep(1.0)
         assert 100 == len(failing.started)
         failing.released.set()
         await asyncio.gather(*callers, return_exceptions=True)
         again = (users.get_or_set(key, Loads().on(1)) for key in keys)
-        return await asyncio.gather(*again, return_exceptions=True)
+        assert ["loaded"] * 100 == await asyncio.gather(*again, return_exceptions=True)
 
-    assert ["loaded"] * 100 == await run_on(cluster, 1, fail_and_load_again)
+    await run_on(cluster, 1, fail_and_load_again)
 
 
 @cluster_test("simulated", size=3, partition_count=8)

@@ -76,7 +76,8 @@ def test_an_attempt_takes_over_a_query_unless_its_tag_was_invalidated(invalidate
 
     held = leases.held(KEY, b"one", TERM)
     assert held is not None
-    assert ({"mine"}, invalidated == "other") == (held.tags, held is querying)
+    assert {"mine"} == held.tags
+    assert (invalidated == "other") == (held is querying)
     assert leases.current(KEY, TERM, LEASE_SECONDS, everybody) is None
 
 
