@@ -11,9 +11,12 @@ import sys
 import time
 from collections.abc import Callable
 from functools import partial
-from typing import Protocol
+from typing import Final, Protocol
 
 from cache.native.choice import twin
+
+LINUX_CLOCK_BOOTTIME: Final = 7
+"""The value of `time.CLOCK_BOOTTIME`, which some of conda-forge's builds of Python lack."""
 
 
 class Clock(Protocol):
@@ -31,8 +34,11 @@ class Clock(Protocol):
 @twin
 def instants() -> Callable[[], float]:
     """Return the monotonic clock that also counts suspended time; on Windows Python's own does."""
-    name = {"linux": "CLOCK_BOOTTIME", "darwin": "CLOCK_MONOTONIC"}.get(sys.platform)
-    return time.monotonic if name is None else partial(time.clock_gettime, getattr(time, name))
+    if sys.platform == "linux":
+        return partial(time.clock_gettime, LINUX_CLOCK_BOOTTIME)
+    if sys.platform == "darwin":
+        return partial(time.clock_gettime, time.CLOCK_MONOTONIC)
+    return time.monotonic
 
 
 class SystemClock:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import subprocess
 import sys
@@ -11,6 +12,7 @@ import pytest
 
 from cache.clock import FrozenClock
 from cache.local import LocalCache
+from cache.native.choice import PURE_VARIABLE
 
 
 def test_it_stands_still_until_it_is_moved() -> None:
@@ -57,6 +59,20 @@ def test_instants_count_the_time_for_which_the_machine_was_suspended() -> None:
     code = "import time; from cache.clock import SystemClock as C; print(C.monotonic() - time.monotonic())"
 
     asleep = subprocess.check_output([*IN_A_TIME_NAMESPACE, sys.executable, "-c", code], text=True)
+
+    assert 100_000 == pytest.approx(float(asleep))
+
+
+@needs_time_namespaces
+def test_instants_need_no_constant_that_some_builds_of_python_lack() -> None:
+    """The builds of Python 3.12.2 and 3.12.3 from conda-forge have no `time.CLOCK_BOOTTIME`."""
+    code = (
+        "import time; vars(time).pop('CLOCK_BOOTTIME', None); from cache.clock import SystemClock as C;"
+        "print(C.monotonic() - time.monotonic())"
+    )
+    command = [*IN_A_TIME_NAMESPACE, sys.executable, "-c", code]
+
+    asleep = subprocess.check_output(command, env={**os.environ, PURE_VARIABLE: "1"}, text=True)
 
     assert 100_000 == pytest.approx(float(asleep))
 
