@@ -444,7 +444,7 @@ def _dumps(
     writer = DumpWriter(
         folder, membership, replication, context.metrics, announce=context.finder.announce_dump
     )
-    return Dumps(folder, loader, writer, membership, replication, repair)
+    return Dumps(folder, loader, writer, membership, replication, repair, finder=context.finder)
 
 
 def _timekeeping(

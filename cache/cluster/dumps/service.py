@@ -27,6 +27,7 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Final
 
+from cache.cluster.discovery.finder import Finder
 from cache.cluster.dumps.folder import Dump, DumpFolder
 from cache.cluster.dumps.loading import DumpLoader
 from cache.cluster.dumps.messages import UNSETTLED, FetchProgress, Stage, StartProgress
@@ -88,6 +89,8 @@ class Dumps:
         membership: MembershipService,
         replication: ReplicationService,
         repair: Repair,
+        *,
+        finder: Finder,
     ) -> None:
         self.folder = folder
         self.writer = writer
@@ -100,6 +103,7 @@ class Dumps:
         self._membership = membership
         self._replication = replication
         self._repair = repair
+        self._finder = finder
         self._clock = folder.clock
         self._history = DeleteHistory()
         self._early_history = DeleteHistory()
@@ -286,6 +290,7 @@ class Dumps:
         elif is_late and not self._is_stuck(start):
             self._warn_of_few_members()
             await self._send_found()
+        await self._find_paused_siblings(start)
         if not self._is_paused():
             start.advance(
                 self._progress(),
@@ -297,6 +302,28 @@ class Dumps:
         if not start.is_over:
             self._warn_of_absent_host(start)
             await asyncio.sleep(PROGRESS_INTERVAL)
+
+    def _dead_data_members(self) -> list[Member]:
+        return [one for one in self._membership.dead_members() if one.holds_data]
+
+    async def _find_paused_siblings(self, start: Start) -> None:
+        """Tell the start which dead members still run. Only the siblings of a single host can know that."""
+        paused: list[MemberId] = []
+        if self.folder.is_only_host and not start.is_ordinary_join and self._dead_data_members():
+            running = set(await self._finder.find())
+            running -= {one.address for one in self._membership.members()}
+            paused = [one.id for one in self._dead_data_members() if one.address in running]
+        start.note_paused_siblings(paused)
+
+    def _warn_of_dead_members(self, start: Start) -> None:
+        """Log if this start has found no entries, because the members that may have had them are dead."""
+        dead = self._dead_data_members()
+        if dead and not (start.saw_entries or self.folder.names or self._has_entries()):
+            logger.warning(
+                "dumps.missing dead=%s: these members were declared dead during this start, and no other"
+                " member served; the cache starts without the entries that only they had",
+                [one.name for one in dead],
+            )
 
     def _warn_of_absent_host(self, start: Start) -> None:
         """Log once if the start waits for another host, because the application does not serve meanwhile."""
@@ -336,6 +363,7 @@ class Dumps:
     def _serve(self, start: Start) -> None:
         """End the start, and open the partitions."""
         now = self._clock.monotonic()
+        self._warn_of_dead_members(start)
         if start.phase is Phase.INCOMPLETE:
             self._await_last_run()
             logger.warning(

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import enum
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from msgspec.structs import replace
 
@@ -21,7 +21,10 @@ class Phase(enum.Enum):
     """The condition that a starting member waits for, or the result of its start."""
 
     LOADING = enum.auto()
-    """A member is loading dumps or may be writing one, or a live member has not responded in this round."""
+    """A member is loading dumps or may be writing one, or a live member has not responded in this round.
+
+    A paused sibling counts as live, unless another member has the entries.
+    """
     AWAITING_MEMBER = enum.auto()
     """A process that is not a member has locked a dump in this folder."""
     AWAITING_HOST = enum.auto()
@@ -61,6 +64,8 @@ class Start:
         """Whether a member has dumped during this start. The other leavers then lack its entries."""
         self.starters: set[MemberId] = set()
         """The other members that were starting in the last round."""
+        self.has_paused_sibling = False
+        """Whether a dead data member still has a process. It may have the only replicas."""
         self._saw_migrating = False
         """Whether a companion migrates its entries here, so that this cluster is the one that has them."""
         self._version_at_leave: float = math.inf
@@ -86,6 +91,18 @@ class Start:
     def is_over(self) -> bool:
         """Whether the phase is final."""
         return self.phase not in self._deadlines
+
+    @property
+    def saw_entries(self) -> bool:
+        """Whether another member has served, migrated or dumped entries during this start."""
+        return self.is_ordinary_join or self._saw_migrating or self.saw_dumping
+
+    def note_paused_siblings(self, paused: Collection[MemberId]) -> None:
+        """Record the siblings that are paused in this round. Each returns as one side of a split."""
+        self.has_paused_sibling = bool(paused)
+        if paused:
+            self._is_only_host = False
+            self._companions.difference_update(paused)
 
     def receive(self, member: MemberId, response: StartProgress, *, version: int) -> None:
         """Record a response of this round. `version` is `epoch_of` the table of this member."""
@@ -152,6 +169,7 @@ class Start:
             (Stage.SERVING in stages, Phase.COMPLETE),
             (lacks_response, Phase.LOADING),
             (Stage.MIGRATING in stages and not self.saw_dumping, Phase.COMPLETE),
+            (self.has_paused_sibling, Phase.LOADING),
             (not is_restart, Phase.AWAITING_MEMBER if is_folder_busy else Phase.COMPLETE),
             (len(recovered(members)) < self._partition_count, Phase.AWAITING_HOST),
             (any(members[self._me].awaited.values()), Phase.AWAITING_HOST),

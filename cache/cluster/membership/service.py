@@ -217,6 +217,10 @@ class MembershipService:
         now = self._clock.monotonic()
         return {one: until for one, until in self._joining_until.items() if now < until}
 
+    def dead_members(self) -> list[Member]:
+        """Return the members that were declared dead, without those that have left."""
+        return [one for one in self._swim.view.members.all() if one.state is MemberState.DEAD]
+
     def dead_addresses(self, listed: Collection[MemberId]) -> list[Address]:
         """Return the addresses of dead members; see `MemberList.dead_addresses`."""
         return self._swim.view.members.dead_addresses(listed)

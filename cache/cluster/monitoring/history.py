@@ -80,6 +80,8 @@ class History:
         """When the latest absence of a member ended, if it has."""
         self._last_listed: dict[MemberId, tuple[int, int]] = {}
         """The partitions owned and held by members that the table dropped before they were missed."""
+        self._sole_holders: dict[MemberId, None] = {}
+        """The last holders of partitions that were lost while this member expected dumps."""
         self._dropped: dict[tuple[str, bytes], DroppedReport] = {}
         membership.subscribe(self._on_members)
         membership.note_listeners.append(self._on_noted)
@@ -210,8 +212,12 @@ class History:
         for member in old.addresses:
             if member not in new.addresses and member in self._known:
                 _remember(self._last_listed, member, old.share_of(member), MEMBERS_MAX)
-        if self._partitions.just_lost and not self._partitions.expects_dumps:
-            self._on_lost(old, self._partitions.just_lost)
+        lost = self._partitions.just_lost
+        if self._partitions.expects_dumps:
+            for holder in {holder for partition in lost for holder in old.rows[partition].replicas}:
+                _remember(self._sole_holders, holder, None, MEMBERS_MAX)
+        elif lost:
+            self._on_lost(old, lost)
         self._close_settled()
 
     def _on_lost(self, old: Table, lost: list[int]) -> None:
@@ -271,6 +277,8 @@ class History:
         fate = f"{many(lost, 'partition')} had no other copy" if lost else "No partition was lost"
         if event.kind == "left":
             return [fate]
+        if not lost and member.id in self._sole_holders:
+            fate = "Some partitions had no other copy; only a dump can restore them"
         copies = many(wanted, "copy", "copies")
         return [
             f"Others took over its {many(event.owned, 'partition')}",

@@ -14,17 +14,21 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
 from cache.cluster import ClusterConfig, Node, Siblings, siblings_config
 from cache.cluster.discovery.register import Register
+from cache.cluster.discovery.siblings import SiblingsPresence
 from cache.errors import ConfigError, NoQuorumError, UnavailableError
 from tests.integration import sibling_process
 from tests.integration.waiting import eventually
 
 ROUNDS = int(os.environ.get("SIBLING_ROUNDS", "5"))
 """Starts of eight processes at once; more by hand."""
+
+KEYS = [f"k{i}" for i in range(100)]
 
 
 class Worker:
@@ -225,6 +229,62 @@ async def test_a_worker_starts_although_its_only_sibling_is_paused(folder: Path)
             assert 1 == await node.consistent.counter("count").add(1)
             team[0].process.send_signal(signal.SIGCONT)
             await agree(lambda: all_do(team, "members"), 2)
+
+
+@asynccontextmanager
+async def joining_a_holder_that_gets(
+    number: signal.Signals, folder: Path
+) -> AsyncIterator[tuple[Worker, Node, asyncio.Task[None]]]:
+    """Start a node beside a worker that has the only copies, and signal the worker right after the join."""
+    announce = SiblingsPresence.announce
+    async with workers(1) as (holder,):
+        await holder.do("start", directory=str(folder))
+        for key in KEYS:
+            await holder.do("set", key=key, value=1)
+
+        async def signal_and_announce(presence: SiblingsPresence) -> None:
+            holder.process.send_signal(number)
+            await announce(presence)
+
+        node = Node(config(folder))
+        with patch.object(SiblingsPresence, "announce", signal_and_announce):
+            starting = asyncio.create_task(node.start())
+            try:
+                yield holder, node, starting
+            finally:
+                await node.abort()
+                await asyncio.gather(starting, return_exceptions=True)
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+async def test_a_start_waits_for_a_paused_sibling_that_was_declared_dead(folder: Path) -> None:
+    """The start also waits for the merge after the pause."""
+    async with joining_a_holder_that_gets(signal.SIGSTOP, folder) as (holder, node, starting):
+
+        async def owns_everything() -> bool:
+            table = None if node._built is None else node._built.partitions.table
+            return table is not None and {node.id} == set(table.owners)
+
+        await eventually(owns_everything, within=20, what="a table without the paused worker")
+        done, _ = await asyncio.wait([starting], timeout=0.5)
+        assert not done
+
+        holder.process.send_signal(signal.SIGCONT)
+        await starting
+
+        assert dict.fromkeys(KEYS, 1) == await node.map("m").get_many(KEYS)
+
+
+@pytest.mark.processes
+async def test_a_start_reports_that_the_only_other_worker_was_killed(
+    folder: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with joining_a_holder_that_gets(signal.SIGKILL, folder) as (_, _, starting):
+        await starting
+
+    assert "dumps.missing dead=" in caplog.text
+    assert "No partition was lost" not in caplog.text
 
 
 @pytest.mark.processes

@@ -120,6 +120,37 @@ def test_a_dump_is_awaited_if_its_writer_left_after_the_other_leavers_responded(
     )
 
 
+@pytest.mark.parametrize(
+    ("members", "now", "phase"),
+    [
+        ("empty", ABSENT, Phase.LOADING),
+        ("all empty", ABSENT, Phase.LOADING),
+        ("empty", BUSY, Phase.INCOMPLETE),
+        ("empty serving", 0.0, Phase.COMPLETE),
+        ("empty migrating", 0.0, Phase.COMPLETE),
+    ],
+)
+def test_a_paused_sibling_is_awaited_unless_another_member_has_the_entries(
+    members: str, now: float, phase: Phase
+) -> None:
+    start = begin(OTHER, THIRD, is_only_host=True)
+
+    start.note_paused_siblings([THIRD])
+
+    assert phase is play(start, members, now)
+
+
+def test_the_merge_with_a_sibling_that_was_paused_is_awaited() -> None:
+    start = begin(OTHER, is_only_host=True)
+    start.note_paused_siblings([OTHER])
+    start.note_paused_siblings([])
+    start.receive(OTHER, replace(MEMBERS["serving"], settled_version=UNSETTLED), version=VERSION)
+
+    assert Phase.LOADING is start.advance(EMPTY, 0.0, others=[OTHER], is_folder_busy=False)
+    assert not start.is_ordinary_join
+    assert Phase.COMPLETE is play(start, "empty serving")
+
+
 def test_a_process_that_has_locked_the_dumps_is_awaited() -> None:
     assert Phase.AWAITING_MEMBER is play(begin(), "empty", is_folder_busy=True)
 
