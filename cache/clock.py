@@ -34,9 +34,10 @@ class Clock(Protocol):
 @twin
 def instants() -> Callable[[], float]:
     """Return the monotonic clock that also counts suspended time; on Windows Python's own does."""
-    if sys.platform == "linux":
+    platform: str = sys.platform  # A type checker would skip the code for other platforms.
+    if platform == "linux":
         return partial(time.clock_gettime, LINUX_CLOCK_BOOTTIME)
-    if sys.platform == "darwin":
+    if platform == "darwin":
         return partial(time.clock_gettime, time.CLOCK_MONOTONIC)
     return time.monotonic
 
