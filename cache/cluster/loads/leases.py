@@ -38,7 +38,7 @@ class Lease:
 
     token: bytes
     holder: str
-    """The member that loads; "" if the caller is not a member."""
+    """The member that loads; "" if the caller is not a member, or if a query holds the lease."""
     ownership: object
     """The ownership in which the lease was granted; compared by identity."""
     version: Version
@@ -51,17 +51,26 @@ class Lease:
     marks: bytes = b""
     """See `RenewLoad.marks`."""
     invalidated: dict[str, None] = field(default_factory=dict)
+    """The tags that were invalidated since the holder got the lease."""
+    invalidated_earlier: frozenset[str] = frozenset()
+    """The tags that were invalidated before the holder took over the running query. They end with it."""
     waiters: dict[Callable[[int, bytes], None], None] = field(default_factory=dict)
-    """Called with a `LOAD_…` turn and its value when the lease ends."""
+    """Called with a `LOAD_…` turn and its value when the lease ends, or when its holder releases it."""
     query: Any = None  # Any: `stores.StoreQuery`, which a pure module cannot import
     """The query of the map's store that runs under this lease, if any."""
     check: Any = None  # Any: as above
-    """The query that decides whether the holder may run its factory. It stays here after it ends."""
+    """The query, running or finished, that decides whether the holder may run its factory."""
 
     @property
     def is_held_by_query(self) -> bool:
         """Whether no attempt holds the lease, so that it ends with its query."""
         return not self.token
+
+    def end_query(self) -> set[str]:
+        """Record the end of the query; return the tags whose invalidation makes its row stale."""
+        stale = self.invalidated.keys() | self.invalidated_earlier
+        self.query, self.invalidated_earlier = None, frozenset()
+        return stale
 
     def notify_waiters(self, turn: int, value: bytes) -> None:
         """Pass a `LOAD_…` turn and its value to the current waiters."""
@@ -116,18 +125,19 @@ class Leases:
     def take_over(self, key: LeaseKey, wanted: Lease) -> None:
         """Give the lease that a query holds to an attempt, which would otherwise be granted `wanted`.
 
-        The row gets the attempt's time to live, and its tags too. If one of those tags was invalidated during
-        the query, the attempt gets a new lease instead.
+        The row gets the attempt's time to live and tags. If one of those tags was invalidated during the
+        query, the attempt gets a new lease instead.
         """
         lease = self.granted[key]
         assert lease.is_held_by_query, "one attempt per lease"
-        if lease.invalidated.keys() & wanted.tags:
+        lease.invalidated_earlier = lease.invalidated_earlier.union(lease.invalidated)
+        if lease.invalidated_earlier & wanted.tags:
             self.finish(key)
             self.grant(key, wanted)
             return
         lease.token, lease.holder, lease.renewed_at = wanted.token, wanted.holder, wanted.renewed_at
-        lease.ttl, lease.is_reload = wanted.ttl, wanted.is_reload
-        lease.tags |= wanted.tags
+        lease.ttl, lease.tags, lease.is_reload = wanted.ttl, wanted.tags, wanted.is_reload
+        lease.invalidated = {}
 
     def held(self, key: LeaseKey, token: bytes, ownership: object) -> Lease | None:
         """Return the lease if the attempt with `token` still holds it."""

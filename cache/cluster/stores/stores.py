@@ -670,14 +670,14 @@ class Stores:
     def _end(self, at: LeaseKey, ownership: Ownership, lease: Lease, row: Row) -> bool:
         """End the query of a key, and cache its result if that is still valid; return whether it is."""
         _, map_name, key = at
-        lease.query = None
+        stale_tags = lease.end_query()
         if self._leases.held(at, lease.token, ownership) is not lease:
             return False
         held = ownership.replica.entry(map_name, key)
         is_valid = (
             self._replication.serves(ownership)
             and lease.version == (None if held is None else held.version)
-            and not (isinstance(row, tuple) and lease.invalidated.keys() & tags_of(row[0]))
+            and not (isinstance(row, tuple) and stale_tags.intersection(tags_of(row[0])))
         )
         if is_valid and isinstance(row, tuple):
             raw, ttl = row

@@ -81,6 +81,22 @@ def test_an_attempt_takes_over_a_query_unless_its_tag_was_invalidated(invalidate
     assert leases.current(KEY, TERM, LEASE_SECONDS, everybody) is None
 
 
+def test_an_invalidation_before_a_take_over_concerns_only_that_query() -> None:
+    """Attempts and queries can pass a lease back and forth without end, so nothing may accumulate."""
+    leases = Leases()
+    held = leases.grant_to_query(KEY, TERM, None)
+    for tag in ("a", "b"):
+        leases.invalidate(KEY[0], KEY[1], [tag])
+        leases.take_over(KEY, lease(tags=(f"not {tag}",)))
+
+        assert {tag} == held.end_query()
+        assert not held.invalidated
+        assert {f"not {tag}"} == held.tags
+
+        held.query = object()
+        leases.release(KEY)
+
+
 def test_a_lease_that_is_not_renewed_ends(leases: Leases) -> None:
     """The lease expires exactly on time, and its waiters are notified to retry."""
     told: list[tuple[int, bytes]] = []
