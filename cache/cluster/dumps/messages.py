@@ -8,7 +8,7 @@ from typing import Final
 import msgspec
 
 from cache.cluster.dumps.rules import Runs
-from cache.cluster.ids import MemberId
+from cache.cluster.ids import Address, MemberId
 from cache.cluster.wire.messages import SecondsRemaining, WireMessage
 
 UNSETTLED: Final = -1
@@ -74,3 +74,5 @@ class StartProgress(WireMessage, frozen=True, tag=56):
     """The nodes that have just requested to join through the member."""
     uptime: SecondsRemaining = 0.0
     """Seconds for which the member has held data without a long stall."""
+    dead: tuple[Address, ...] = ()
+    """Addresses of the data members that died during the member's start. Later starters never meet them."""

@@ -35,7 +35,7 @@ from cache.cluster.dumps.rules import DeleteHistory
 from cache.cluster.dumps.start import Phase, Start, knows_last_run
 from cache.cluster.dumps.writing import DumpWriter, other_data_members
 from cache.cluster.hlc import wall_of
-from cache.cluster.ids import MemberId
+from cache.cluster.ids import Address, MemberId
 from cache.cluster.membership.members import Member
 from cache.cluster.membership.service import JOIN_SECONDS, MembershipService
 from cache.cluster.partitions.service import QUORUM_WARNING_INTERVAL
@@ -290,7 +290,7 @@ class Dumps:
         elif is_late and not self._is_stuck(start):
             self._warn_of_few_members()
             await self._send_found()
-        await self._find_paused_siblings(start)
+        await self._note_dead(start)
         if not self._is_paused():
             start.advance(
                 self._progress(),
@@ -303,26 +303,26 @@ class Dumps:
             self._warn_of_absent_host(start)
             await asyncio.sleep(PROGRESS_INTERVAL)
 
-    def _dead_data_members(self) -> list[Member]:
-        return [one for one in self._membership.dead_members() if one.holds_data]
+    def _dead_addresses(self) -> set[Address]:
+        """Return the addresses of the data members that were declared dead; see `StartProgress.dead`."""
+        dead = {one.address for one in self._membership.dead_members() if one.holds_data}
+        return dead if self._start is None else dead | self._start.dead
 
-    async def _find_paused_siblings(self, start: Start) -> None:
-        """Tell the start which dead members still run. Only the siblings of a single host can know that."""
-        paused: list[MemberId] = []
-        if self.folder.is_only_host and not start.is_ordinary_join and self._dead_data_members():
-            running = set(await self._finder.find())
-            running -= {one.address for one in self._membership.members()}
-            paused = [one.id for one in self._dead_data_members() if one.address in running]
-        start.note_paused_siblings(paused)
+    async def _note_dead(self, start: Start) -> None:
+        """Record in `start` the dead members, and which of them still have a process on a single host."""
+        start.dead = self._dead_addresses()
+        if start.dead and self.folder.is_only_host:
+            running = await self._finder.find()
+            start.note_siblings(running=running, live=self._membership.other_addresses())
 
     def _warn_of_dead_members(self, start: Start) -> None:
         """Log if this start has found no entries, because the members that may have had them are dead."""
-        dead = self._dead_data_members()
+        dead = start.dead.difference(self._membership.other_addresses())
         if dead and not (start.saw_entries or self.folder.names or self._has_entries()):
             logger.warning(
                 "dumps.missing dead=%s: these members were declared dead during this start, and no other"
                 " member served; the cache starts without the entries that only they had",
-                [one.name for one in dead],
+                sorted(dead),
             )
 
     def _warn_of_absent_host(self, start: Start) -> None:
@@ -449,6 +449,7 @@ class Dumps:
             version_at_leave=int(self.writer.version_at_leave) if is_leaving else None,
             joiners=tuple(self._membership.joiners()),
             uptime=self._replication.partitions.stalls.uptime,
+            dead=tuple(sorted(self._dead_addresses())) if stage is Stage.STARTING else (),
         )
 
     def _on_fetch_progress(self, message: FetchProgress, peer: Peer) -> Reply:

@@ -14,7 +14,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from msgspec.structs import replace
 
 from cache.cluster.dumps.messages import UNSETTLED, Stage, StartProgress
-from cache.cluster.ids import MemberId
+from cache.cluster.ids import Address, MemberId
 
 
 class Phase(enum.Enum):
@@ -64,8 +64,10 @@ class Start:
         """Whether a member has dumped during this start. The other leavers then lack its entries."""
         self.starters: set[MemberId] = set()
         """The other members that were starting in the last round."""
-        self.has_paused_sibling = False
-        """Whether a dead data member still has a process. It may have the only replicas."""
+        self.dead: set[Address] = set()
+        """The addresses of the data members that this or another starting member has declared dead."""
+        self._has_paused_sibling = False
+        """Whether a dead data member still has a process. That member may have the only replicas."""
         self._saw_migrating = False
         """Whether a companion migrates its entries here, so that this cluster is the one that has them."""
         self._version_at_leave: float = math.inf
@@ -78,7 +80,8 @@ class Start:
         self._companions = set(self.known)
         """Members that cannot have formed another cluster."""
         self._partition_count = partition_count
-        self._is_only_host = is_only_host
+        self._may_merge = not is_only_host
+        """Whether another member may have formed a cluster of its own."""
         self._deadlines = {
             Phase.LOADING: busy_deadline,
             Phase.AWAITING_MEMBER: absent_deadline,
@@ -97,19 +100,24 @@ class Start:
         """Whether another member has served, migrated or dumped entries during this start."""
         return self.is_ordinary_join or self._saw_migrating or self.saw_dumping
 
-    def note_paused_siblings(self, paused: Collection[MemberId]) -> None:
-        """Record the siblings that are paused in this round. Each returns as one side of a split."""
-        self.has_paused_sibling = bool(paused)
-        if paused:
-            self._is_only_host = False
-            self._companions.difference_update(paused)
+    def note_siblings(self, *, running: Collection[Address], live: Collection[Address]) -> None:
+        """Record the addresses of the siblings that have a process, and of the live members.
+
+        A dead sibling with a process is paused. It returns as one side of a split.
+        """
+        paused = self.dead.intersection(running)
+        self._has_paused_sibling = not paused.issubset(live)
+        if paused and not self._may_merge:
+            self._may_merge = True
+            self._companions.clear()
 
     def receive(self, member: MemberId, response: StartProgress, *, version: int) -> None:
         """Record a response of this round. `version` is `epoch_of` the table of this member."""
         has_entries = self.is_ordinary_join or (self._saw_migrating and not self.saw_dumping)
         is_unrelated = not has_entries and member not in self._companions
         if response.stage is Stage.STARTING:
-            (self._companions.add if self._is_only_host else self._companions.discard)(member)
+            (self._companions.discard if self._may_merge else self._companions.add)(member)
+            self.dead.update(response.dead)
         elif response.stage is Stage.DUMPING:
             self.saw_dumping = True
         elif is_unrelated and response.settled_version != version:
@@ -169,11 +177,11 @@ class Start:
             (Stage.SERVING in stages, Phase.COMPLETE),
             (lacks_response, Phase.LOADING),
             (Stage.MIGRATING in stages and not self.saw_dumping, Phase.COMPLETE),
-            (self.has_paused_sibling, Phase.LOADING),
+            (self._has_paused_sibling, Phase.LOADING),
             (not is_restart, Phase.AWAITING_MEMBER if is_folder_busy else Phase.COMPLETE),
             (len(recovered(members)) < self._partition_count, Phase.AWAITING_HOST),
             (any(members[self._me].awaited.values()), Phase.AWAITING_HOST),
-            (is_moving and not self._is_only_host, Phase.MERGING),
+            (is_moving and self._may_merge, Phase.MERGING),
         )
         return next((phase for applies, phase in rules if applies), Phase.COMPLETE)
 

@@ -259,7 +259,7 @@ async def joining_a_holder_that_gets(
 @pytest.mark.slow
 @pytest.mark.processes
 async def test_a_start_waits_for_a_paused_sibling_that_was_declared_dead(folder: Path) -> None:
-    """The start also waits for the merge after the pause."""
+    """So does a later start, which never meets that sibling. Both also wait for the merge."""
     async with joining_a_holder_that_gets(signal.SIGSTOP, folder) as (holder, node, starting):
 
         async def owns_everything() -> bool:
@@ -267,13 +267,24 @@ async def test_a_start_waits_for_a_paused_sibling_that_was_declared_dead(folder:
             return table is not None and {node.id} == set(table.owners)
 
         await eventually(owns_everything, within=20, what="a table without the paused worker")
-        done, _ = await asyncio.wait([starting], timeout=0.5)
-        assert not done
+        later = Node(config(folder))
+        starts = [starting, asyncio.create_task(later.start())]
 
-        holder.process.send_signal(signal.SIGCONT)
-        await starting
+        async def has_joined() -> bool:
+            return later._built is not None and later.id in later._built.partitions.table.addresses
 
-        assert dict.fromkeys(KEYS, 1) == await node.map("m").get_many(KEYS)
+        try:
+            await eventually(has_joined, within=20, what="a table with the later worker")
+            done, _ = await asyncio.wait(starts, timeout=0.5)
+            assert not done
+
+            holder.process.send_signal(signal.SIGCONT)
+            await asyncio.gather(*starts)
+
+            for one in (node, later):
+                assert dict.fromkeys(KEYS, 1) == await one.map("m").get_many(KEYS)
+        finally:
+            await later.abort()
 
 
 @pytest.mark.processes

@@ -11,9 +11,10 @@ from msgspec.structs import replace
 
 from cache.cluster.dumps.messages import UNSETTLED, Share, Stage, StartProgress
 from cache.cluster.dumps.start import Phase, Start
-from cache.cluster.ids import MemberId
+from cache.cluster.ids import Address, MemberId
 
 ME, OTHER, THIRD = map(MemberId, ("me", "other", "third"))
+PAUSED = Address("127.0.0.1:7000")
 VERSION, ABSENT, BUSY = 7, 5.0, 25.0
 EMPTY: Final = StartProgress(Stage.STARTING, False, math.inf, 0.0, settled_version=VERSION)
 
@@ -135,15 +136,26 @@ def test_a_paused_sibling_is_awaited_unless_another_member_has_the_entries(
 ) -> None:
     start = begin(OTHER, THIRD, is_only_host=True)
 
-    start.note_paused_siblings([THIRD])
+    start.dead = {PAUSED}
+    start.note_siblings(running=[PAUSED], live=[])
 
     assert phase is play(start, members, now)
 
 
+@pytest.mark.parametrize(("running", "phase"), [([PAUSED], Phase.LOADING), ([], Phase.COMPLETE)])
+def test_a_later_starter_learns_of_a_paused_sibling(running: list[Address], phase: Phase) -> None:
+    start = begin(OTHER, is_only_host=True)
+    start.receive(OTHER, replace(EMPTY, dead=(PAUSED,)), version=VERSION)
+
+    start.note_siblings(running=running, live=[])
+
+    assert phase is play(start, "empty empty")
+
+
 def test_the_merge_with_a_sibling_that_was_paused_is_awaited() -> None:
     start = begin(OTHER, is_only_host=True)
-    start.note_paused_siblings([OTHER])
-    start.note_paused_siblings([])
+    start.dead = {PAUSED}
+    start.note_siblings(running=[PAUSED], live=[PAUSED])
     start.receive(OTHER, replace(MEMBERS["serving"], settled_version=UNSETTLED), version=VERSION)
 
     assert Phase.LOADING is start.advance(EMPTY, 0.0, others=[OTHER], is_folder_busy=False)
