@@ -14,6 +14,7 @@ from typing import Any, Final
 from cache.cached_factory import RequestLimit, is_counted, limit_of, unlimited
 from cache.cluster.loads.messages import (
     LOAD_FAILED,
+    LOAD_LOST,
     LOAD_PRESENT,
     LOAD_YOURS,
     BeginLoad,
@@ -30,7 +31,7 @@ from cache.cluster.routing.state import MapState
 from cache.cluster.transport.link import StalledLinkError
 from cache.cluster.wire.messages import NEVER, Done
 from cache.entries import ABSENT
-from cache.errors import NO_RESPONSE, CacheError, LoaderError
+from cache.errors import NO_RESPONSE, CacheError, LoaderError, StoreError
 from cache.flights import Factory, Loaded, SingleFlight
 from cache.keys import Key
 from cache.load_attempts import Attempt
@@ -187,6 +188,7 @@ class OwnerAttempt(Attempt):
         polls = limit is unlimited and self._until - now >= POLL_TIMEOUT_MIN
         # A local owner responds at once, even if the caller has spent its time on another flight.
         until = max(self._until, now + ATTEMPT_MIN)
+        losses_end_at = math.inf
         while True:
             request = BeginLoad(*self._lease, min_ttl, list(self._tags), self._ttl, polls)
             call = self._router.call_owner(self._partition, request, until)
@@ -200,6 +202,13 @@ class OwnerAttempt(Attempt):
             if reply.turn == LOAD_YOURS:
                 self._epoch, self._replaces = reply.epoch, reply.replaces
                 return None
+            if reply.turn == LOAD_LOST:
+                losses_end_at = min(losses_end_at, self._router.deadline())
+                if self._router.clock.monotonic() > losses_end_at:
+                    raise StoreError(
+                        f"a key of {self._access.name!r} was invalidated during every query of its store"
+                        " for operation_timeout; invalidate it less often, or make the query faster"
+                    )
             current_waits().wait_for_lease(self._token, reply.value)
             until, polls = self._router.clock.monotonic() + UNRESPONSIVE_OWNER_TIMEOUT, True
 

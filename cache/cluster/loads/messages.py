@@ -48,6 +48,8 @@ LOAD_BUSY: Final = 2
 """Another caller is loading. Repeat the request."""
 LOAD_FAILED: Final = 3
 """The other caller's loader failed."""
+LOAD_LOST: Final = 4
+"""The caller's lease ended during the query of the map's store. Repeat the request."""
 
 
 class RenewLoad(WireMessage, frozen=True, tag=87):

@@ -27,7 +27,7 @@ from cache.cluster.config.cluster import OPERATION_TIMEOUT_MAX
 from cache.cluster.config.maps import QUEUE
 from cache.cluster.config.stores import BEHIND, THROUGH, StoreConfig, overrides
 from cache.cluster.loads.leases import Lease, LeaseKey, Leases
-from cache.cluster.loads.messages import LOAD_BUSY, LOAD_PRESENT, BeginLoad, LoadTurn
+from cache.cluster.loads.messages import LOAD_BUSY, LOAD_LOST, LOAD_PRESENT, BeginLoad, LoadTurn
 from cache.cluster.loads.owner import WAIT_SECONDS
 from cache.cluster.maps.messages import Execute, Modify
 from cache.cluster.owner.operations import wire_ttl
@@ -92,7 +92,7 @@ class StoreQuery(NamedTuple):
 
     waiters: FutureWaiters[None]
     rows: dict[Place, Row]
-    """The results that were still valid when the task ended."""
+    """The results that the readers may use."""
 
 
 def queue_of(map_name: str) -> str:
@@ -585,6 +585,8 @@ class Stores:
     async def check_lease(self, request: BeginLoad, granted: LoadTurn) -> LoadTurn:
         """Return `granted` if the store has no row; otherwise the row, or `LOAD_BUSY` during the query.
 
+        The result is `LOAD_LOST` if the lease ends first.
+
         Raises:
             StoreError: the store failed.
         """
@@ -602,8 +604,9 @@ class Stores:
         lease.renewed_at = self._replication.clock.monotonic()
         check = lease.check = lease.check or self._queries(name, {place: ownership})[place]
         await check.waiters.wait(WAIT_SECONDS)
-        if place not in check.rows:
-            return busy
+        if place not in check.rows or lease.is_invalidated:
+            is_held = self._leases.held(at, request.token, ownership) is lease
+            return busy if is_held else LoadTurn(LOAD_LOST, b"")
         if isinstance(row := check.rows[place], StoreError):
             if self._leases.held(at, request.token, ownership) is lease:
                 self._leases.finish(at)
@@ -668,11 +671,17 @@ class Stores:
                 rows[place] = row
 
     def _end(self, at: LeaseKey, ownership: Ownership, lease: Lease, row: Row) -> bool:
-        """End the query of a key, and cache its result if that is still valid; return whether it is."""
+        """End the query of a key, and cache its result if that is still valid.
+
+        Returns:
+            Whether the query's readers may use the result.
+        """
         _, map_name, key = at
         stale_tags = lease.end_query()
         if self._leases.held(at, lease.token, ownership) is not lease:
-            return False
+            # No reader has joined since the lease ended, so all of them began before the invalidation.
+            is_owner = self._replication.serves(ownership)
+            return lease.is_invalidated and isinstance(row, tuple) and is_owner
         held = ownership.replica.entry(map_name, key)
         is_valid = (
             self._replication.serves(ownership)

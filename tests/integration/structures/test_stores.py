@@ -480,6 +480,33 @@ def test_the_next_call_takes_over_a_query_with_its_own_ttl_and_tags(
     run_cluster(scene, size=2, partition_count=8, stores={"users": StoreConfig(store=rows)})
 
 
+@pytest.mark.parametrize("seconds", [0.1, 1.2])
+def test_a_tag_that_is_invalidated_during_every_query_fails_only_the_call_that_has_it(
+    seconds: float,
+) -> None:
+    """The plain read has begun before the first invalidation, so it gets the row. Nothing is cached."""
+    rows = RecordingStore()
+    rows.before, rows.rows["ada"] = seconds, "row"
+
+    async def calls(node: Node) -> None:
+        users = node.map("users")
+        reading = asyncio.ensure_future(users.get("ada"))
+        loading = asyncio.ensure_future(users.get_or_set("ada", str, ttl=60, tags=["t"]))
+        for _ in range(200):
+            await asyncio.sleep(0.05)
+            await users.invalidate_tags("t")
+
+        assert "row" == reading.result()
+        with pytest.raises(StoreError, match="invalidated during every query"):
+            loading.result()
+        assert 0 == await users.size()
+
+    async def scene(cluster: TestCluster) -> None:
+        await cluster.member(0).run(calls)
+
+    run_cluster(scene, size=2, partition_count=8, stores={"users": StoreConfig(store=rows)})
+
+
 @cluster_test("simulated", partition_count=8, **through())
 async def test_what_the_store_refused_does_not_appear_when_its_owner_dies(
     cluster: TestCluster,
