@@ -258,14 +258,15 @@ class SiblingsPresence(Presence, StreamPaths):
 
     def _warn_if_all_were_killed(self, register: Register, config: ClusterConfig) -> None:
         """Report the loss that a killed process could not report. Other hosts may still have the entries."""
-        if not register.dead_count or config.peers or register.entries():
+        killed, register.dead_count = register.dead_count, 0
+        if not killed or config.peers or any(one.id != register.id for one in register.entries()):
             return
         if not self._siblings.has_dumps(config):
             logger.warning(
                 "dumps.missing app=%s killed=%d: the last members ended without writing a dump, so the cache"
                 " starts empty; stop them with SIGTERM and give them time, or close the cache first",
                 self._siblings.app,
-                register.dead_count,
+                killed,
             )
 
     async def _may_start(self, register: Register, config: ClusterConfig) -> bool:
@@ -330,7 +331,12 @@ class SiblingsPresence(Presence, StreamPaths):
     async def announce(self) -> None:
         """Let siblings join through this node, and let the next one start."""
         assert self._register is not None, "enter comes first"
+        assert self._config is not None, "enter comes first"
         with _starting(self._register):
+            if (
+                self._config.dump_lifetime is not None
+            ):  # The join may have waited for a hung sibling.
+                self._warn_if_all_were_killed(self._register, self._config)
             self._register.promote()
         if not os.path.exists(self._siblings.dump_link()):  # noqa: ASYNC240, PTH110  # It never raises.
             self._link_dump_folder(self._register)

@@ -298,6 +298,30 @@ async def test_a_start_reports_that_the_only_other_worker_was_killed(
     assert "No partition was lost" not in caplog.text
 
 
+@pytest.mark.slow
+@pytest.mark.processes
+async def test_a_start_reports_that_the_paused_worker_that_it_awaited_was_killed(
+    folder: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with workers(1) as (holder,):
+        await holder.do("start", directory=str(folder))
+        holder.process.send_signal(signal.SIGSTOP)
+        node = Node(config(folder))
+        starting = asyncio.create_task(node.start())
+
+        async def is_joining() -> bool:
+            return node._built is not None
+
+        try:
+            await eventually(is_joining, within=20, what="the join")
+            await holder.kill()
+            await starting
+        finally:
+            await node.abort()
+
+    assert 1 == caplog.text.count("dumps.missing app=test killed=1")
+
+
 @pytest.mark.processes
 async def test_a_worker_killed_while_it_starts_stops_nobody(folder: Path) -> None:
     """The lock of those who start goes with the process that held it."""
