@@ -49,7 +49,10 @@ UNRESPONSIVE_OWNER_ERRORS: Final = (*NO_RESPONSE, StalledLinkError)
 """Errors after which the caller loads without a lease. A full link to a healthy owner is not one."""
 
 LOADS_MAX: Final = 5
-"""Maximum number of times that one call runs its factory, if it loses its lease during each load."""
+"""Maximum number of times that one call runs its factory, if it loses its lease during each load.
+
+A call also gives up after that many lost queries of a store, once the operation timeout has passed.
+"""
 
 
 class Loader:
@@ -188,7 +191,7 @@ class OwnerAttempt(Attempt):
         polls = limit is unlimited and self._until - now >= POLL_TIMEOUT_MIN
         # A local owner responds at once, even if the caller has spent its time on another flight.
         until = max(self._until, now + ATTEMPT_MIN)
-        losses_end_at = math.inf
+        loss_count, losses_end_at = 0, math.inf
         while True:
             request = BeginLoad(*self._lease, min_ttl, list(self._tags), self._ttl, polls)
             call = self._router.call_owner(self._partition, request, until)
@@ -203,8 +206,9 @@ class OwnerAttempt(Attempt):
                 self._epoch, self._replaces = reply.epoch, reply.replaces
                 return None
             if reply.turn == LOAD_LOST:
+                loss_count += 1
                 losses_end_at = min(losses_end_at, self._router.deadline())
-                if self._router.clock.monotonic() > losses_end_at:
+                if loss_count >= LOADS_MAX and self._router.clock.monotonic() > losses_end_at:
                     raise StoreError(
                         f"a key of {self._access.name!r} was invalidated during every query of its store"
                         " for operation_timeout; invalidate it less often, or make the query faster"

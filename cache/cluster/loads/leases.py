@@ -53,8 +53,8 @@ class Lease:
     invalidated: dict[str, None] = field(default_factory=dict)
     """The tags that were invalidated since the holder got the lease."""
     invalidated_earlier: frozenset[str] = frozenset()
-    """The tags that were invalidated before the holder took over the running query. They end with it."""
-    is_invalidated: bool = False
+    """The tags that were invalidated before the holder took over the running query, until `end_query`."""
+    is_ended_by_invalidation: bool = False
     """Whether an invalidation of an attempt's tag has ended the lease."""
     waiters: dict[Callable[[int, bytes], None], None] = field(default_factory=dict)
     """Called with a `LOAD_…` turn and its value when the lease ends, or when its holder releases it."""
@@ -134,7 +134,7 @@ class Leases:
         assert lease.is_held_by_query, "one attempt per lease"
         lease.invalidated_earlier = lease.invalidated_earlier.union(lease.invalidated)
         if lease.invalidated_earlier & wanted.tags:
-            lease.is_invalidated = True
+            lease.is_ended_by_invalidation = True
             self.finish(key)
             self.grant(key, wanted)
             return
@@ -190,7 +190,7 @@ class Leases:
         for key, lease in list(self.granted.items()):
             if key[0] == partition and key[1] == map_name:
                 if gone.keys() & lease.tags:
-                    lease.is_invalidated = True
+                    lease.is_ended_by_invalidation = True
                     self.finish(key)
                 else:
                     lease.invalidated.update(gone)

@@ -604,7 +604,7 @@ class Stores:
         lease.renewed_at = self._replication.clock.monotonic()
         check = lease.check = lease.check or self._queries(name, {place: ownership})[place]
         await check.waiters.wait(WAIT_SECONDS)
-        if place not in check.rows or lease.is_invalidated:
+        if place not in check.rows or lease.is_ended_by_invalidation:
             is_held = self._leases.held(at, request.token, ownership) is lease
             return busy if is_held else LoadTurn(LOAD_LOST, b"")
         if isinstance(row := check.rows[place], StoreError):
@@ -678,16 +678,13 @@ class Stores:
         """
         _, map_name, key = at
         stale_tags = lease.end_query()
+        is_stale = isinstance(row, tuple) and not stale_tags.isdisjoint(tags_of(row[0]))
+        is_usable = self._replication.serves(ownership) and not is_stale
         if self._leases.held(at, lease.token, ownership) is not lease:
-            # No reader has joined since the lease ended, so all of them began before the invalidation.
-            is_owner = self._replication.serves(ownership)
-            return lease.is_invalidated and isinstance(row, tuple) and is_owner
+            # The readers joined before the invalidation that ended the lease. They get an uncached row.
+            return is_usable and lease.is_ended_by_invalidation and isinstance(row, tuple)
         held = ownership.replica.entry(map_name, key)
-        is_valid = (
-            self._replication.serves(ownership)
-            and lease.version == (None if held is None else held.version)
-            and not (isinstance(row, tuple) and stale_tags.intersection(tags_of(row[0])))
-        )
+        is_valid = is_usable and lease.version == (None if held is None else held.version)
         if is_valid and isinstance(row, tuple):
             raw, ttl = row
             if lease.tags:

@@ -481,7 +481,7 @@ def test_the_next_call_takes_over_a_query_with_its_own_ttl_and_tags(
 
 
 @pytest.mark.parametrize("seconds", [0.1, 1.2])
-def test_a_tag_that_is_invalidated_during_every_query_fails_only_the_call_that_has_it(
+def test_a_tag_that_is_invalidated_during_every_query_hangs_no_call(
     seconds: float,
 ) -> None:
     """The plain read has begun before the first invalidation, so it gets the row. Nothing is cached."""
@@ -500,6 +500,35 @@ def test_a_tag_that_is_invalidated_during_every_query_fails_only_the_call_that_h
         with pytest.raises(StoreError, match="invalidated during every query"):
             loading.result()
         assert 0 == await users.size()
+
+    async def scene(cluster: TestCluster) -> None:
+        await cluster.member(0).run(calls)
+
+    run_cluster(scene, size=2, partition_count=8, stores={"users": StoreConfig(store=rows)})
+
+
+@pytest.mark.parametrize("tag", ["of the row", "of the call"])
+def test_a_read_after_an_invalidation_gets_no_row_from_a_query_whose_lease_ends(tag: str) -> None:
+    """The read joins the query, because only the query's result shows that the row has the tag."""
+    rows = RecordingStore()
+    rows.before, rows.rows["ada"] = 0.5, Loaded("old", tags=["of the row"])
+
+    async def calls(node: Node) -> None:
+        users = node.map("users")
+        first = asyncio.ensure_future(users.get("ada"))
+        await asyncio.sleep(0.05)
+        await users.invalidate_tags("of the row")
+        later = asyncio.ensure_future(users.get("ada"))
+        await asyncio.sleep(0.05)
+        loading = asyncio.ensure_future(users.get_or_set("ada", str, tags=[tag]))
+        await asyncio.sleep(0.05)
+        if tag == "of the call":
+            await users.invalidate_tags(tag)
+        await asyncio.sleep(0.4)
+        rows.rows["ada"] = "new"  # The first query has ended, and the second has not.
+
+        assert "new" == await later
+        await asyncio.gather(first, loading)
 
     async def scene(cluster: TestCluster) -> None:
         await cluster.member(0).run(calls)
