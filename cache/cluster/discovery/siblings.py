@@ -173,6 +173,8 @@ class SiblingsPresence(Presence, StreamPaths):
         self._config: ClusterConfig | None = None
         self._host_member: ClusterConfig | None = None
         self._paths: dict[Address, Path] = {}
+        self._joined_earlier: set[str] = set()
+        """The registrations of the siblings that were in the cluster when this node entered."""
         self._log_folder: Path | None = None
 
     def __repr__(self) -> str:
@@ -216,10 +218,11 @@ class SiblingsPresence(Presence, StreamPaths):
                 register.sweep()
                 if config.dump_lifetime is not None:
                     self._siblings.remove_old_dumps(config.dump_lifetime)
-                    self._warn_if_all_were_killed(register, config)
+                self._warn_if_all_were_killed(register, config, register.entries())
             else:
                 # A stalled process holds the lock. If two clusters form now, they will find each other.
                 logger.warning("siblings.lock_busy folder=%s: starting without it", register.folder)
+            self._joined_earlier = {one.id for one in register.entries() if one.has_joined}
             provided = {"secret": register.secret(), "host": host_label()}
         self._register = register
         self._log_folder = self._siblings.log_folder(config.data_dir)
@@ -256,10 +259,12 @@ class SiblingsPresence(Presence, StreamPaths):
                 new.symlink_to(os.path.realpath(folder))  # A deploy may change a link in the path.
                 new.replace(link)
 
-    def _warn_if_all_were_killed(self, register: Register, config: ClusterConfig) -> None:
+    def _warn_if_all_were_killed(
+        self, register: Register, config: ClusterConfig, survivors: Sequence[Registration]
+    ) -> None:
         """Report the loss that a killed process could not report. Other hosts may still have the entries."""
         killed, register.dead_count = register.dead_count, 0
-        if not killed or config.peers or any(one.id != register.id for one in register.entries()):
+        if not killed or survivors or config.peers or config.dump_lifetime is None:
             return
         if not self._siblings.has_dumps(config):
             logger.warning(
@@ -333,10 +338,9 @@ class SiblingsPresence(Presence, StreamPaths):
         assert self._register is not None, "enter comes first"
         assert self._config is not None, "enter comes first"
         with _starting(self._register):
-            if (
-                self._config.dump_lifetime is not None
-            ):  # The join may have waited for a hung sibling.
-                self._warn_if_all_were_killed(self._register, self._config)
+            # The join may have waited for a hung sibling. Those that started meanwhile lack its entries.
+            survivors = [one for one in self._register.entries() if one.id in self._joined_earlier]
+            self._warn_if_all_were_killed(self._register, self._config, survivors)
             self._register.promote()
         if not os.path.exists(self._siblings.dump_link()):  # noqa: ASYNC240, PTH110  # It never raises.
             self._link_dump_folder(self._register)

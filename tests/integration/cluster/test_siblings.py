@@ -303,21 +303,23 @@ async def test_a_start_reports_that_the_only_other_worker_was_killed(
 async def test_a_start_reports_that_the_paused_worker_that_it_awaited_was_killed(
     folder: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
+    """The later starters give up on the lock, so all three are registered at the kill."""
     async with workers(1) as (holder,):
         await holder.do("start", directory=str(folder))
         holder.process.send_signal(signal.SIGSTOP)
-        node = Node(config(folder))
-        starting = asyncio.create_task(node.start())
+        nodes = [Node(config(folder, join_timeout=0.5)) for _ in range(3)]
+        starting = asyncio.gather(*(node.start() for node in nodes))
 
-        async def is_joining() -> bool:
-            return node._built is not None
+        async def are_joining() -> bool:
+            return all(node._built is not None for node in nodes)
 
         try:
-            await eventually(is_joining, within=20, what="the join")
+            await eventually(are_joining, within=20, what="the joins")
             await holder.kill()
             await starting
         finally:
-            await node.abort()
+            for node in nodes:
+                await node.abort()
 
     assert 1 == caplog.text.count("dumps.missing app=test killed=1")
 
