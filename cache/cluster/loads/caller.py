@@ -31,7 +31,7 @@ from cache.cluster.routing.state import MapState
 from cache.cluster.transport.link import StalledLinkError
 from cache.cluster.wire.messages import NEVER, Done
 from cache.entries import ABSENT
-from cache.errors import NO_RESPONSE, CacheError, LoaderError, StoreError
+from cache.errors import NO_RESPONSE, CacheError, LoaderError, StoreError, UnavailableError
 from cache.flights import Factory, Loaded, SingleFlight
 from cache.keys import Key
 from cache.load_attempts import Attempt
@@ -51,7 +51,8 @@ UNRESPONSIVE_OWNER_ERRORS: Final = (*NO_RESPONSE, StalledLinkError)
 LOADS_MAX: Final = 5
 """Maximum number of times that one call runs its factory, if it loses its lease during each load.
 
-A call also gives up after that many lost queries of a store, once the operation timeout has passed.
+A call also stops waiting after that many other loads or queries have ended without a value, once
+the operation timeout has passed.
 """
 
 
@@ -209,12 +210,17 @@ class OwnerAttempt(Attempt):
                 loss_count += 1
                 losses_end_at = min(losses_end_at, self._router.deadline())
                 if loss_count >= LOADS_MAX and self._router.clock.monotonic() > losses_end_at:
-                    raise StoreError(
-                        f"a key of {self._access.name!r} was invalidated during every query of its store"
-                        " for operation_timeout; invalidate it less often, or make the query faster"
-                    )
+                    raise self._error_of_losses()
             current_waits().wait_for_lease(self._token, reply.value)
             until, polls = self._router.clock.monotonic() + UNRESPONSIVE_OWNER_TIMEOUT, True
+
+    def _error_of_losses(self) -> CacheError:
+        """Return the error after too many lost leases. A factory must not replace the row of a store."""
+        kind = StoreError if self._access.is_loaded else UnavailableError
+        return kind(
+            f"the loads of a key of {self._access.name!r} were invalidated or given up, one after the other,"
+            " for operation_timeout; invalidate the key less often, or make its loads faster"
+        )
 
     async def _renew(self, marks: bytes) -> bool:
         reply = await self._router.call_owner(self._partition, RenewLoad(*self._lease, marks))

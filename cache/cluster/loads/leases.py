@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from cache.cluster.loads.messages import LOAD_BUSY
+from cache.cluster.loads.messages import LOAD_LOST
 from cache.cluster.wire.messages import NEVER
 from cache.load_attempts import LEASE_SECONDS
 
@@ -147,11 +147,11 @@ class Leases:
         lease = self.granted.get(key)
         return lease if lease and lease.token == token and lease.ownership is ownership else None
 
-    def finish(self, key: LeaseKey, turn: int = LOAD_BUSY, value: bytes = b"") -> None:
+    def finish(self, key: LeaseKey, turn: int = LOAD_LOST, value: bytes = b"") -> None:
         """End a lease, and pass `turn` and `value` to its waiters. By default they retry."""
         self.granted.pop(key).notify_waiters(turn, value)
 
-    def release(self, key: LeaseKey, turn: int = LOAD_BUSY, value: bytes = b"") -> None:
+    def release(self, key: LeaseKey, turn: int = LOAD_LOST, value: bytes = b"") -> None:
         """End an attempt that stores nothing, and pass `turn` and `value` to the waiters.
 
         A running query of the store keeps the lease, because other readers may wait for its row.

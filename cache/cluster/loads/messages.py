@@ -49,7 +49,7 @@ LOAD_BUSY: Final = 2
 LOAD_FAILED: Final = 3
 """The other caller's loader failed."""
 LOAD_LOST: Final = 4
-"""The caller's lease ended during the query of the map's store. Repeat the request."""
+"""The lease that the caller held or awaited has ended without a value. Repeat the request."""
 
 
 class RenewLoad(WireMessage, frozen=True, tag=87):

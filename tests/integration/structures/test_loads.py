@@ -6,6 +6,7 @@ import asyncio
 import math
 import subprocess
 import sys
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -697,6 +698,27 @@ async def test_the_error_of_a_load_on_a_full_link_does_not_reach_the_callers_nex
         assert ["loaded"] * 100 == await asyncio.gather(*again, return_exceptions=True)
 
     await run_on(cluster, 1, fail_and_load_again)
+
+
+@cluster_test("simulated", size=3, partition_count=8)
+async def test_a_caller_that_never_gets_the_lease_loads_without_it(cluster: TestCluster) -> None:
+    """A caller on the owner gives up each load, and has the next lease before a request can arrive."""
+    _, owner, (other, _) = await _placed(cluster)
+    cluster.link(other, owner, latency=0.002)
+    users, endless = node_of(cluster, owner).map("users"), Loads(released=False)
+
+    async def give_up_loads() -> None:
+        for _ in range(100):
+            with suppress(TimeoutError):
+                await asyncio.wait_for(users.get_or_set(KEY, endless.on(owner)), 0.1)
+
+    giving_up = asyncio.ensure_future(run_on(cluster, owner, give_up_loads))
+    await cluster.sleep(0.05)
+
+    assert "loaded" == await _get(cluster, other, Loads())
+
+    assert not giving_up.done()
+    await giving_up
 
 
 @cluster_test("simulated", size=3, partition_count=8)

@@ -497,7 +497,7 @@ def test_a_tag_that_is_invalidated_during_every_query_hangs_no_call(
             await users.invalidate_tags("t")
 
         assert "row" == reading.result()
-        with pytest.raises(StoreError, match="invalidated during every query"):
+        with pytest.raises(StoreError, match="invalidated or given up"):
             loading.result()
         assert 0 == await users.size()
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from cache.cluster.loads.leases import ABANDONED_SECONDS, Lease, LeaseKey, Leases
-from cache.cluster.loads.messages import LOAD_BUSY, LOAD_PRESENT
+from cache.cluster.loads.messages import LOAD_LOST, LOAD_PRESENT
 from cache.load_attempts import LEASE_SECONDS
 
 KEY: LeaseKey = (3, "users", b"sann")
@@ -106,7 +106,7 @@ def test_a_lease_that_is_not_renewed_ends(leases: Leases) -> None:
 
     assert leases.current(KEY, TERM, LEASE_SECONDS, everybody) is None
 
-    assert [(LOAD_BUSY, b"")] == told
+    assert [(LOAD_LOST, b"")] == told
     assert len(leases.granted) == 0
 
 
