@@ -303,14 +303,19 @@ class Dumps:
             self._warn_of_absent_host(start)
             await asyncio.sleep(PROGRESS_INTERVAL)
 
-    def _dead_addresses(self) -> set[Address]:
+    def _dead_holders(self) -> set[Address]:
         """Return the addresses of the data members that were declared dead; see `StartProgress.dead`."""
         dead = {one.address for one in self._membership.dead_members() if one.holds_data}
         return dead if self._start is None else dead | self._start.dead
 
     async def _note_dead(self, start: Start) -> None:
         """Record in `start` the dead members, and which of them still have a process on a single host."""
-        start.dead = self._dead_addresses()
+        start.dead = self._dead_holders()
+        if self.folder.is_only_host and not start.is_ordinary_join:
+            local = self._membership.local().id
+            lite = [m for m in self._membership.members() if m.id != local and not m.holds_data]
+            for response in await asyncio.gather(*map(self._fetch_progress, lite)):
+                start.dead.update(() if response is None else response.dead)
         if start.dead and self.folder.is_only_host:
             running = await self._finder.find()
             start.note_siblings(running=running, live=self._membership.other_addresses())
@@ -432,6 +437,7 @@ class Dumps:
         saw_dumping = self._start is not None and self._start.saw_dumping
         # Members that left together with this one may have dumped all replicas of a partition.
         lacks_entries = is_leaving and self._last_loss() > self.writer.version_at_leave
+        reports_dead = stage is Stage.STARTING or not self._config.data
         return StartProgress(
             stage=Stage.DUMPING if lacks_entries else stage,
             is_loading=bool(self.folder.found) or may_dump,
@@ -449,7 +455,7 @@ class Dumps:
             version_at_leave=int(self.writer.version_at_leave) if is_leaving else None,
             joiners=tuple(self._membership.joiners()),
             uptime=self._replication.partitions.stalls.uptime,
-            dead=tuple(sorted(self._dead_addresses())) if stage is Stage.STARTING else (),
+            dead=tuple(sorted(self._dead_holders())) if reports_dead else (),
         )
 
     def _on_fetch_progress(self, message: FetchProgress, peer: Peer) -> Reply:

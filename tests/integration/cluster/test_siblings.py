@@ -324,6 +324,38 @@ async def test_a_start_reports_that_the_paused_worker_that_it_awaited_was_killed
     assert 1 == caplog.text.count("dumps.missing app=test killed=1")
 
 
+@pytest.mark.slow
+@pytest.mark.processes
+async def test_a_start_learns_of_a_paused_sibling_from_a_lite_member(folder: Path) -> None:
+    async with workers(1) as (holder,):
+        await holder.do("start", directory=str(folder))
+        await holder.do("set", key="k", value=1)
+        async with Node(config(folder, data=False)) as lite:
+            holder.process.send_signal(signal.SIGSTOP)
+
+            async def is_alone() -> bool:
+                return 1 == len(lite.members())
+
+            await eventually(is_alone, within=20, what="the death of the paused worker")
+            node = Node(config(folder))
+            starting = asyncio.create_task(node.start())
+
+            async def has_joined() -> bool:
+                return node._built is not None and node.id in node._built.partitions.table.addresses
+
+            try:
+                await eventually(has_joined, within=20, what="a table with the new worker")
+                done, _ = await asyncio.wait([starting], timeout=0.5)
+                assert not done
+
+                holder.process.send_signal(signal.SIGCONT)
+                await starting
+
+                assert 1 == await node.map("m").get("k")
+            finally:
+                await node.abort()
+
+
 @pytest.mark.processes
 async def test_a_worker_killed_while_it_starts_stops_nobody(folder: Path) -> None:
     """The lock of those who start goes with the process that held it."""
