@@ -488,12 +488,12 @@ def test_a_tag_that_is_invalidated_during_every_query_hangs_no_call(
     rows = RecordingStore()
     rows.before, rows.rows["ada"] = seconds, "row"
 
-    async def calls(node: Node) -> None:
-        users = node.map("users")
+    async def calls(cluster: TestCluster) -> None:
+        users = node_of(cluster, 0).map("users")
         reading = asyncio.ensure_future(users.get("ada"))
         loading = asyncio.ensure_future(users.get_or_set("ada", str, ttl=60, tags=["t"]))
         for _ in range(200):
-            await asyncio.sleep(0.05)
+            await cluster.sleep(0.05)
             await users.invalidate_tags("t")
 
         assert "row" == reading.result()
@@ -502,7 +502,7 @@ def test_a_tag_that_is_invalidated_during_every_query_hangs_no_call(
         assert 0 == await users.size()
 
     async def scene(cluster: TestCluster) -> None:
-        await cluster.member(0).run(calls)
+        await run_on(cluster, 0, partial(calls, cluster))
 
     run_cluster(scene, size=2, partition_count=8, stores={"users": StoreConfig(store=rows)})
 
@@ -511,27 +511,27 @@ def test_a_tag_that_is_invalidated_during_every_query_hangs_no_call(
 def test_a_read_after_an_invalidation_gets_no_row_from_a_query_whose_lease_ends(tag: str) -> None:
     """The read joins the query, because only the query's result shows that the row has the tag."""
     rows = RecordingStore()
-    rows.before, rows.rows["ada"] = 0.5, Loaded("old", tags=["of the row"])
+    rows.before, rows.rows["ada"] = 0.5, Loaded("old", tags=("of the row",))
 
-    async def calls(node: Node) -> None:
-        users = node.map("users")
+    async def calls(cluster: TestCluster) -> None:
+        users = node_of(cluster, 0).map("users")
         first = asyncio.ensure_future(users.get("ada"))
-        await asyncio.sleep(0.05)
+        await cluster.sleep(0.05)
         await users.invalidate_tags("of the row")
         later = asyncio.ensure_future(users.get("ada"))
-        await asyncio.sleep(0.05)
+        await cluster.sleep(0.05)
         loading = asyncio.ensure_future(users.get_or_set("ada", str, tags=[tag]))
-        await asyncio.sleep(0.05)
+        await cluster.sleep(0.05)
         if tag == "of the call":
             await users.invalidate_tags(tag)
-        await asyncio.sleep(0.4)
+        await cluster.sleep(0.4)
         rows.rows["ada"] = "new"  # The first query has ended, and the second has not.
 
         assert "new" == await later
         await asyncio.gather(first, loading)
 
     async def scene(cluster: TestCluster) -> None:
-        await cluster.member(0).run(calls)
+        await run_on(cluster, 0, partial(calls, cluster))
 
     run_cluster(scene, size=2, partition_count=8, stores={"users": StoreConfig(store=rows)})
 
