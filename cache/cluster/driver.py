@@ -155,7 +155,7 @@ class Driver(Generic[EventT, OutputT]):
     def _catch_up(self) -> None:
         """Read the messages that arrived during a stall before any timer fires.
 
-        The event loop delivers one datagram per iteration, so timers wait for an iteration without one.
+        An iteration of the event loop delivers a limited number of datagrams, so timers wait for one without any.
         """
         if self._closed:
             return

@@ -93,7 +93,9 @@ class PacketTarget(Target):
         self._metrics = Metrics()
         self._scope = Scope("fuzz")
         self._datagrams = _Datagrams()
-        packets = sockets._Packets(lambda source, payload: None)
+        packets = sockets._Packets(
+            lambda source, payload: None, cast("Any", None)
+        )  # It only sends.
         packets.connection_made(cast("Any", self._datagrams))  # Any: a partial fake
         shared: dict[str, Any] = {  # Any: arguments of both constructors
             "config": config,

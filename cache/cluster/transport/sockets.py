@@ -49,6 +49,11 @@ BIND_ATTEMPTS: Final = 32
 RESOLVED_SECONDS: Final = 30.0
 """Seconds for which a resolved address is cached."""
 
+PACKETS_PER_ITERATION_MAX: Final = 256
+"""Packets that are read in a row. The limit keeps a flood from blocking the event loop."""
+
+DATAGRAM_BYTES_MAX: Final = 65_535
+
 RESOLVED_MAX: Final = 4096
 """Maximum number of cached addresses."""
 
@@ -184,8 +189,9 @@ class SocketTransport:
         bound: int = server.sockets[0].getsockname()[1]
         self._binding = "UDP"
         try:
+            udp = _bound_udp_socket(host, bound)
             _, self._packets = await loop.create_datagram_endpoint(
-                partial(_Packets, on_packet), sock=_bound_udp_socket(host, bound)
+                partial(_Packets, on_packet, udp), sock=udp
             )
         except BaseException:
             server.close()
@@ -559,8 +565,9 @@ def _bound_udp_socket(host: str, port: int) -> socket.socket:
 class _Packets(asyncio.DatagramProtocol):
     """Sends and receives UDP packets, and resolves their destinations."""
 
-    def __init__(self, on_packet: PacketHandler) -> None:
+    def __init__(self, on_packet: PacketHandler, udp: socket.socket) -> None:
         self._on_packet = on_packet
+        self._socket = udp
         self._transport: asyncio.DatagramTransport | None = None
         self._sources: dict[SocketAddress, Address] = {}
         self._resolved: dict[Address, tuple[SocketAddress, float]] = {}
@@ -572,6 +579,20 @@ class _Packets(asyncio.DatagramProtocol):
         self._family = transport.get_extra_info("socket").family
 
     def datagram_received(self, data: bytes, addr: SocketAddress) -> None:
+        """Deliver a packet, and those that wait behind it.
+
+        asyncio reads one packet per iteration. A loop with slow iterations would fall further and further
+        behind, miss its acknowledgements, and declare healthy members dead.
+        """
+        self._deliver(data, addr)
+        for _ in range(PACKETS_PER_ITERATION_MAX - 1):
+            try:
+                data, addr = self._socket.recvfrom(DATAGRAM_BYTES_MAX)
+            except OSError:  # Usually no packet is left.
+                return
+            self._deliver(data, addr)
+
+    def _deliver(self, data: bytes, addr: SocketAddress) -> None:
         source = self._sources.get(addr)
         if source is None:
             if len(self._sources) >= RESOLVED_MAX:

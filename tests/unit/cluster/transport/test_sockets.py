@@ -56,6 +56,23 @@ async def test_packets_arrive_with_their_source(sides: tuple[_Side, _Side]) -> N
     assert second.packets == [(first.address, b"hello")]
 
 
+async def test_waiting_packets_arrive_in_one_iteration_of_the_loop(
+    sides: tuple[_Side, _Side],
+) -> None:
+    """A loop with slow iterations would otherwise read its acknowledgements too late."""
+    first, second = sides
+    payloads = [b"%d" % number for number in range(20)]
+
+    for (
+        payload
+    ) in payloads:  # On loopback, a packet is in the receiver's buffer when the call returns.
+        first.transport.send_packet(second.address, payload)
+    while not second.packets:  # noqa: ASYNC110  # It looks after each iteration.
+        await asyncio.sleep(0)
+
+    assert [(first.address, payload) for payload in payloads] == second.packets
+
+
 async def test_streams_share_the_port_number_of_packets(sides: tuple[_Side, _Side]) -> None:
     """One address names a member, whatever the means."""
     first, second = sides
