@@ -137,6 +137,8 @@ class Loader:
                     self._counts.sets += attempt.is_stored
                     if not attempt.must_reload:
                         return result
+                    # The call may still return this result, which is too old for later callers.
+                    self._flights.outdate_current(key)
                 elif (value := self._unusable.read(access.decode, raw)) is not ABSENT:
                     self._counts.hits += is_counted(factory)
                     return LoadResult(value, raw, min_ttl=needed_ttl)

@@ -144,6 +144,8 @@ class LoadService:
                 self.leases.release(key)
             case LoadOutcome.ERROR:
                 self.leases.release(key, LOAD_FAILED, message.value)
+            case LoadOutcome.PASS if lease.invalidated.keys() & tags_of(message.value):
+                self.leases.release(key)
             case LoadOutcome.PASS:
                 self.leases.release(key, LOAD_PRESENT, message.value)
             case _:

@@ -722,6 +722,51 @@ async def test_a_caller_that_never_gets_the_lease_loads_without_it(cluster: Test
 
 
 @cluster_test("simulated", size=3, partition_count=8)
+async def test_a_later_call_does_not_get_the_result_of_a_load_that_lost_its_lease(
+    cluster: TestCluster,
+) -> None:
+    """The first call falls back on that result, because the load that it then waits for fails."""
+
+    class UnknownError(Exception):
+        """Other members cannot rebuild this class."""
+
+    _, owner, (first, second) = await _placed(cluster)
+    old, failing = Loads("old", released=False), Loads(UnknownError(), released=False)
+    earlier = _get(cluster, first, old)
+    await cluster.sleep(0.1)
+    await cluster.remove_member(owner)
+    await cluster.member(second).map("users").delete(KEY)
+    other = _get(cluster, second, failing)
+    await cluster.sleep(0.1)
+    old.released.set()
+    await cluster.sleep(5.0)
+
+    later = _get(cluster, first, Loads("new"))
+    await cluster.sleep(0.1)
+    failing.released.set()
+
+    results = await asyncio.gather(earlier, later, other, return_exceptions=True)
+    assert ["old", LoaderError] == [results[0], type(results[1])]
+
+
+@cluster_test("simulated", size=3, partition_count=8)
+async def test_an_unstored_result_with_an_invalidated_tag_is_not_passed_on(
+    cluster: TestCluster,
+) -> None:
+    _, _, (first, second) = await _placed(cluster)
+    old = Loads(Loaded("old", tags=("t",), store=False), released=False)
+    earlier = _get(cluster, first, old)
+    await cluster.sleep(0.1)
+    await cluster.member(second).map("users").invalidate_tags("t")
+    later = _get(cluster, second, Loads("new"))
+    await cluster.sleep(0.1)
+
+    old.released.set()
+
+    assert ("old", "new") == (await earlier, await later)
+
+
+@cluster_test("simulated", size=3, partition_count=8)
 async def test_a_write_on_any_member_beats_a_load_on_any_other(cluster: TestCluster) -> None:
     """Also a delete of what is not there yet: nothing from before it is stored."""
     _, _, (first, second) = await _placed(cluster)
