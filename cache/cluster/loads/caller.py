@@ -49,11 +49,10 @@ UNRESPONSIVE_OWNER_ERRORS: Final = (*NO_RESPONSE, StalledLinkError)
 """Errors after which the caller loads without a lease. A full link to a healthy owner is not one."""
 
 LOADS_MAX: Final = 5
-"""Maximum number of times that one call runs its factory, if it loses its lease during each load.
+"""Maximum number of times that one call runs its factory, if it loses its lease during each load."""
 
-A call also stops waiting after that many other loads or queries have ended without a value, once
-the operation timeout has passed.
-"""
+LOSSES_MIN: Final = 5
+"""Leases that must end without a value before a call stops waiting. The operation timeout must pass, too."""
 
 
 class Loader:
@@ -211,7 +210,7 @@ class OwnerAttempt(Attempt):
             if reply.turn == LOAD_LOST:
                 loss_count += 1
                 losses_end_at = min(losses_end_at, self._router.deadline())
-                if loss_count >= LOADS_MAX and self._router.clock.monotonic() > losses_end_at:
+                if loss_count >= LOSSES_MIN and self._router.clock.monotonic() > losses_end_at:
                     raise self._error_of_losses()
             current_waits().wait_for_lease(self._token, reply.value)
             until, polls = self._router.clock.monotonic() + UNRESPONSIVE_OWNER_TIMEOUT, True

@@ -592,9 +592,8 @@ class Stores:
         """
         at = partition, name, key = request.partition, request.map, request.key
         place, ownership = (partition, key), self._replication.serve(partition)
-        busy = LoadTurn(LOAD_BUSY, b"")
         if (lease := self._leases.held(at, request.token, ownership)) is None:
-            return busy
+            return LoadTurn(LOAD_LOST, b"")
         waiting = ownership.replica.entry(queue_of(name), key)
         if waiting is not None and waiting.value is not None:
             if waiting.value == DELETED:
@@ -606,7 +605,7 @@ class Stores:
         await check.waiters.wait(WAIT_SECONDS)
         if place not in check.rows or lease.is_ended_by_invalidation:
             is_held = self._leases.held(at, request.token, ownership) is lease
-            return busy if is_held else LoadTurn(LOAD_LOST, b"")
+            return LoadTurn(LOAD_BUSY if is_held else LOAD_LOST, b"")
         if isinstance(row := check.rows[place], StoreError):
             if self._leases.held(at, request.token, ownership) is lease:
                 self._leases.finish(at)

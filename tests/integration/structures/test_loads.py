@@ -757,7 +757,9 @@ async def test_an_unstored_result_with_an_invalidated_tag_is_not_passed_on(
     old = Loads(Loaded("old", tags=("t",), store=False), released=False)
     earlier = _get(cluster, first, old)
     await cluster.sleep(0.1)
-    await cluster.member(second).map("users").invalidate_tags("t")
+    await run_on(
+        cluster, second, partial(node_of(cluster, second).map("users").invalidate_tags, "t")
+    )
     later = _get(cluster, second, Loads("new"))
     await cluster.sleep(0.1)
 
