@@ -75,4 +75,4 @@ class StartProgress(WireMessage, frozen=True, tag=56):
     uptime: SecondsRemaining = 0.0
     """Seconds for which the member has held data without a long stall."""
     dead: tuple[Address, ...] = ()
-    """Addresses of dead data members, from a starting or lite member. A later starter never meets them."""
+    """Addresses of dead data members. Starting and lite members report them to those that join later."""

@@ -310,23 +310,28 @@ class Dumps:
 
     async def _note_dead(self, start: Start) -> None:
         """Record in `start` the dead members, and which of them still have a process on a single host."""
-        start.dead = self._dead_holders()
+        lite: list[Member] = []
+        running: set[Address] = set()
         if self.folder.is_only_host and not start.is_ordinary_join:
-            local = self._membership.local().id
-            lite = [m for m in self._membership.members() if m.id != local and not m.holds_data]
+            local = self._membership.local()
+            lite = [m for m in self._membership.members() if m.id != local.id and not m.holds_data]
             for response in await asyncio.gather(*map(self._fetch_progress, lite)):
                 start.dead.update(() if response is None else response.dead)
-        if start.dead and self.folder.is_only_host:
-            running = await self._finder.find()
-            start.note_siblings(running=running, live=self._membership.other_addresses())
+            running = set(await self._finder.find()) - {local.address}
+        # No await may follow in this round, or a member could be neither live nor dead.
+        start.dead, live = self._dead_holders(), self._membership.other_addresses()
+        if lite and not self._others():
+            # The lite members have admitted this one at once, and may never have met a paused sibling.
+            start.dead.update(running.difference(live))
+        start.note_siblings(running=running, live=live)
 
     def _warn_of_dead_members(self, start: Start) -> None:
         """Log if this start has found no entries, because the members that may have had them are dead."""
         dead = start.dead.difference(self._membership.other_addresses())
         if dead and not (start.saw_entries or self.folder.names or self._has_entries()):
             logger.warning(
-                "dumps.missing dead=%s: these members were declared dead during this start, and no other"
-                " member served; the cache starts without the entries that only they had",
+                "dumps.missing dead=%s: these members are dead or paused, and no other member has served"
+                " during this start; the cache starts without the entries that only they had",
                 sorted(dead),
             )
 

@@ -103,7 +103,7 @@ class Start:
     def note_siblings(self, *, running: Collection[Address], live: Collection[Address]) -> None:
         """Record the addresses of the siblings that have a process, and of the live members.
 
-        A dead sibling with a process is paused. It returns as one side of a split.
+        A sibling that was declared dead but has a process counts as paused. It returns as a side of a split.
         """
         paused = self.dead.intersection(running)
         self._has_paused_sibling = not paused.issubset(live)

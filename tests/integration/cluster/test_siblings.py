@@ -326,11 +326,18 @@ async def test_a_start_reports_that_the_paused_worker_that_it_awaited_was_killed
 
 @pytest.mark.slow
 @pytest.mark.processes
-async def test_a_start_learns_of_a_paused_sibling_from_a_lite_member(folder: Path) -> None:
+@pytest.mark.parametrize("has_met", [True, False])
+async def test_a_start_beside_a_lite_member_waits_for_a_paused_sibling(
+    folder: Path, *, has_met: bool
+) -> None:
+    """The lite member has joined that sibling, or has started during the pause."""
+    timeouts = {} if has_met else {"join_timeout": 0.1, "leave_timeout": 0.1}
     async with workers(1) as (holder,):
         await holder.do("start", directory=str(folder))
         await holder.do("set", key="k", value=1)
-        async with Node(config(folder, data=False)) as lite:
+        if not has_met:
+            holder.process.send_signal(signal.SIGSTOP)
+        async with Node(config(folder, data=False, **timeouts)) as lite:
             holder.process.send_signal(signal.SIGSTOP)
 
             async def is_alone() -> bool:
