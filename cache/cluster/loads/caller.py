@@ -216,7 +216,7 @@ class OwnerAttempt(Attempt):
             until, polls = self._router.clock.monotonic() + UNRESPONSIVE_OWNER_TIMEOUT, True
 
     def _error_of_losses(self) -> CacheError:
-        """Return the error after too many lost leases. A factory must not replace the row of a store."""
+        """Return `StoreError` on a read-through map, because the factory runs after `UnavailableError`."""
         kind = StoreError if self._access.is_loaded else UnavailableError
         return kind(
             f"the loads of a key of {self._access.name!r} were invalidated or given up, one after the other,"

@@ -62,6 +62,8 @@ class Lease:
     """The query of the map's store that runs under this lease, if any."""
     check: Any = None  # Any: as above
     """The query, running or finished, that decides whether the holder may run its factory."""
+    inherited: Any = None  # Any: as above
+    """The query that the holder took over. It began earlier, so it cannot prove that the row is absent."""
 
     @property
     def is_held_by_query(self) -> bool:
@@ -140,7 +142,7 @@ class Leases:
             return
         lease.token, lease.holder, lease.renewed_at = wanted.token, wanted.holder, wanted.renewed_at
         lease.ttl, lease.tags, lease.is_reload = wanted.ttl, wanted.tags, wanted.is_reload
-        lease.invalidated = {}
+        lease.invalidated, lease.inherited = {}, lease.query
 
     def held(self, key: LeaseKey, token: bytes, ownership: object) -> Lease | None:
         """Return the lease if the attempt with `token` still holds it."""

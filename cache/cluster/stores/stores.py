@@ -610,6 +610,9 @@ class Stores:
             if self._leases.held(at, request.token, ownership) is lease:
                 self._leases.finish(at)
             raise StoreError(str(row)) from row.__cause__
+        if row is None and check is lease.inherited:
+            lease.check = None  # The caller repeats its request, and keeps the lease meanwhile.
+            return LoadTurn(LOAD_BUSY, b"")
         return granted if row is None else LoadTurn(LOAD_PRESENT, row[0])
 
     def _from_queue(
@@ -680,7 +683,7 @@ class Stores:
         is_stale = isinstance(row, tuple) and not stale_tags.isdisjoint(tags_of(row[0]))
         is_usable = self._replication.serves(ownership) and not is_stale
         if self._leases.held(at, lease.token, ownership) is not lease:
-            # The readers joined before the invalidation that ended the lease. They get an uncached row.
+            # The row itself lacks the invalidated tags, so its readers may use it. It is not cached.
             return is_usable and lease.is_ended_by_invalidation and isinstance(row, tuple)
         held = ownership.replica.entry(map_name, key)
         is_valid = is_usable and lease.version == (None if held is None else held.version)

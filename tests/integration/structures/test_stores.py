@@ -470,7 +470,7 @@ def test_the_next_call_takes_over_a_query_with_its_own_ttl_and_tags(
 
         found = await users.get_or_set("ada", lambda: "computed", ttl=60, tags=["t"])
 
-        assert (row or "computed", 1) == (found, len(rows.loads))
+        assert (row or "computed", 1 if row else 2) == (found, len(rows.loads))
         assert pytest.approx(60, abs=1) == await users.ttl("ada")
         assert 1 == await users.invalidate_tags("t")
 
@@ -534,6 +534,28 @@ def test_a_read_after_an_invalidation_gets_no_row_from_a_query_whose_lease_ends(
         await run_on(cluster, 0, partial(calls, cluster))
 
     run_cluster(scene, size=2, partition_count=8, stores={"users": StoreConfig(store=rows)})
+
+
+@cluster_test("simulated", partition_count=8, **through())
+async def test_a_miss_of_a_query_from_before_the_call_does_not_let_its_factory_run(
+    cluster: TestCluster,
+) -> None:
+    """Another program has inserted the row in between."""
+    rows, users = _fresh(cluster), node_of(cluster, 0).map("users")
+
+    async def load(key: Key) -> object:
+        row = rows.rows.get(key)
+        await cluster.sleep(0.5)
+        return row
+
+    with patch.object(rows, "load", load):
+        reading = asyncio.ensure_future(cluster.member(1).map("users").get("ada"))
+        await cluster.sleep(0.1)
+        rows.rows["ada"] = "row"
+
+        assert "row" == await run_on(cluster, 0, partial(users.get_or_set, "ada", str, ttl=60))
+
+        assert await reading is None
 
 
 @cluster_test("simulated", partition_count=8, **through())
