@@ -49,10 +49,11 @@ BIND_ATTEMPTS: Final = 32
 RESOLVED_SECONDS: Final = 30.0
 """Seconds for which a resolved address is cached."""
 
-PACKETS_PER_ITERATION_MAX: Final = 256
-"""Packets that are read in a row. The limit keeps a flood from blocking the event loop."""
+PACKETS_IN_A_ROW_MAX: Final = 64
+"""Packets that one callback reads. The limit keeps a flood from blocking the event loop."""
 
 DATAGRAM_BYTES_MAX: Final = 65_535
+"""The largest size that UDP allows."""
 
 RESOLVED_MAX: Final = 4096
 """Maximum number of cached addresses."""
@@ -585,7 +586,7 @@ class _Packets(asyncio.DatagramProtocol):
         behind, miss its acknowledgements, and declare healthy members dead.
         """
         self._deliver(data, addr)
-        for _ in range(PACKETS_PER_ITERATION_MAX - 1):
+        for _ in range(PACKETS_IN_A_ROW_MAX - 1):
             try:
                 data, addr = self._socket.recvfrom(DATAGRAM_BYTES_MAX)
             except OSError:  # Usually no packet is left.
