@@ -320,7 +320,7 @@ class Dumps:
             running = set(await self._finder.find()) - {local.address}
         # No await may follow in this round, or a member could be neither live nor dead.
         start.dead, live = self._dead_holders(), self._membership.other_addresses()
-        if lite and not self._others():
+        if lite and not start.saw_entries:
             # The lite members have admitted this one at once, and may never have met a paused sibling.
             start.dead.update(running.difference(live))
         start.note_siblings(running=running, live=live)

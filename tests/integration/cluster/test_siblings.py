@@ -344,23 +344,30 @@ async def test_a_start_beside_a_lite_member_waits_for_a_paused_sibling(
                 return 1 == len(lite.members())
 
             await eventually(is_alone, within=20, what="the death of the paused worker")
-            node = Node(config(folder))
-            starting = asyncio.create_task(node.start())
+            register = Register(Siblings("test", folder).folder())
+            assert register.try_lock()  # Both workers give up on the lock, and so join together.
+            nodes = [Node(config(folder, join_timeout=0.5)) for _ in range(2)]
+            starts = [asyncio.create_task(node.start()) for node in nodes]
 
-            async def has_joined() -> bool:
-                return node._built is not None and node.id in node._built.partitions.table.addresses
+            async def have_joined() -> bool:
+                return all(
+                    node._built is not None and node.id in node._built.partitions.table.addresses
+                    for node in nodes
+                )
 
             try:
-                await eventually(has_joined, within=20, what="a table with the new worker")
-                done, _ = await asyncio.wait([starting], timeout=0.5)
+                await eventually(have_joined, within=20, what="a table with the new workers")
+                done, _ = await asyncio.wait(starts, timeout=0.5)
                 assert not done
 
                 holder.process.send_signal(signal.SIGCONT)
-                await starting
+                await asyncio.gather(*starts)
 
-                assert 1 == await node.map("m").get("k")
+                assert [1, 1] == [await node.map("m").get("k") for node in nodes]
             finally:
-                await node.abort()
+                register.release()
+                for node in nodes:
+                    await node.abort()
 
 
 @pytest.mark.processes
