@@ -10,7 +10,7 @@ The steps, from start to shutdown:
    A start pauses below the member quorum, see `_is_paused`. No other step depends on the quorum.
 4. A loaded dump is kept until this member serves and other members, if any, have replicas, or for
    `LOADED_LIFETIME`. It is loaded again if a partition is lost before. Serving members look for dumps whose
-   reader or writer was killed.
+   reader or writer was killed. After the loss of a partition, they reject calls until those are loaded.
 5. `write`: the last members stop serving and write their replicas. `write_after_migration` records that
    others have the data.
 
@@ -120,9 +120,13 @@ class Dumps:
         self._starters: set[MemberId] = set()
         """Members that were still starting at `_served_at`. Siblings without other hosts need no wait."""
         self._members_changed = asyncio.Event()
+        self._held_until: float | None = None
+        """While this serving member rejects calls for the dump of a dead reader, the end of that wait."""
+        self._is_held = asyncio.Event()
+        """Wakes `_watch_folder` when that wait begins."""
         replication.rpc.register(FetchProgress, self._on_fetch_progress)
         membership.subscribe(self._members_changed.set)
-        replication.partitions.subscribe(self._load_again_if_lost)
+        replication.partitions.subscribe(self._on_table)
 
     # -- start -------------------------------------------------------------------------------
 
@@ -421,14 +425,17 @@ class Dumps:
         """
         return self._is_paused() or self.folder.is_outlived(dump, self._history)
 
-    def _load_again_if_lost(self, old: Table, new: Table) -> None:
-        """Queue the loaded dumps again if a member has died with some of their entries.
+    def _on_table(self, old: Table, new: Table) -> None:
+        """Get lost partitions from the dumps that are still there.
 
-        Nothing is queued once a member serves, because the partition could then have lost a later delete.
+        A starting member queues its loaded dumps again. A serving member does not, because the partition
+        could have lost a later delete. It waits only for dumps whose reader has died.
         """
-        if self._stage is not Stage.STARTING or self._start is None or self._start.is_ordinary_join:
+        if not any(new.rows[one].lost > old.rows[one].lost for one in new.changed_since(old)):
             return
-        if any(new.rows[one].lost > old.rows[one].lost for one in new.changed_since(old)):
+        if self._stage is Stage.SERVING and self.folder.path is not None and self.folder.is_busy():
+            self._hold_calls()
+        elif self._stage is Stage.STARTING and self._start and not self._start.is_ordinary_join:
             self._loss_count += 1
             self.folder.load_again()
 
@@ -481,8 +488,8 @@ class Dumps:
         is_behind = is_behind or any(live.isdisjoint(row.replicas) for row in table.rows)
         return UNSETTLED if is_moving or is_behind else epoch_of(table.id)
 
-    async def _query_others(self, *, is_late: bool) -> None:
-        """Request the progress of all other data members, and learn the cluster's delete history.
+    async def _query_others(self, *, is_late: bool) -> list[StartProgress]:
+        """Return the progress of all other data members, and learn the cluster's delete history.
 
         `is_late` means that absent hosts are no longer awaited.
         """
@@ -502,6 +509,7 @@ class Dumps:
                 self._history = self.folder.delete_history(
                     [one for one in responses if one.is_loading]
                 )
+        return responses
 
     async def _fetch_progress(self, member: Member) -> StartProgress | None:
         try:
@@ -533,13 +541,39 @@ class Dumps:
         while True:
             self.folder.names, self.folder.shares = [], []
             self._loop_ran_at = self._clock.monotonic()
-            await asyncio.sleep(LOOK_INTERVAL)
+            await wait_for_event(self._is_held, LOOK_INTERVAL)
+            self._is_held.clear()
+            await self._load_while_held()
             self.discard_copied()
             if self._stage is Stage.SERVING:
                 self.folder.find()
                 if self.folder.found or self.folder.awaited.is_waiting(self._clock.monotonic()):
                     await self._query_others(is_late=True)
                     await self._send_found()
+
+    def _hold_calls(self) -> None:
+        """Reject calls while members load dumps, because a counter would restart and overwrite its sum."""
+        timeout = self._config.join_timeout + self._config.leave_timeout
+        self._held_until = self._clock.monotonic() + timeout
+        self._replication.set_awaiting_dumps(awaits=True)
+        self._is_held.set()
+
+    def _release_calls(self) -> None:
+        if self._held_until is not None:
+            self._held_until = None
+            self._replication.set_awaiting_dumps(awaits=False)
+
+    async def _load_while_held(self) -> None:
+        """Load the dumps that no process has locked, and wait for the members that load the others."""
+        while (until := self._held_until) is not None:
+            self.folder.find()
+            responses = await self._query_others(is_late=True)
+            await self._send_found()
+            is_loading = bool(self.folder.found) or any(one.is_loading for one in responses)
+            if is_loading and self._clock.monotonic() < until:
+                await asyncio.sleep(PROGRESS_INTERVAL)
+            elif until == self._held_until:  # Otherwise another loss has followed.
+                self._release_calls()
 
     def discard_copied(self) -> None:
         """Remove the loaded dumps once their entries have as many replicas as possible.
@@ -582,6 +616,7 @@ class Dumps:
 
     def begin_leave(self) -> None:
         """Record that this member begins to leave: from now on other leavers may write dumps."""
+        self._release_calls()
         if self._opening is not None and self._opening.cancel() and not self._progress().was_last:
             self._await_last_run()
         self._stage, self._loop_ran_at = Stage.MIGRATING, self._clock.monotonic()

@@ -385,6 +385,37 @@ async def test_a_worker_takes_what_a_killed_one_had_loaded(folder: Path) -> None
         assert {"key-0": "later"} == await second.map("shop").get_many(KEYS), "deletes are later"
 
 
+@pytest.mark.parametrize("survivor_count", [1, 2])
+async def test_lost_partitions_are_not_served_before_the_dump_of_their_dead_reader(
+    folder: Path, survivor_count: int
+) -> None:
+    """A counter would restart, and then win over its sum in the dump. Only one survivor gets the file."""
+    async with worker(folder) as first:
+        await first.map("shop").set_many(KEYS)
+    path = dumps(folder)[0]
+    content = path.read_bytes()
+    path.unlink()
+    async with AsyncExitStack() as stack:
+        reader, *survivors = [
+            await stack.enter_async_context(worker(folder, replica_count=1))
+            for _ in range(1 + survivor_count)
+        ]
+
+        async def are_settled() -> bool:
+            return all(one.stats().settled for one in (reader, *survivors))
+
+        async def have_taken_over() -> bool:
+            return all(reader.id not in one.partition_table().owners for one in survivors)
+
+        await eventually(are_settled, within=20, what="a settled cluster")
+        path.with_name("other.dump-read").write_bytes(content)
+        await reader.abort()
+        await eventually(have_taken_over, within=20, what="a table without the reader")
+
+        for one in survivors:
+            assert KEYS == await one.map("shop").get_many(KEYS)
+
+
 @pytest.mark.parametrize(("hours", "found"), [(1, ["for ever", "two hours"]), (23, ["for ever"])])
 async def test_times_to_live_go_on_while_nobody_runs(
     folder: Path, hours: int, found: list[str]
