@@ -115,6 +115,8 @@ class Dumps:
         """The start in progress; None once this member serves. Leaving does not reset it."""
         self._opening: asyncio.Task[None] | None = None
         """Continues the start after `open` has returned."""
+        self._missed_siblings: set[Address] = set()
+        """See `note_join`."""
         self._has_warned_of_host = False
         self._served_at = -math.inf
         self._starters: set[MemberId] = set()
@@ -142,6 +144,17 @@ class Dumps:
         self._replication.partitions.expects_dumps = self.folder.path is not None
         self._loop_ran_at = self._clock.monotonic()
         self.folder.find()
+
+    async def note_join(self) -> None:
+        """Record the siblings that run but are unknown to the cluster that this member has just joined.
+
+        They are paused. A member that forms the cluster needs no such record, because its join has waited.
+        """
+        if self.folder.is_only_host:
+            running = await self._finder.find()
+            self._missed_siblings = set(running) - {
+                one.address for one in self._membership.members()
+            }
 
     async def learn_history(self) -> None:
         """Request the cluster's delete history until a member knows it, or `open` begins.
@@ -314,7 +327,6 @@ class Dumps:
 
     async def _note_dead(self, start: Start) -> None:
         """Record in `start` the dead members, and which of them still have a process on a single host."""
-        lite: list[Member] = []
         running: set[Address] = set()
         if self.folder.is_only_host and not start.is_ordinary_join:
             local = self._membership.local()
@@ -323,11 +335,14 @@ class Dumps:
                 start.dead.update(() if response is None else response.dead)
             running = set(await self._finder.find()) - {local.address}
         # No await may follow in this round, or a member could be neither live nor dead.
-        start.dead, live = self._dead_holders(), self._membership.other_addresses()
-        if lite and not start.saw_entries:
-            # The lite members have admitted this one at once, and may never have met a paused sibling.
-            start.dead.update(running.difference(live))
-        start.note_siblings(running=running, live=live)
+        start.dead = self._dead_holders()
+        if not start.saw_entries:
+            start.dead |= self._missed_siblings
+        start.note_siblings(
+            running=running,
+            live=self._membership.other_addresses(),
+            absent_deadline=self._clock.monotonic() + self._config.join_timeout,
+        )
 
     def _warn_of_dead_members(self, start: Start) -> None:
         """Log if this start has found no entries, because the members that may have had them are dead."""

@@ -65,7 +65,7 @@ class Start:
         self.starters: set[MemberId] = set()
         """The other members that were starting in the last round."""
         self.dead: set[Address] = set()
-        """The addresses of the data members that this or another starting member has declared dead."""
+        """The addresses of the data members that are known to be dead or paused."""
         self._has_paused_sibling = False
         """Whether a dead data member still has a process. That member may have the only replicas."""
         self._saw_migrating = False
@@ -100,13 +100,19 @@ class Start:
         """Whether another member has served, migrated or dumped entries during this start."""
         return self.is_ordinary_join or self._saw_migrating or self.saw_dumping
 
-    def note_siblings(self, *, running: Collection[Address], live: Collection[Address]) -> None:
+    def note_siblings(
+        self, *, running: Collection[Address], live: Collection[Address], absent_deadline: float
+    ) -> None:
         """Record the addresses of the siblings that have a process, and of the live members.
 
         A sibling that was declared dead but has a process counts as paused. It returns as a side of a split.
+        It may also leave at once, so the wait for its dump lasts until `absent_deadline`.
         """
         paused = self.dead.intersection(running)
         self._has_paused_sibling = not paused.issubset(live)
+        if paused:
+            deadline = min(absent_deadline, self._deadlines[Phase.LOADING])
+            self._deadlines |= dict.fromkeys((Phase.AWAITING_MEMBER, Phase.AWAITING_HOST), deadline)
         if paused and not self._may_merge:
             self._may_merge = True
             self._companions.clear()

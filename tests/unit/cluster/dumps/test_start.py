@@ -137,7 +137,7 @@ def test_a_paused_sibling_is_awaited_unless_another_member_has_the_entries(
     start = begin(OTHER, THIRD, is_only_host=True)
 
     start.dead = {PAUSED}
-    start.note_siblings(running=[PAUSED], live=[])
+    start.note_siblings(running=[PAUSED], live=[], absent_deadline=ABSENT)
 
     assert phase is play(start, members, now)
 
@@ -147,15 +147,25 @@ def test_a_later_starter_learns_of_a_paused_sibling(running: list[Address], phas
     start = begin(OTHER, is_only_host=True)
     start.receive(OTHER, replace(EMPTY, dead=(PAUSED,)), version=VERSION)
 
-    start.note_siblings(running=running, live=[])
+    start.note_siblings(running=running, live=[], absent_deadline=ABSENT)
 
     assert phase is play(start, "empty empty")
+
+
+def test_the_dump_of_a_sibling_that_leaves_after_its_pause_is_awaited() -> None:
+    """The pause has outlasted the first deadline for absent members."""
+    start = begin(OTHER, is_only_host=True)
+    start.dead = {PAUSED}
+    start.note_siblings(running=[PAUSED], live=[PAUSED], absent_deadline=3 * ABSENT)
+
+    assert Phase.AWAITING_HOST is play(start, "empty dumping", 2 * ABSENT)
+    assert Phase.INCOMPLETE is play(start, "empty", 3 * ABSENT)
 
 
 def test_the_merge_with_a_sibling_that_was_paused_is_awaited() -> None:
     start = begin(OTHER, is_only_host=True)
     start.dead = {PAUSED}
-    start.note_siblings(running=[PAUSED], live=[PAUSED])
+    start.note_siblings(running=[PAUSED], live=[PAUSED], absent_deadline=ABSENT)
     start.receive(OTHER, replace(MEMBERS["serving"], settled_version=UNSETTLED), version=VERSION)
 
     assert Phase.LOADING is start.advance(EMPTY, 0.0, others=[OTHER], is_folder_busy=False)
