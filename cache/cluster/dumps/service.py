@@ -116,15 +116,15 @@ class Dumps:
         self._opening: asyncio.Task[None] | None = None
         """Continues the start after `open` has returned."""
         self._missed_siblings: set[Address] = set()
-        """See `note_join`."""
+        """Addresses of running siblings that the cluster did not know at this member's join."""
         self._has_warned_of_host = False
         self._served_at = -math.inf
         self._starters: set[MemberId] = set()
         """Members that were still starting at `_served_at`. Siblings without other hosts need no wait."""
         self._members_changed = asyncio.Event()
         self._held_until: float | None = None
-        """While this serving member rejects calls for the dump of a dead reader, the end of that wait."""
-        self._is_held = asyncio.Event()
+        """While this member rejects calls for the dump of a dead reader, the end of that wait."""
+        self._hold_began = asyncio.Event()
         """Wakes `_watch_folder` when that wait begins."""
         replication.rpc.register(FetchProgress, self._on_fetch_progress)
         membership.subscribe(self._members_changed.set)
@@ -444,13 +444,18 @@ class Dumps:
         """Get lost partitions from the dumps that are still there.
 
         A starting member queues its loaded dumps again. A serving member does not, because the partition
-        could have lost a later delete. It waits only for dumps whose reader has died.
+        could have lost a later delete. It waits only for dumps whose reader has died. So does a starting
+        sibling, because it serves as soon as it has met a serving member.
         """
         if not any(new.rows[one].lost > old.rows[one].lost for one in new.changed_since(old)):
             return
-        if self._stage is Stage.SERVING and self.folder.path is not None and self.folder.is_busy():
+        is_starting_sibling = self._stage is Stage.STARTING and self.folder.is_only_host
+        may_hold = self.folder.path is not None and (
+            self._stage is Stage.SERVING or is_starting_sibling
+        )
+        if may_hold and (self.folder.found or self.folder.is_busy()):
             self._hold_calls()
-        elif self._stage is Stage.STARTING and self._start and not self._start.is_ordinary_join:
+        if self._stage is Stage.STARTING and self._start and not self._start.is_ordinary_join:
             self._loss_count += 1
             self.folder.load_again()
 
@@ -556,8 +561,8 @@ class Dumps:
         while True:
             self.folder.names, self.folder.shares = [], []
             self._loop_ran_at = self._clock.monotonic()
-            await wait_for_event(self._is_held, LOOK_INTERVAL)
-            self._is_held.clear()
+            await wait_for_event(self._hold_began, LOOK_INTERVAL)
+            self._hold_began.clear()
             await self._load_while_held()
             self.discard_copied()
             if self._stage is Stage.SERVING:
@@ -570,25 +575,23 @@ class Dumps:
         """Reject calls while members load dumps, because a counter would restart and overwrite its sum."""
         timeout = self._config.join_timeout + self._config.leave_timeout
         self._held_until = self._clock.monotonic() + timeout
-        self._replication.set_awaiting_dumps(awaits=True)
-        self._is_held.set()
-
-    def _release_calls(self) -> None:
-        if self._held_until is not None:
-            self._held_until = None
-            self._replication.set_awaiting_dumps(awaits=False)
+        self._replication.set_awaiting_lost_dump(awaits=True)
+        self._hold_began.set()
 
     async def _load_while_held(self) -> None:
         """Load the dumps that no process has locked, and wait for the members that load the others."""
         while (until := self._held_until) is not None:
-            self.folder.find()
+            if self._stage is Stage.SERVING:
+                self.folder.find()
             responses = await self._query_others(is_late=True)
             await self._send_found()
             is_loading = bool(self.folder.found) or any(one.is_loading for one in responses)
+            is_loading = is_loading or len(responses) < len(self._others())
             if is_loading and self._clock.monotonic() < until:
                 await asyncio.sleep(PROGRESS_INTERVAL)
             elif until == self._held_until:  # Otherwise another loss has followed.
-                self._release_calls()
+                self._held_until = None
+                self._replication.set_awaiting_lost_dump(awaits=False)
 
     def discard_copied(self) -> None:
         """Remove the loaded dumps once their entries have as many replicas as possible.
@@ -631,7 +634,6 @@ class Dumps:
 
     def begin_leave(self) -> None:
         """Record that this member begins to leave: from now on other leavers may write dumps."""
-        self._release_calls()
         if self._opening is not None and self._opening.cancel() and not self._progress().was_last:
             self._await_last_run()
         self._stage, self._loop_ran_at = Stage.MIGRATING, self._clock.monotonic()

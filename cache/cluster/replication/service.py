@@ -102,6 +102,7 @@ class ReplicationService:
         self.recent = RecentReads(config.limits.recent_bytes_max, self._guard.is_here)
         """Decoded values of recently read keys in the served partitions."""
         self._has_quorum, self.has_retired, self.awaits_dumps = True, False, False
+        self._awaits_last_run = self._awaits_lost_dump = False
         self.has_lower_quorum = False
         """Whether a backup may lack an acknowledged write. It stays set when the last such owner is gone."""
         self._replica_count_min = config.replica_count
@@ -225,7 +226,16 @@ class ReplicationService:
         A starting member waits for those dumps. A leaving one also sets this flag, if it gets a partition
         whose latest entries another member has dumped.
         """
-        if awaits != self.awaits_dumps:
+        self._awaits_last_run = awaits
+        self._update_awaits_dumps()
+
+    def set_awaiting_lost_dump(self, *, awaits: bool) -> None:
+        """Reject all operations while the dump of a dead member is loaded again, whatever the other flag."""
+        self._awaits_lost_dump = awaits
+        self._update_awaits_dumps()
+
+    def _update_awaits_dumps(self) -> None:
+        if (awaits := self._awaits_last_run or self._awaits_lost_dump) != self.awaits_dumps:
             self.awaits_dumps = awaits
             self._refresh_all()
 
@@ -317,9 +327,7 @@ class ReplicationService:
         if ownership is None or not (ownership.serving or is_early) or self.has_retired:
             raise self.not_served(partition)
         if self.awaits_dumps and not merging:
-            raise NotOwnerError(
-                f"{self.member} is starting, and waits for the dumps of the last run"
-            )
+            raise NotOwnerError(f"{self.member} waits for the dumps of the last run")
         return ownership
 
     def not_served(self, partition: int) -> NotOwnerError:

@@ -385,9 +385,10 @@ async def test_a_worker_takes_what_a_killed_one_had_loaded(folder: Path) -> None
         assert {"key-0": "later"} == await second.map("shop").get_many(KEYS), "deletes are later"
 
 
+@pytest.mark.parametrize("is_found_first", [False, True])
 @pytest.mark.parametrize("survivor_count", [1, 2])
 async def test_lost_partitions_are_not_served_before_the_dump_of_their_dead_reader(
-    folder: Path, survivor_count: int
+    folder: Path, survivor_count: int, *, is_found_first: bool
 ) -> None:
     """A counter would restart, and then win over its sum in the dump. Only one survivor gets the file."""
     async with worker(folder) as first:
@@ -409,11 +410,26 @@ async def test_lost_partitions_are_not_served_before_the_dump_of_their_dead_read
 
         await eventually(are_settled, within=20, what="a settled cluster")
         path.with_name("other.dump-read").write_bytes(content)
+        if is_found_first:  # The periodic look can fall between the kill and the new table.
+            survivors[0]._services.dumps.folder.find()
         await reader.abort()
         await eventually(have_taken_over, within=20, what="a table without the reader")
 
         for one in survivors:
             assert KEYS == await one.map("shop").get_many(KEYS)
+
+
+async def test_neither_a_start_nor_a_leave_ends_the_wait_for_a_dead_readers_dump(
+    folder: Path,
+) -> None:
+    async with worker(folder) as node:
+        services = node._services
+        services.dumps._hold_calls()
+
+        services.replication.set_awaiting_dumps(awaits=False)
+        services.dumps.begin_leave()
+
+        assert services.replication.awaits_dumps
 
 
 @pytest.mark.parametrize(("hours", "found"), [(1, ["for ever", "two hours"]), (23, ["for ever"])])
