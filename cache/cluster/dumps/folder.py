@@ -245,8 +245,14 @@ class DumpFolder:
 
     def is_busy(self) -> bool:
         """Return whether another process of these folders has dumps that it loads, or has loaded."""
+        return bool(self.other_names())
+
+    def other_names(self) -> set[str]:
+        """Return the names of the dumps in these folders, except those that are `found` or ignored."""
         mine = {*self._ignored, *(dump.path for dump in self.found)}
-        return any(one not in mine for folder in self._locate() for one in dumps_in(folder))
+        return {
+            one.stem for folder in self._locate() for one in dumps_in(folder) if one not in mine
+        }
 
     def members_needed(self) -> int:
         """Return the number of members that held the dumped entries, or 1 if they fit into this one."""

@@ -76,3 +76,7 @@ class StartProgress(WireMessage, frozen=True, tag=56):
     """Seconds for which the member has held data without a long stall."""
     dead: tuple[Address, ...] = ()
     """Addresses of dead data members. Starting and lite members report them to those that join later."""
+    kept: tuple[str, ...] = ()
+    """Names of the dumps that the member has loaded and not yet removed."""
+    holds_calls: bool = False
+    """Whether the member rejects calls until the dump of a dead reader is loaded again."""

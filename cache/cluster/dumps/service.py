@@ -488,6 +488,8 @@ class Dumps:
             joiners=tuple(self._membership.joiners()),
             uptime=self._replication.partitions.stalls.uptime,
             dead=tuple(sorted(self._dead_holders())) if reports_dead else (),
+            kept=tuple(dump.path.stem for _, dump in self.folder.kept),
+            holds_calls=self._held_until is not None,
         )
 
     def _on_fetch_progress(self, message: FetchProgress, peer: Peer) -> Reply:
@@ -549,6 +551,8 @@ class Dumps:
         self.folder.awaited.merge(response.awaited, self._clock.monotonic())
         self.folder.awaited.mark_found(response.dumps)
         if self._start is not None:
+            if response.holds_calls and self.folder.is_only_host and self._held_until is None:
+                self._hold_calls()  # The lost partitions can move here.
             version = epoch_of(self._replication.partitions.table.id)
             self._start.receive(member.id, response, version=version)
             self._replication.set_awaiting_dumps(awaits=not self._start.is_ordinary_join)
@@ -585,13 +589,21 @@ class Dumps:
                 self.folder.find()
             responses = await self._query_others(is_late=True)
             await self._send_found()
-            is_loading = bool(self.folder.found) or any(one.is_loading for one in responses)
-            is_loading = is_loading or len(responses) < len(self._others())
-            if is_loading and self._clock.monotonic() < until:
+            if self._is_any_dump_unloaded(responses) and self._clock.monotonic() < until:
                 await asyncio.sleep(PROGRESS_INTERVAL)
             elif until == self._held_until:  # Otherwise another loss has followed.
                 self._held_until = None
                 self._replication.set_awaiting_lost_dump(awaits=False)
+
+    def _is_any_dump_unloaded(self, responses: Sequence[StartProgress]) -> bool:
+        """Return whether a member may be loading, or a process that has not joined yet has locked a dump."""
+        members = [self._progress(), *responses]
+        kept = {name for one in members for name in one.kept}
+        return (
+            len(responses) < len(self._others())
+            or any(one.is_loading for one in members)
+            or not self.folder.other_names() <= kept
+        )
 
     def discard_copied(self) -> None:
         """Remove the loaded dumps once their entries have as many replicas as possible.

@@ -419,6 +419,42 @@ async def test_lost_partitions_are_not_served_before_the_dump_of_their_dead_read
             assert KEYS == await one.map("shop").get_many(KEYS)
 
 
+async def test_a_dump_that_a_replacement_has_locked_is_awaited_also_by_a_joiner(
+    folder: Path,
+) -> None:
+    """A worker locks the dumps before it joins, so no member reports that it loads this one."""
+    async with worker(folder) as first:
+        await first.map("shop").set_many(KEYS)
+    path = dumps(folder)[0]
+    content = path.read_bytes()
+    path.unlink()
+    async with (
+        worker(folder, replica_count=1) as survivor,
+        worker(folder, replica_count=1) as reader,
+    ):
+
+        async def is_settled() -> bool:
+            return survivor.stats().settled and reader.stats().settled
+
+        async def has_taken_over() -> bool:
+            return reader.id not in survivor.partition_table().owners
+
+        await eventually(is_settled, within=20, what="a settled cluster")
+        path = path.with_name("other.dump-read")
+        path.write_bytes(content)
+        locked = file.open_locked(path)
+        assert locked is not None
+        await reader.abort()
+        await eventually(has_taken_over, within=20, what="a table without the reader")
+
+        async with worker(folder, replica_count=1) as joiner:
+            waiting = [one._services.replication.awaits_dumps for one in (survivor, joiner)]
+            locked.close()
+
+            assert [True, True] == waiting
+            assert KEYS == await joiner.map("shop").get_many(KEYS)
+
+
 async def test_neither_a_start_nor_a_leave_ends_the_wait_for_a_dead_readers_dump(
     folder: Path,
 ) -> None:
