@@ -385,17 +385,23 @@ async def test_a_worker_takes_what_a_killed_one_had_loaded(folder: Path) -> None
         assert {"key-0": "later"} == await second.map("shop").get_many(KEYS), "deletes are later"
 
 
+async def _dump_to_plant(folder: Path) -> tuple[Path, bytes]:
+    """Return the path and the content of a dump of `KEYS`, as a killed reader leaves it. No file stays."""
+    async with worker(folder) as first:
+        await first.map("shop").set_many(KEYS)
+    path = dumps(folder)[0]
+    content = path.read_bytes()
+    path.unlink()
+    return path.with_name("other.dump-read"), content
+
+
 @pytest.mark.parametrize("is_found_first", [False, True])
 @pytest.mark.parametrize("survivor_count", [1, 2])
 async def test_lost_partitions_are_not_served_before_the_dump_of_their_dead_reader(
     folder: Path, survivor_count: int, *, is_found_first: bool
 ) -> None:
     """A counter would restart, and then win over its sum in the dump. Only one survivor gets the file."""
-    async with worker(folder) as first:
-        await first.map("shop").set_many(KEYS)
-    path = dumps(folder)[0]
-    content = path.read_bytes()
-    path.unlink()
+    path, content = await _dump_to_plant(folder)
     async with AsyncExitStack() as stack:
         reader, *survivors = [
             await stack.enter_async_context(worker(folder, replica_count=1))
@@ -409,7 +415,7 @@ async def test_lost_partitions_are_not_served_before_the_dump_of_their_dead_read
             return all(reader.id not in one.partition_table().owners for one in survivors)
 
         await eventually(are_settled, within=20, what="a settled cluster")
-        path.with_name("other.dump-read").write_bytes(content)
+        path.write_bytes(content)
         if is_found_first:  # The periodic look can fall between the kill and the new table.
             survivors[0]._services.dumps.folder.find()
         await reader.abort()
@@ -423,11 +429,7 @@ async def test_a_dump_that_a_replacement_has_locked_is_awaited_also_by_a_joiner(
     folder: Path,
 ) -> None:
     """A worker locks the dumps before it joins, so no member reports that it loads this one."""
-    async with worker(folder) as first:
-        await first.map("shop").set_many(KEYS)
-    path = dumps(folder)[0]
-    content = path.read_bytes()
-    path.unlink()
+    path, content = await _dump_to_plant(folder)
     async with (
         worker(folder, replica_count=1) as survivor,
         worker(folder, replica_count=1) as reader,
@@ -440,7 +442,6 @@ async def test_a_dump_that_a_replacement_has_locked_is_awaited_also_by_a_joiner(
             return reader.id not in survivor.partition_table().owners
 
         await eventually(is_settled, within=20, what="a settled cluster")
-        path = path.with_name("other.dump-read")
         path.write_bytes(content)
         locked = file.open_locked(path)
         assert locked is not None

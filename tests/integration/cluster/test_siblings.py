@@ -231,6 +231,25 @@ async def test_a_worker_starts_although_its_only_sibling_is_paused(folder: Path)
             await agree(lambda: all_do(team, "members"), 2)
 
 
+async def resume_once_awaited(
+    paused: Worker, nodes: list[Node], starts: list[asyncio.Task[None]]
+) -> None:
+    """Check that no start returns although `nodes` have joined. Then resume the worker, and await them."""
+
+    async def have_joined() -> bool:
+        return all(
+            node._built is not None and node.id in node._built.partitions.table.addresses
+            for node in nodes
+        )
+
+    await eventually(have_joined, within=20, what="a table with the new workers")
+    done, _ = await asyncio.wait(starts, timeout=0.5)
+    assert not done
+
+    paused.process.send_signal(signal.SIGCONT)
+    await asyncio.gather(*starts)
+
+
 @asynccontextmanager
 async def joining_a_holder_that_gets(
     number: signal.Signals, folder: Path
@@ -269,17 +288,8 @@ async def test_a_start_waits_for_a_paused_sibling_that_was_declared_dead(folder:
         await eventually(owns_everything, within=20, what="a table without the paused worker")
         later = Node(config(folder))
         starts = [starting, asyncio.create_task(later.start())]
-
-        async def has_joined() -> bool:
-            return later._built is not None and later.id in later._built.partitions.table.addresses
-
         try:
-            await eventually(has_joined, within=20, what="a table with the later worker")
-            done, _ = await asyncio.wait(starts, timeout=0.5)
-            assert not done
-
-            holder.process.send_signal(signal.SIGCONT)
-            await asyncio.gather(*starts)
+            await resume_once_awaited(holder, [later], starts)
 
             for one in (node, later):
                 assert dict.fromkeys(KEYS, 1) == await one.map("m").get_many(KEYS)
@@ -348,20 +358,8 @@ async def test_a_start_beside_a_lite_member_waits_for_a_paused_sibling(
             assert register.try_lock()  # Both workers give up on the lock, and so join together.
             nodes = [Node(config(folder, join_timeout=0.5)) for _ in range(2)]
             starts = [asyncio.create_task(node.start()) for node in nodes]
-
-            async def have_joined() -> bool:
-                return all(
-                    node._built is not None and node.id in node._built.partitions.table.addresses
-                    for node in nodes
-                )
-
             try:
-                await eventually(have_joined, within=20, what="a table with the new workers")
-                done, _ = await asyncio.wait(starts, timeout=0.5)
-                assert not done
-
-                holder.process.send_signal(signal.SIGCONT)
-                await asyncio.gather(*starts)
+                await resume_once_awaited(holder, nodes, starts)
 
                 assert [1, 1] == [await node.map("m").get("k") for node in nodes]
             finally:
