@@ -155,7 +155,7 @@ class Driver(Generic[EventT, OutputT]):
     def _catch_up(self) -> None:
         """Read the messages that arrived during a stall before any timer fires.
 
-        A loop iteration delivers a limited number of datagrams, so timers wait for one without any.
+        A loop iteration delivers a limited number of datagrams, so timers wait until an iteration has none.
         """
         if self._closed:
             return

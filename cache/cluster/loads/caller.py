@@ -52,7 +52,7 @@ LOADS_MAX: Final = 5
 """Maximum number of times that one call runs its factory, if it loses its lease during each load."""
 
 LOSSES_MIN: Final = 5
-"""Leases that must end without a value before a call stops waiting. The operation timeout must pass, too."""
+"""Number of leases that must end without a value before a call can stop waiting."""
 
 
 class Loader:

@@ -5,7 +5,8 @@ is gone, or after `LEASE_SECONDS` without a renewal. A write, a delete or a tag 
 waiters retry, and the owner does not store the holder's result.
 
 A query of the map's store runs under the key's lease, too. It holds the lease itself while no attempt does:
-after a plain read has started it, or after the holder has given up. The next attempt takes over both.
+after a plain read has started it, or after the holder has given up. The next attempt takes over the lease
+and the query.
 
 A lease is valid for one epoch of the partition, because neither leases nor their outdating is replicated.
 The next owner does not store a value that was loaded under an earlier lease. The caller reloads the key.

@@ -96,7 +96,7 @@ class LoadService:
             )
             if lease is None:
                 self.leases.grant(key, wanted)
-            else:  # If the attempt waited instead, each next read of an absent row could come first.
+            else:  # Otherwise constant reads of an absent row could keep the attempt waiting.
                 self.leases.take_over(key, wanted)
             self._given.add()
         elif lease.token != message.token:

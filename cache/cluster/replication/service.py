@@ -230,7 +230,10 @@ class ReplicationService:
         self._update_awaits_dumps()
 
     def set_awaiting_lost_dump(self, *, awaits: bool) -> None:
-        """Reject all operations while the dump of a dead member is loaded again, whatever the other flag."""
+        """Reject all operations while the dump of a dead member is loaded again.
+
+        `set_awaiting_dumps` does not end this wait.
+        """
         self._awaits_lost_dump = awaits
         self._update_awaits_dumps()
 

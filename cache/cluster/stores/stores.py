@@ -683,7 +683,7 @@ class Stores:
         is_stale = isinstance(row, tuple) and not stale_tags.isdisjoint(tags_of(row[0]))
         is_usable = self._replication.serves(ownership) and not is_stale
         if self._leases.held(at, lease.token, ownership) is not lease:
-            # The row itself lacks the invalidated tags, so its readers may use it. It is not cached.
+            # These readers joined before the lease ended, so they may use the row. It is not cached.
             return is_usable and lease.is_ended_by_invalidation and isinstance(row, tuple)
         held = ownership.replica.entry(map_name, key)
         is_valid = is_usable and lease.version == (None if held is None else held.version)
