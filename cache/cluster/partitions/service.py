@@ -402,8 +402,8 @@ class PartitionService:
         marked = [p for p in new.changed_since(old) if new.rows[p].lost > old.rows[p].lost]
         self.lost.update((partition, new.rows[partition].lost) for partition in marked)
         # After a split, a table also marks the losses of the other side, whose holders are on this one.
-        is_foreign = self._me in old.addresses and self._me not in new.addresses
-        here = old.addresses if is_foreign else new.addresses
+        # Such a table may not list this member, and neither may the one before it.
+        here = new.addresses if self._me in new.addresses else old.addresses
         lost = [p for p in marked if not any(holder in here for holder in old.rows[p].replicas)]
         self.just_lost = lost
         if lost:

@@ -740,6 +740,24 @@ def test_the_other_side_s_losses_are_no_problem_after_a_merge(
     run_cluster(scenario, world="simulated", size=5)
 
 
+@pytest.mark.parametrize("seed", [2, 6, 19])
+def test_no_loss_stays_in_the_history_after_a_short_split(seed: int) -> None:
+    """With these seeds, the first member adopts two tables in a row that do not list it."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        cluster.partition([0, 1], [2, 3])
+        while any(len(node_of(cluster, n).members()) != 2 for n in (0, 3)):
+            await cluster.sleep(0.05)
+
+        cluster.heal()
+        await cluster.sleep(5)
+        await cluster.wait_for_convergence()
+
+        assert 0 == (await look(cluster, "overview"))["copies"]["lost"]
+
+    run_cluster(scenario, world="simulated", size=4, seed=seed, partition_count=16)
+
+
 @pytest.mark.parametrize("later", [0, 3])
 def test_a_healed_split_lists_the_writes_that_it_dropped(
     caplog: pytest.LogCaptureFixture, later: int
