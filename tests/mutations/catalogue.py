@@ -268,12 +268,12 @@ MUTATIONS: Final = (
     Mutation(
         "store a load whose tag was invalidated",
         "LoadService._store",
-        drop("any"),
+        drop("invalidated"),
         "tests/integration/structures/test_loads.py::test_an_invalidation_on_any_member_beats_a_load_on_any_other[simulated]",
     ),
     Mutation(
         "let a lease outlive its holder",
-        "Leases.current",
+        "LeaseAttempt.is_running",
         drop("is_alive"),
         "tests/integration/structures/test_loads.py::test_when_the_loaders_member_dies_one_other_takes_over[simulated]",
     ),

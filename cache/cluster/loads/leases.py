@@ -1,12 +1,15 @@
 """Leases to load absent keys, at most one per key, kept by the key's owner. Pure: callers pass `now`.
 
-A lease belongs to one attempt, which a token identifies. It ends with the attempt, when the holder's member
-is gone, or after `LEASE_SECONDS` without a renewal. A write, a delete or a tag invalidation outdates it: the
-waiters retry, and the owner does not store the holder's result.
+A `LeaseAttempt` of a caller holds a lease, or a `LeaseQuery` of the map's store, or both:
 
-A query of the map's store runs under the key's lease, too. It holds the lease itself while no attempt does:
-after a plain read has started it, or after the holder has given up. The next attempt takes over the lease
-and the query.
+| holders | begins with | ends with |
+| --- | --- | --- |
+| attempt | `grant` | `release`, the death of its member, or `LEASE_SECONDS` without a renewal |
+| query | `grant` for a plain read; `release` of both | the query's end; `take_over` |
+| both | `take_over`; a query under an attempt's lease | `release`; the query's end |
+
+A write, a delete or a tag invalidation outdates a lease in any state: the waiters retry, and the owner does
+not store the result.
 
 A lease is valid for one epoch of the partition, because neither leases nor their outdating is replicated.
 The next owner does not store a value that was loaded under an earlier lease. The caller reloads the key.
@@ -14,7 +17,6 @@ The next owner does not store a value that was loaded under an earlier lease. Th
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Any, Final
@@ -34,48 +36,56 @@ Version = tuple[int, int] | None
 
 
 @dataclass(slots=True)
+class LeaseAttempt:
+    """One caller's attempt to load a key."""
+
+    token: bytes
+    member: str
+    """The member that loads; "" if the caller is not a member."""
+    renewed_at: float
+    is_reload: bool = False
+    """Whether the caller has a `min_ttl`, so that it may have to replace a value."""
+    marks: bytes = b""
+    """See `RenewLoad.marks`."""
+    invalidated: set[str] = field(default_factory=set)
+    """The tags that were invalidated since the attempt got the lease."""
+    check: LeaseQuery | None = None
+    """The query, running or finished, that decides whether the caller may run its factory."""
+    inherited: LeaseQuery | None = None
+    """The query that the attempt took over. It began earlier, so it cannot prove that the row is absent."""
+
+    def is_running(self, now: float, is_alive: Callable[[str], bool]) -> bool:
+        """Return whether the attempt has renewed its lease in time, and its member is alive."""
+        return now - self.renewed_at < LEASE_SECONDS and is_alive(self.member)
+
+
+@dataclass(slots=True)
+class LeaseQuery:
+    """One key's part in a query of the map's store."""
+
+    batch: Any  # Any: `stores.StoreQuery`, which a pure module cannot import
+    invalidated: set[str] = field(default_factory=set)
+    """The tags that were invalidated since the query began."""
+
+
+@dataclass(slots=True)
 class Lease:
     """The right to load one key."""
 
-    token: bytes
-    holder: str
-    """The member that loads; "" if the caller is not a member, or if a query holds the lease."""
     ownership: object
     """The ownership in which the lease was granted; compared by identity."""
     version: Version
-    tags: frozenset[str]
-    renewed_at: float
+    attempt: LeaseAttempt | None = None
+    query: LeaseQuery | None = None
+    """The running query, if any."""
+    tags: frozenset[str] = frozenset()
+    """The tags of the latest attempt. The row of a query gets them, even if that attempt has given up."""
     ttl: float = NEVER
-    """See `BeginLoad.ttl`."""
-    is_reload: bool = False
-    """Whether the holder has a `min_ttl`, so that it may have to replace a value."""
-    marks: bytes = b""
-    """See `RenewLoad.marks`."""
-    invalidated: dict[str, None] = field(default_factory=dict)
-    """The tags that were invalidated since the holder got the lease."""
-    invalidated_earlier: frozenset[str] = frozenset()
-    """The tags that were invalidated before the holder took over the running query, until `end_query`."""
+    """The `BeginLoad.ttl` of the latest attempt."""
     is_ended_by_invalidation: bool = False
     """Whether an invalidation of an attempt's tag has ended the lease."""
     waiters: dict[Callable[[int, bytes], None], None] = field(default_factory=dict)
-    """Called with a `LOAD_…` turn and its value when the lease ends, or when its holder releases it."""
-    query: Any = None  # Any: `stores.StoreQuery`, which a pure module cannot import
-    """The query of the map's store that runs under this lease, if any."""
-    check: Any = None  # Any: as above
-    """The query, running or finished, that decides whether the holder may run its factory."""
-    inherited: Any = None  # Any: as above
-    """The query that the holder took over. It began earlier, so it cannot prove that the row is absent."""
-
-    @property
-    def is_held_by_query(self) -> bool:
-        """Whether no attempt holds the lease, so that it ends with its query."""
-        return not self.token
-
-    def end_query(self) -> set[str]:
-        """Record the end of the query; return the tags whose invalidation makes its row stale."""
-        stale = self.invalidated.keys() | self.invalidated_earlier
-        self.query, self.invalidated_earlier = None, frozenset()
-        return stale
+    """Called with a `LOAD_…` turn and its value when the lease ends, or when its attempt releases it."""
 
     def notify_waiters(self, turn: int, value: bytes) -> None:
         """Pass a `LOAD_…` turn and its value to the current waiters."""
@@ -97,10 +107,8 @@ class Leases:
         lease = self.granted.get(key)
         if lease is None:
             return None
-        if (
-            lease.ownership is ownership
-            and now - lease.renewed_at < LEASE_SECONDS
-            and is_alive(lease.holder)
+        if lease.ownership is ownership and (
+            lease.attempt is None or lease.attempt.is_running(now, is_alive)
         ):
             return lease
         self.finish(key)
@@ -109,11 +117,11 @@ class Leases:
     def sweep(self, now: float, may_store: Callable[[LeaseKey, Lease], bool]) -> None:
         """End the expired leases whose keys nobody requests again.
 
-        A lease stays for `ABANDONED_SECONDS` if its holder `may_store` a value, because a factory that
+        A lease stays for `ABANDONED_SECONDS` if its attempt `may_store` a value, because a factory that
         blocks its loop cannot renew.
         """
         for key, lease in list(self.granted.items()):
-            idle = now - lease.renewed_at
+            idle = 0.0 if lease.attempt is None else now - lease.attempt.renewed_at
             if idle >= LEASE_SECONDS and (idle >= ABANDONED_SECONDS or not may_store(key, lease)):
                 self.finish(key)
 
@@ -122,11 +130,6 @@ class Leases:
         assert key not in self.granted, "one lease per key"
         self.granted[key] = lease
 
-    def grant_to_query(self, key: LeaseKey, ownership: object, version: Version) -> Lease:
-        """Grant a lease to a query that no attempt has started. It needs no token and no renewal."""
-        self.grant(key, Lease(b"", "", ownership, version, frozenset(), renewed_at=math.inf))
-        return self.granted[key]
-
     def take_over(self, key: LeaseKey, wanted: Lease) -> None:
         """Give the lease that a query holds to an attempt, which would otherwise be granted `wanted`.
 
@@ -134,21 +137,24 @@ class Leases:
         query, the attempt gets a new lease instead.
         """
         lease = self.granted[key]
-        assert lease.is_held_by_query, "one attempt per lease"
-        lease.invalidated_earlier = lease.invalidated_earlier.union(lease.invalidated)
-        if lease.invalidated_earlier & wanted.tags:
-            lease.is_ended_by_invalidation = True
-            self.finish(key)
+        assert lease.attempt is None, "one attempt per lease"
+        assert lease.query is not None, "a lease has a holder"
+        assert wanted.attempt is not None, "only an attempt takes over"
+        if lease.query.invalidated & wanted.tags:
+            self._end_by_invalidation(key)
             self.grant(key, wanted)
-            return
-        lease.token, lease.holder, lease.renewed_at = wanted.token, wanted.holder, wanted.renewed_at
-        lease.ttl, lease.tags, lease.is_reload = wanted.ttl, wanted.tags, wanted.is_reload
-        lease.invalidated, lease.inherited = {}, lease.query
+        else:
+            wanted.attempt.inherited = lease.query
+            lease.attempt, lease.tags, lease.ttl = wanted.attempt, wanted.tags, wanted.ttl
 
-    def held(self, key: LeaseKey, token: bytes, ownership: object) -> Lease | None:
-        """Return the lease if the attempt with `token` still holds it."""
+    def held(
+        self, key: LeaseKey, token: bytes, ownership: object
+    ) -> tuple[Lease, LeaseAttempt] | None:
+        """Return the lease and its attempt if the attempt with `token` still holds it."""
         lease = self.granted.get(key)
-        return lease if lease and lease.token == token and lease.ownership is ownership else None
+        if lease is None or lease.attempt is None or lease.ownership is not ownership:
+            return None
+        return (lease, lease.attempt) if lease.attempt.token == token else None
 
     def finish(self, key: LeaseKey, turn: int = LOAD_LOST, value: bytes = b"") -> None:
         """End a lease, and pass `turn` and `value` to its waiters. By default they retry."""
@@ -163,8 +169,7 @@ class Leases:
         if lease.query is None:
             self.finish(key, turn, value)
         else:
-            lease.token, lease.holder, lease.renewed_at = b"", "", math.inf
-            lease.marks, lease.check = b"", None
+            lease.attempt = None
             lease.notify_waiters(turn, value)
 
     def outdate(self, key: LeaseKey) -> None:
@@ -189,11 +194,17 @@ class Leases:
 
         Other leases continue and record the tags, because their loaders may still add one of them.
         """
-        gone = dict.fromkeys(tags)
+        gone = set(tags)
         for key, lease in list(self.granted.items()):
-            if key[0] == partition and key[1] == map_name:
-                if gone.keys() & lease.tags:
-                    lease.is_ended_by_invalidation = True
-                    self.finish(key)
-                else:
-                    lease.invalidated.update(gone)
+            if key[0] != partition or key[1] != map_name:
+                continue
+            if gone & lease.tags:
+                self._end_by_invalidation(key)
+            else:
+                for holder in (lease.attempt, lease.query):
+                    if holder is not None:
+                        holder.invalidated |= gone
+
+    def _end_by_invalidation(self, key: LeaseKey) -> None:
+        self.granted[key].is_ended_by_invalidation = True
+        self.finish(key)

@@ -7,7 +7,7 @@ from typing import Final
 
 from xxhash import xxh3_64_intdigest
 
-from cache.cluster.loads.leases import Lease, LeaseKey, Leases
+from cache.cluster.loads.leases import Lease, LeaseAttempt, LeaseKey, Leases
 from cache.cluster.loads.messages import (
     LOAD_BUSY,
     LOAD_FAILED,
@@ -70,7 +70,9 @@ class LoadService:
 
     def _may_store(self, key: LeaseKey, lease: Lease) -> bool:
         is_owner = self._replication.owned.get(key[0]) is lease.ownership
-        return is_owner and self._replication.is_alive(lease.holder)
+        return is_owner and (
+            lease.attempt is None or self._replication.is_alive(lease.attempt.member)
+        )
 
     def _on_begin(self, message: BeginLoad, peer: Peer | None) -> ReplyOrFuture:
         ownership = self._replication.serve(message.partition)
@@ -83,24 +85,23 @@ class LoadService:
             return LoadTurn(LOAD_PRESENT, value)
         key = (message.partition, message.map, message.key)
         lease = self.leases.current(key, ownership, now, self._replication.is_alive)
-        if lease is None or lease.is_held_by_query:
+        if lease is None or lease.attempt is None:
+            member = self._replication.member if peer is None else peer.member or ""
             wanted = Lease(
-                token=message.token,
-                holder=self._replication.member if peer is None else peer.member or "",
-                ownership=ownership,
+                ownership,
                 version=None if entry is None else entry.version,
+                attempt=LeaseAttempt(message.token, member, now, is_reload=message.min_ttl > 0),
                 tags=frozenset(message.tags),
-                renewed_at=now,
                 ttl=message.ttl,
-                is_reload=message.min_ttl > 0,
             )
             if lease is None:
                 self.leases.grant(key, wanted)
             else:  # Otherwise constant reads of an absent row could keep the attempt waiting.
                 self.leases.take_over(key, wanted)
             self._given.add()
-        elif lease.token != message.token:
-            return _wait(lease) if message.polls else LoadTurn(LOAD_BUSY, lease.marks)
+        elif lease.attempt.token != message.token:
+            attempt = lease.attempt
+            return _wait(lease, attempt) if message.polls else LoadTurn(LOAD_BUSY, attempt.marks)
         return LoadTurn(LOAD_YOURS, b"", ownership.epoch, self._digest(message, ownership))
 
     def _digest(self, message: BeginLoad | EndLoad, ownership: Ownership) -> tuple[int, int] | None:
@@ -117,39 +118,41 @@ class LoadService:
         """Return whether the key still has the value that the load was to replace."""
         return message.replaces is not None and message.replaces == self._digest(message, ownership)
 
-    def _held(self, message: RenewLoad | EndLoad, ownership: Ownership) -> Lease | None:
+    def _held(
+        self, message: RenewLoad | EndLoad, ownership: Ownership
+    ) -> tuple[Lease, LeaseAttempt] | None:
         key = (message.partition, message.map, message.key)
         return self.leases.held(key, message.token, ownership)
 
     def _on_renew(self, message: RenewLoad, peer: Peer | None) -> ReplyOrFuture:
-        lease = self._held(message, self._replication.serve(message.partition))
-        if lease is None:
+        if (held := self._held(message, self._replication.serve(message.partition))) is None:
             return LoadTurn(LOAD_BUSY, b"")
-        lease.marks = message.marks[: MARK_BYTES * MARKS_MAX]
-        lease.renewed_at = self._clock.monotonic()
+        _, attempt = held
+        attempt.marks = message.marks[: MARK_BYTES * MARKS_MAX]
+        attempt.renewed_at = self._clock.monotonic()
         return LoadTurn(LOAD_YOURS, b"")
 
     def _on_end(self, message: EndLoad, peer: Peer | None) -> ReplyOrFuture:
         ownership = self._replication.serve(message.partition)
-        lease = self._held(message, ownership)
         key = (message.partition, message.map, message.key)
-        if lease is None:
+        if (held := self._held(message, ownership)) is None:
             if message.outcome != LoadOutcome.NOTHING:  # A caller that only waited releases, too.
                 self._outdated.add()
             if message.epoch != ownership.epoch or self._is_old_value_left(message, ownership):
                 return LoadTurn(LOAD_BUSY, b"")
             return self._confirm(message)
+        lease, attempt = held
         match message.outcome:
             case LoadOutcome.NOTHING:
                 self.leases.release(key)
             case LoadOutcome.ERROR:
                 self.leases.release(key, LOAD_FAILED, message.value)
-            case LoadOutcome.PASS if lease.invalidated.keys() & tags_of(message.value):
+            case LoadOutcome.PASS if not attempt.invalidated.isdisjoint(tags_of(message.value)):
                 self.leases.release(key)
             case LoadOutcome.PASS:
                 self.leases.release(key, LOAD_PRESENT, message.value)
             case _:
-                return self._store(message, key, lease)
+                return self._store(message, key, lease, attempt)
         return Done()
 
     def _confirm(self, message: EndLoad) -> ReplyOrFuture:
@@ -162,15 +165,17 @@ class LoadService:
         pending = self._commits.commit(ownership, [(message.map, message.key, held)], merging=True)
         return Done() if pending is None else after(Done(), pending)
 
-    def _store(self, message: EndLoad, key: LeaseKey, lease: Lease) -> ReplyOrFuture:
+    def _store(
+        self, message: EndLoad, key: LeaseKey, lease: Lease, attempt: LeaseAttempt
+    ) -> ReplyOrFuture:
         self._replication.check_size(message.key, message.value)
         ownership = self._replication.admit(message.partition)
         held = ownership.replica.entry(message.map, message.key)
         is_overtaken = held is not None and held.version != lease.version
-        if is_overtaken or any(tag in lease.invalidated for tag in tags_of(message.value)):
+        if is_overtaken or not attempt.invalidated.isdisjoint(tags_of(message.value)):
             self._outdated.add()
             self.leases.finish(key)
-            if lease.is_reload:  # A merge leaves the lease valid, and its value may be old.
+            if attempt.is_reload:  # A merge leaves the lease valid, and its value may be old.
                 is_left = self._digest(message, ownership) is not None
             else:
                 is_left = self._is_old_value_left(message, ownership)
@@ -195,7 +200,7 @@ class LoadService:
         return after(Done(), pending)
 
 
-def _wait(lease: Lease) -> ReplyOrFuture:
+def _wait(lease: Lease, attempt: LeaseAttempt) -> ReplyOrFuture:
     """Return a future of the lease's outcome, or of `LOAD_BUSY` after `WAIT_SECONDS`."""
 
     def wake(turn: int, value: bytes) -> None:
@@ -203,7 +208,7 @@ def _wait(lease: Lease) -> ReplyOrFuture:
 
     poll = LongPoll(
         WAIT_SECONDS,
-        reply=lambda: LoadTurn(LOAD_BUSY, lease.marks),
+        reply=lambda: LoadTurn(LOAD_BUSY, attempt.marks),
         on_end=lambda _: lease.waiters.pop(wake, None),
     )
     lease.waiters[wake] = None

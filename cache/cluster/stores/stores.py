@@ -26,7 +26,7 @@ from cache.asyncio_cleanup import FutureWaiters, shielded, time_limit
 from cache.cluster.config.cluster import OPERATION_TIMEOUT_MAX
 from cache.cluster.config.maps import QUEUE
 from cache.cluster.config.stores import BEHIND, THROUGH, StoreConfig, overrides
-from cache.cluster.loads.leases import Lease, LeaseKey, Leases
+from cache.cluster.loads.leases import Lease, LeaseKey, LeaseQuery, Leases
 from cache.cluster.loads.messages import LOAD_BUSY, LOAD_LOST, LOAD_PRESENT, BeginLoad, LoadTurn
 from cache.cluster.loads.owner import WAIT_SECONDS
 from cache.cluster.maps.messages import Execute, Modify
@@ -538,7 +538,8 @@ class Stores:
             if not missing:
                 return found
             async with self._until(map_name, deadline):
-                queries |= self._queries(map_name, missing)
+                for place, query in self._queries(map_name, missing).items():
+                    queries[place] = query.batch
                 for place in missing:
                     await queries[place].waiters.wait()
             for task in (queries[place].waiters.future for place in missing):
@@ -592,26 +593,27 @@ class Stores:
         """
         at = partition, name, key = request.partition, request.map, request.key
         place, ownership = (partition, key), self._replication.serve(partition)
-        if (lease := self._leases.held(at, request.token, ownership)) is None:
+        if (held := self._leases.held(at, request.token, ownership)) is None:
             return LoadTurn(LOAD_LOST, b"")
+        lease, attempt = held
         waiting = ownership.replica.entry(queue_of(name), key)
         if waiting is not None and waiting.value is not None:
             if waiting.value == DELETED:
                 return granted
             self._leases.finish(at)
             return LoadTurn(LOAD_PRESENT, waiting.value[1:])
-        lease.renewed_at = self._replication.clock.monotonic()
-        check = lease.check = lease.check or self._queries(name, {place: ownership})[place]
-        await check.waiters.wait(WAIT_SECONDS)
-        if place not in check.rows or lease.is_ended_by_invalidation:
-            is_held = self._leases.held(at, request.token, ownership) is lease
+        attempt.renewed_at = self._replication.clock.monotonic()
+        check = attempt.check = attempt.check or self._queries(name, {place: ownership})[place]
+        await check.batch.waiters.wait(WAIT_SECONDS)
+        is_held = self._leases.granted.get(at) is lease and lease.attempt is attempt
+        if place not in check.batch.rows or lease.is_ended_by_invalidation:
             return LoadTurn(LOAD_BUSY if is_held else LOAD_LOST, b"")
-        if isinstance(row := check.rows[place], StoreError):
-            if self._leases.held(at, request.token, ownership) is lease:
+        if isinstance(row := check.batch.rows[place], StoreError):
+            if is_held:
                 self._leases.finish(at)
             raise StoreError(str(row)) from row.__cause__
-        if row is None and check is lease.inherited:
-            lease.check = None  # The caller repeats its request, and keeps the lease meanwhile.
+        if row is None and check is attempt.inherited:
+            attempt.check = None  # The caller repeats its request, and keeps the lease meanwhile.
             return LoadTurn(LOAD_BUSY, b"")
         return granted if row is None else LoadTurn(LOAD_PRESENT, row[0])
 
@@ -642,16 +644,17 @@ class Stores:
 
     def _queries(
         self, map_name: str, missing: Mapping[Place, Ownership]
-    ) -> dict[Place, StoreQuery]:
+    ) -> dict[Place, LeaseQuery]:
         """Return the running query for each key. Start one query for all keys that have none."""
         leases = {place: self._lease(map_name, place, owned) for place, owned in missing.items()}
-        if new := {p: (missing[p], lease) for p, lease in leases.items() if lease.query is None}:
+        queries = {place: lease.query for place, lease in leases.items() if lease.query is not None}
+        if new := {p: (missing[p], lease) for p, lease in leases.items() if p not in queries}:
             rows: dict[Place, Row] = {}
             task = self._replication.scope.spawn(self._query(map_name, new, rows), name="load")
-            query = StoreQuery(FutureWaiters(task), rows)
-            for _, lease in new.values():
-                lease.query = query
-        return {place: lease.query for place, lease in leases.items()}
+            batch = StoreQuery(FutureWaiters(task), rows)
+            for place in new:
+                queries[place] = leases[place].query = LeaseQuery(batch)
+        return queries
 
     def _lease(self, map_name: str, place: Place, ownership: Ownership) -> Lease:
         """Return the key's lease. It may belong to a `get_or_set`, whose factory must not delay reads."""
@@ -659,8 +662,8 @@ class Stores:
         lease = self._leases.current(at, ownership, now, lambda _: True)
         if lease is None:
             entry = ownership.replica.entry(map_name, place[1])
-            version = None if entry is None else entry.version
-            lease = self._leases.grant_to_query(at, ownership, version)
+            lease = Lease(ownership, version=None if entry is None else entry.version)
+            self._leases.grant(at, lease)
         return lease
 
     async def _query(
@@ -679,10 +682,11 @@ class Stores:
             Whether the query's readers may use the result.
         """
         _, map_name, key = at
-        stale_tags = lease.end_query()
-        is_stale = isinstance(row, tuple) and not stale_tags.isdisjoint(tags_of(row[0]))
+        query, lease.query = lease.query, None
+        assert query is not None, "only this method ends a query"
+        is_stale = isinstance(row, tuple) and not query.invalidated.isdisjoint(tags_of(row[0]))
         is_usable = self._replication.serves(ownership) and not is_stale
-        if self._leases.held(at, lease.token, ownership) is not lease:
+        if self._leases.granted.get(at) is not lease:
             # These readers joined before the lease ended, so they may use the row. It is not cached.
             return is_usable and lease.is_ended_by_invalidation and isinstance(row, tuple)
         held = ownership.replica.entry(map_name, key)
@@ -693,7 +697,7 @@ class Stores:
                 raw = with_tags(untagged(raw), sorted(lease.tags.union(tags_of(raw))))
             self._keep(ownership, map_name, key, (raw, lease.ttl if ttl == NEVER else ttl), held)
             self._leases.finish(at, LOAD_PRESENT, row[0])
-        elif not is_valid or lease.is_held_by_query:
+        elif not is_valid or lease.attempt is None:
             self._leases.finish(at)
         return is_valid
 

@@ -4,7 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from cache.cluster.loads.leases import ABANDONED_SECONDS, Lease, LeaseKey, Leases
+from cache.cluster.loads.leases import (
+    ABANDONED_SECONDS,
+    Lease,
+    LeaseAttempt,
+    LeaseKey,
+    LeaseQuery,
+    Leases,
+)
 from cache.cluster.loads.messages import LOAD_LOST, LOAD_PRESENT
 from cache.load_attempts import LEASE_SECONDS
 
@@ -14,7 +21,7 @@ TERM, NEXT_TERM = object(), object()
 
 
 def lease(token: bytes = b"one", *, tags: tuple[str, ...] = ()) -> Lease:
-    return Lease(token, "m#1", TERM, None, frozenset(tags), renewed_at=0.0)
+    return Lease(TERM, None, LeaseAttempt(token, "m#1", renewed_at=0.0), tags=frozenset(tags))
 
 
 def everybody(holder: str) -> bool:
@@ -41,7 +48,7 @@ def test_only_a_running_query_keeps_a_released_lease(leases: Leases, *, is_query
     """It needs no renewal. The waiters are notified in either case."""
     told: list[tuple[int, bytes]] = []
     held = leases.granted[KEY]
-    held.query = held.check = object() if is_querying else None
+    held.query = LeaseQuery(None) if is_querying else None
     held.waiters[lambda turn, value: told.append((turn, value))] = None
 
     leases.release(KEY, LOAD_PRESENT, b"value")
@@ -49,18 +56,17 @@ def test_only_a_running_query_keeps_a_released_lease(leases: Leases, *, is_query
     assert [(LOAD_PRESENT, b"value")] == told
     assert leases.held(KEY, b"one", TERM) is None
     assert is_querying == (leases.current(KEY, TERM, ABANDONED_SECONDS, everybody) is held)
-    assert held.check is None
 
 
 def test_a_released_query_keeps_its_tags_and_the_invalidated_ones() -> None:
     leases, held = Leases(), lease(tags=("mine",))
-    held.query = object()
+    query = held.query = LeaseQuery(None)
     leases.grant(KEY, held)
     leases.invalidate(KEY[0], KEY[1], ["other"])
 
     leases.release(KEY)
 
-    assert ["other"] == list(held.invalidated)
+    assert {"other"} == query.invalidated
     leases.invalidate(KEY[0], KEY[1], ["mine"])
     assert KEY not in leases.granted
 
@@ -68,32 +74,31 @@ def test_a_released_query_keeps_its_tags_and_the_invalidated_ones() -> None:
 @pytest.mark.parametrize("invalidated", ["mine", "other"])
 def test_an_attempt_takes_over_a_query_unless_its_tag_was_invalidated(invalidated: str) -> None:
     """The query may have read the row before that invalidation."""
-    leases = Leases()
-    querying = leases.grant_to_query(KEY, TERM, None)
+    leases, querying = Leases(), Lease(TERM, None, query=LeaseQuery(None))
+    leases.grant(KEY, querying)
     leases.invalidate(KEY[0], KEY[1], [invalidated])
 
     leases.take_over(KEY, lease(tags=("mine",)))
 
-    held = leases.held(KEY, b"one", TERM)
-    assert held is not None
-    assert {"mine"} == held.tags
-    assert (invalidated == "other") == (held is querying)
+    assert leases.held(KEY, b"one", TERM) is not None
+    assert {"mine"} == leases.granted[KEY].tags
+    assert (invalidated == "other") == (leases.granted[KEY] is querying)
     assert leases.current(KEY, TERM, LEASE_SECONDS, everybody) is None
 
 
 def test_an_invalidation_before_a_take_over_concerns_only_that_query() -> None:
     """Attempts and queries can pass a lease back and forth without end, so nothing may accumulate."""
-    leases = Leases()
-    held = leases.grant_to_query(KEY, TERM, None)
+    leases, held = Leases(), Lease(TERM, None)
+    leases.grant(KEY, held)
     for tag in ("a", "b"):
+        query = held.query = LeaseQuery(None)
         leases.invalidate(KEY[0], KEY[1], [tag])
         leases.take_over(KEY, lease(tags=(f"not {tag}",)))
 
-        assert {tag} == held.end_query()
-        assert not held.invalidated
+        assert held.attempt is not None
+        assert ({tag}, set()) == (query.invalidated, held.attempt.invalidated)
         assert {f"not {tag}"} == held.tags
 
-        held.query = object()
         leases.release(KEY)
 
 
@@ -127,9 +132,9 @@ def test_a_sweep_ends_a_lease_that_nobody_requests(
 
 def test_a_renewed_lease_goes_on(leases: Leases) -> None:
     """From the renewal."""
-    held = leases.held(KEY, b"one", TERM)
-    assert held is not None
-    held.renewed_at = 5.0
+    held = leases.granted[KEY]
+    assert held.attempt is not None
+    held.attempt.renewed_at = 5.0
 
     assert leases.current(KEY, TERM, LEASE_SECONDS + 4.9, everybody) is held
     assert leases.current(KEY, TERM, LEASE_SECONDS + 5.0, everybody) is None
@@ -147,8 +152,7 @@ def test_a_lease_ends_with_its_holder(leases: Leases) -> None:
 def test_what_was_loaded_reaches_those_who_wait(leases: Leases) -> None:
     """Each of them once."""
     told: list[tuple[int, bytes]] = []
-    held = leases.held(KEY, b"one", TERM)
-    assert held is not None
+    held = leases.granted[KEY]
     for _ in range(3):
         held.waiters[lambda turn, value: told.append((turn, value))] = None
 
@@ -186,4 +190,4 @@ def test_an_invalidation_ends_loads_known_to_bear_the_tag() -> None:
     assert leases.held(KEY, b"one", TERM) is None
     held = leases.held(OTHER, b"one", TERM)
     assert held is not None
-    assert ["red", "yellow"] == list(held.invalidated)
+    assert {"red", "yellow"} == held[1].invalidated
