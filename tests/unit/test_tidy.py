@@ -65,6 +65,7 @@ PURE: Final = (
     "cache.cluster.consistent.machine",
     "cache.cluster.consistent.shared_state",
     "cache.cluster.consistent.state",
+    "cache.cluster.dumps.hold",
     "cache.cluster.dumps.rules",
     "cache.cluster.dumps.start",
     "cache.cluster.hlc",

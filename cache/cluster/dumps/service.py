@@ -10,7 +10,7 @@ The steps, from start to shutdown:
    A start pauses below the member quorum, see `_is_paused`. No other step depends on the quorum.
 4. A loaded dump is kept until this member serves and other members, if any, have replicas, or for
    `LOADED_LIFETIME`. It is loaded again if a partition is lost before. Serving members look for dumps whose
-   reader or writer was killed. After the loss of a partition, they reject calls until those are loaded.
+   reader or writer was killed. After the loss of a partition, they reject calls as `hold.py` decides.
 5. `write`: the last members stop serving and write their replicas. `write_after_migration` records that
    others have the data.
 
@@ -23,12 +23,13 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from typing import Final
 
 from cache.cluster.discovery.finder import Finder
 from cache.cluster.dumps.folder import Dump, DumpFolder
+from cache.cluster.dumps.hold import CallHold
 from cache.cluster.dumps.loading import DumpLoader
 from cache.cluster.dumps.messages import UNSETTLED, FetchProgress, Stage, StartProgress
 from cache.cluster.dumps.rules import DeleteHistory
@@ -122,10 +123,9 @@ class Dumps:
         self._starters: set[MemberId] = set()
         """Members that were still starting at `_served_at`. Siblings without other hosts need no wait."""
         self._members_changed = asyncio.Event()
-        self._held_until: float | None = None
-        """While this member rejects calls for the dump of a dead reader, the end of that wait."""
+        self._hold = CallHold()
         self._hold_began = asyncio.Event()
-        """Wakes `_watch_folder` when that wait begins."""
+        """Wakes `_watch_folder` when a hold begins."""
         replication.rpc.register(FetchProgress, self._on_fetch_progress)
         membership.subscribe(self._members_changed.set)
         replication.partitions.subscribe(self._on_table)
@@ -447,14 +447,15 @@ class Dumps:
         could have lost a later delete. It waits only for dumps whose reader has died. So does a starting
         sibling, because it serves as soon as it has met a serving member.
         """
-        if not any(new.rows[one].lost > old.rows[one].lost for one in new.changed_since(old)):
+        lost = [old.rows[p] for p in new.changed_since(old) if new.rows[p].lost > old.rows[p].lost]
+        if not lost:
             return
         is_starting_sibling = self._stage is Stage.STARTING and self.folder.is_only_host
         may_hold = self.folder.path is not None and (
             self._stage is Stage.SERVING or is_starting_sibling
         )
         if may_hold and (self.folder.found or self.folder.is_busy()):
-            self._hold_calls()
+            self._hold_calls(holder for row in lost for holder in row.replicas)
         if self._stage is Stage.STARTING and self._start and not self._start.is_ordinary_join:
             self._loss_count += 1
             self.folder.load_again()
@@ -489,7 +490,7 @@ class Dumps:
             uptime=self._replication.partitions.stalls.uptime,
             dead=tuple(sorted(self._dead_holders())) if reports_dead else (),
             kept=tuple(dump.path.stem for _, dump in self.folder.kept),
-            holds_calls=self._held_until is not None,
+            holds_calls=self._hold.is_active,
         )
 
     def _on_fetch_progress(self, message: FetchProgress, peer: Peer) -> Reply:
@@ -510,15 +511,15 @@ class Dumps:
         is_behind = is_behind or any(live.isdisjoint(row.replicas) for row in table.rows)
         return UNSETTLED if is_moving or is_behind else epoch_of(table.id)
 
-    async def _query_others(self, *, is_late: bool) -> list[StartProgress]:
-        """Return the progress of all other data members, and learn the cluster's delete history.
+    async def _query_others(self, *, is_late: bool) -> dict[MemberId, StartProgress]:
+        """Return the progress of the other data members that respond, and learn the cluster's delete history.
 
         `is_late` means that absent hosts are no longer awaited.
         """
         others = self._others()
-        responses = [
-            one for one in await asyncio.gather(*map(self._query, others)) if one is not None
-        ]
+        pairs = zip(others, await asyncio.gather(*map(self._query, others)), strict=True)
+        by_member = {member.id: one for member, one in pairs if one is not None}
+        responses = list(by_member.values())
         self.folder.uptime = max(
             [self._replication.partitions.stalls.uptime, *(one.uptime for one in responses)]
         )
@@ -531,7 +532,7 @@ class Dumps:
                 self._history = self.folder.delete_history(
                     [one for one in responses if one.is_loading]
                 )
-        return responses
+        return by_member
 
     async def _fetch_progress(self, member: Member) -> StartProgress | None:
         try:
@@ -551,7 +552,7 @@ class Dumps:
         self.folder.awaited.merge(response.awaited, self._clock.monotonic())
         self.folder.awaited.mark_found(response.dumps)
         if self._start is not None:
-            if response.holds_calls and self.folder.is_only_host and self._held_until is None:
+            if response.holds_calls and self.folder.is_only_host and not self._hold.is_active:
                 self._hold_calls()  # The lost partitions can move here.
             version = epoch_of(self._replication.partitions.table.id)
             self._start.receive(member.id, response, version=version)
@@ -575,35 +576,29 @@ class Dumps:
                     await self._query_others(is_late=True)
                     await self._send_found()
 
-    def _hold_calls(self) -> None:
-        """Reject calls while members load dumps, because a counter would restart and overwrite its sum."""
+    def _hold_calls(self, holders: Iterable[MemberId] = ()) -> None:
+        """Reject calls until the entries of the lost partitions of `holders` are back."""
         timeout = self._config.join_timeout + self._config.leave_timeout
-        self._held_until = self._clock.monotonic() + timeout
+        if not self._hold.is_active:
+            logger.info("dumps.holding_calls: calls wait up to %g s for a dump", timeout)
+        self._hold.begin(self._clock.monotonic() + timeout, holders)
         self._replication.set_awaiting_lost_dump(awaits=True)
         self._hold_began.set()
 
     async def _load_while_held(self) -> None:
         """Load the dumps that no process has locked, and wait for the members that load the others."""
-        while (until := self._held_until) is not None:
+        while self._hold.is_active:
+            self._hold.begin_round()
             if self._stage is Stage.SERVING:
                 self.folder.find()
             responses = await self._query_others(is_late=True)
             await self._send_found()
-            if self._is_any_dump_unloaded(responses) and self._clock.monotonic() < until:
+            members = {one.id: responses.get(one.id) for one in self._others()}
+            members[self._replication.member] = self._progress()
+            self._hold.advance(members, self._clock.monotonic(), dumps=self.folder.other_names())
+            self._replication.set_awaiting_lost_dump(awaits=self._hold.is_active)
+            if self._hold.is_active:
                 await asyncio.sleep(PROGRESS_INTERVAL)
-            elif until == self._held_until:  # Otherwise another loss has followed.
-                self._held_until = None
-                self._replication.set_awaiting_lost_dump(awaits=False)
-
-    def _is_any_dump_unloaded(self, responses: Sequence[StartProgress]) -> bool:
-        """Return whether a member may be loading, or a process that has not joined yet has locked a dump."""
-        members = [self._progress(), *responses]
-        kept = {name for one in members for name in one.kept}
-        return (
-            len(responses) < len(self._others())
-            or any(one.is_loading for one in members)
-            or not self.folder.other_names() <= kept
-        )
 
     def discard_copied(self) -> None:
         """Remove the loaded dumps once their entries have as many replicas as possible.

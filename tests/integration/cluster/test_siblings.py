@@ -21,6 +21,7 @@ import pytest
 from cache.cluster import ClusterConfig, Node, Siblings, siblings_config
 from cache.cluster.discovery.register import Register
 from cache.cluster.discovery.siblings import SiblingsPresence
+from cache.cluster.dumps.file import FIRST_LINE, READ, open_locked
 from cache.errors import ConfigError, NoQuorumError, UnavailableError
 from tests.integration import sibling_process
 from tests.integration.waiting import eventually
@@ -295,6 +296,41 @@ async def test_a_start_waits_for_a_paused_sibling_that_was_declared_dead(folder:
                 assert dict.fromkeys(KEYS, 1) == await one.map("m").get_many(KEYS)
         finally:
             await later.abort()
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+async def test_calls_wait_for_the_merge_with_the_paused_reader_of_a_dump(folder: Path) -> None:
+    """The test locks the file in the reader's place, and removes it as soon as the reader is back."""
+    async with workers(1) as (reader,):
+        await reader.do("start", directory=str(folder), replica_count=1)
+        async with Node(config(folder, replica_count=1)) as node:
+
+            async def is_settled() -> bool:
+                return node.stats().settled and await reader.do("settled")
+
+            async def owns_everything() -> bool:
+                return {node.id} == set(node.partition_table().owners)
+
+            def remove_at_return() -> None:
+                if 2 == len(node.members()):
+                    path.unlink(missing_ok=True)
+
+            await eventually(is_settled, within=20, what="a settled cluster")
+            await node.map("m").set_many(dict.fromkeys(KEYS, 1))
+            assert node._services.dumps.folder.path is not None
+            path = node._services.dumps.folder.path / f"loaded{READ}"
+            path.write_bytes(FIRST_LINE)
+            locked = open_locked(path)
+            assert locked is not None
+            with locked:
+                reader.process.send_signal(signal.SIGSTOP)
+                await eventually(owns_everything, within=20, what="a table without the reader")
+                node._services.membership.subscribe(remove_at_return)
+                sums = asyncio.gather(*(node.map("m").incr(key) for key in KEYS))
+                reader.process.send_signal(signal.SIGCONT)
+
+                assert {2} == set(await sums)
 
 
 @pytest.mark.processes

@@ -1,0 +1,82 @@
+"""The state machine that decides how long a member rejects calls after a loss beside a dump."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import pytest
+from msgspec.structs import replace
+
+from cache.cluster.dumps.hold import CallHold
+from cache.cluster.dumps.messages import UNSETTLED, Stage, StartProgress
+from cache.cluster.ids import MemberId
+
+READER = MemberId("reader")
+DEADLINE = 25.0
+IDLE: Final = StartProgress(Stage.SERVING, False, 1.0, 0.0, settled_version=7)
+PROGRESS: Final = {
+    "idle": IDLE,
+    "silent": None,
+    "loading": replace(IDLE, is_loading=True),
+    "loaded": replace(IDLE, kept=("dump",)),
+    "moving": replace(IDLE, kept=("dump",), settled_version=UNSETTLED),
+    "behind": replace(IDLE, kept=("dump",), settled_version=6),
+}
+
+
+def holding() -> CallHold:
+    hold = CallHold()
+    hold.begin(DEADLINE, [READER])
+    hold.begin_round()
+    return hold
+
+
+def play(hold: CallHold, members: str, now: float = 0.0) -> bool:
+    """End a round with one dump in the folder; return whether the hold continues."""
+    pairs = (one.split("=") for one in members.split())
+    hold.advance({MemberId(name): PROGRESS[word] for name, word in pairs}, now, dumps={"dump"})
+    return hold.is_active
+
+
+@pytest.mark.parametrize(
+    "members",
+    [
+        "me=idle",
+        "me=loading",
+        "me=loaded other=loading",
+        "me=loaded other=silent",
+        "me=idle reader=moving",
+        "me=idle reader=behind",
+    ],
+)
+def test_a_hold_continues_until_its_deadline_while_entries_may_arrive(members: str) -> None:
+    assert play(holding(), members, DEADLINE - 0.1)
+    assert not play(holding(), members, DEADLINE)
+
+
+@pytest.mark.parametrize(
+    "members",
+    ["me=loaded", "me=idle other=loaded", "me=idle other=moving", "me=idle reader=loaded"],
+)
+def test_a_hold_ends_once_the_owners_have_the_entries(members: str) -> None:
+    """A member that has loaded the dump again has sent it to the owners, so no backup is awaited."""
+    assert not play(holding(), members)
+
+
+def test_responses_from_before_another_loss_do_not_end_a_hold() -> None:
+    hold = holding()
+    hold.begin(DEADLINE)
+    assert play(hold, "me=loaded")
+
+    hold.begin_round()
+
+    assert not play(hold, "me=loaded")
+
+
+def test_a_later_hold_does_not_wait_for_the_reader_of_an_earlier_one() -> None:
+    hold = holding()
+    play(hold, "me=loaded")
+    hold.begin(DEADLINE)
+    hold.begin_round()
+
+    assert not play(hold, "me=idle reader=moving")
