@@ -244,7 +244,7 @@ class DumpFolder:
         logger.warning("dumps.ignored path=%s: not loaded, because %s", path, reason)
 
     def is_busy(self) -> bool:
-        """Return whether another process of these folders has dumps that it loads, or has loaded."""
+        """Return whether the folders have a dump that this member neither waits to load nor ignores."""
         return bool(self.other_names())
 
     def other_names(self) -> set[str]:

@@ -1,7 +1,7 @@
-"""Decides how long a member rejects calls after a partition was lost beside a dump. Pure.
+"""Decides how long a member rejects calls while a dump has the entries of a lost partition. Pure.
 
-The dump's reader has died or is paused, and the dump has the partition's entries. A counter would restart on
-the empty partition, and then win over its sum in the dump.
+The dump's reader has died or is paused. A counter would restart on the empty partition, and then win over
+its sum in the dump.
 
 A hold proceeds in rounds, like a `Start`. `service.py` calls `begin_round`, requests the progress of the
 other data members, loads the dumps that it can lock, and calls `advance`.
@@ -21,16 +21,30 @@ class CallHold:
     def __init__(self) -> None:
         self.is_active = False
         """Whether the member rejects calls."""
-        self._deadline = 0.0
-        self._holders: set[MemberId] = set()
+        self.lost_holders: set[MemberId] = set()
         """The last holders of the lost partitions."""
+        self._deadline = 0.0
         self._is_round_outdated = False
         """Whether a loss has followed the beginning of this round."""
 
-    def begin(self, deadline: float, holders: Iterable[MemberId] = ()) -> None:
-        """Begin or extend the hold, because the partitions of `holders` were lost."""
+    def begin(self, deadline: float, lost_holders: Iterable[MemberId]) -> None:
+        """Begin or extend the hold, because the partitions of `lost_holders` were lost."""
         self.is_active, self._deadline, self._is_round_outdated = True, deadline, True
-        self._holders.update(holders)
+        self.lost_holders.update(lost_holders)
+
+    def follow(self, other: StartProgress, now: float) -> None:
+        """Share the hold of another member, if it has one, because its lost partitions can move here.
+
+        Both holds have the same deadline. Otherwise members that start in turn could extend it without end.
+        """
+        if other.hold_seconds > 0 and not self.is_active:
+            self.begin(now + other.hold_seconds, other.lost_holders)
+        elif self.is_active:
+            self.lost_holders.update(other.lost_holders)
+
+    def seconds_left(self, now: float) -> float:
+        """Return the seconds until the deadline, or 0 without a hold."""
+        return max(0.0, self._deadline - now) if self.is_active else 0.0
 
     def begin_round(self) -> None:
         """Record that the member requests the others' progress now."""
@@ -38,17 +52,23 @@ class CallHold:
 
     def advance(
         self, members: Mapping[MemberId, StartProgress | None], now: float, *, dumps: set[str]
-    ) -> None:
+    ) -> bool:
         """End the round. End the hold if the owners have all entries, or if the deadline has passed.
 
         Args:
             members: the progress of all live data members, including this one; None without a response.
             now: the current instant.
             dumps: the names of the dumps in the folder that this member does not wait to load.
+
+        Returns:
+            Whether the hold has ended although entries may still be missing.
         """
-        if now >= self._deadline or not (self._is_round_outdated or self._waits(members, dumps)):
-            self.is_active = False
-            self._holders.clear()
+        waits = self._is_round_outdated or self._waits(members, dumps)
+        if waits and now < self._deadline:
+            return False
+        self.is_active = False
+        self.lost_holders.clear()
+        return waits
 
     def _waits(self, members: Mapping[MemberId, StartProgress | None], dumps: set[str]) -> bool:
         responses = [one for one in members.values() if one is not None]
@@ -59,4 +79,4 @@ class CallHold:
         # A paused reader returns as a side of a split, so its entries arrive with the merge.
         versions = {one.settled_version for one in responses}
         is_moving = len(versions) > 1 or UNSETTLED in versions
-        return is_moving and not self._holders.isdisjoint(members)
+        return is_moving and not self.lost_holders.isdisjoint(members)

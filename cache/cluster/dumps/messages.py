@@ -78,5 +78,7 @@ class StartProgress(WireMessage, frozen=True, tag=56):
     """Addresses of dead data members. Starting and lite members report them to those that join later."""
     kept: tuple[str, ...] = ()
     """Names of the dumps that the member has loaded and not yet removed."""
-    holds_calls: bool = False
-    """Whether the member rejects calls until the dump of a dead reader is loaded again."""
+    hold_seconds: SecondsRemaining = 0.0
+    """Maximum seconds for which the member still rejects calls, see `CallHold`. 0 without a hold."""
+    lost_holders: tuple[MemberId, ...] = ()
+    """The last holders of the partitions whose loss has caused that hold."""

@@ -23,7 +23,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Final
 
@@ -454,8 +454,12 @@ class Dumps:
         may_hold = self.folder.path is not None and (
             self._stage is Stage.SERVING or is_starting_sibling
         )
-        if may_hold and (self.folder.found or self.folder.is_busy()):
-            self._hold_calls(holder for row in lost for holder in row.replicas)
+        # The first table also shows losses whose hold is over. `_query` follows a hold that is not.
+        if may_hold and old.id.version and (self.folder.found or self.folder.is_busy()):
+            timeout = self._config.join_timeout + self._config.leave_timeout
+            holders = [holder for row in lost for holder in row.replicas]
+            self._hold.begin(self._clock.monotonic() + timeout, holders)
+            self._apply_hold()
         if self._stage is Stage.STARTING and self._start and not self._start.is_ordinary_join:
             self._loss_count += 1
             self.folder.load_again()
@@ -490,7 +494,8 @@ class Dumps:
             uptime=self._replication.partitions.stalls.uptime,
             dead=tuple(sorted(self._dead_holders())) if reports_dead else (),
             kept=tuple(dump.path.stem for _, dump in self.folder.kept),
-            holds_calls=self._hold.is_active,
+            hold_seconds=self._hold.seconds_left(self._clock.monotonic()),
+            lost_holders=tuple(sorted(self._hold.lost_holders)),
         )
 
     def _on_fetch_progress(self, message: FetchProgress, peer: Peer) -> Reply:
@@ -546,14 +551,15 @@ class Dumps:
         return response
 
     async def _query(self, member: Member) -> StartProgress | None:
-        """Fetch the progress of a data member, and pass it to the start."""
+        """Fetch the progress of a data member. A starting member passes it to its start and its hold."""
         if (response := await self._fetch_progress(member)) is None:
             return None
         self.folder.awaited.merge(response.awaited, self._clock.monotonic())
         self.folder.awaited.mark_found(response.dumps)
         if self._start is not None:
-            if response.holds_calls and self.folder.is_only_host and not self._hold.is_active:
-                self._hold_calls()  # The lost partitions can move here.
+            if self.folder.is_only_host:
+                self._hold.follow(response, self._clock.monotonic())
+                self._apply_hold()
             version = epoch_of(self._replication.partitions.table.id)
             self._start.receive(member.id, response, version=version)
             self._replication.set_awaiting_dumps(awaits=not self._start.is_ordinary_join)
@@ -576,14 +582,11 @@ class Dumps:
                     await self._query_others(is_late=True)
                     await self._send_found()
 
-    def _hold_calls(self, holders: Iterable[MemberId] = ()) -> None:
-        """Reject calls until the entries of the lost partitions of `holders` are back."""
-        timeout = self._config.join_timeout + self._config.leave_timeout
-        if not self._hold.is_active:
-            logger.info("dumps.holding_calls: calls wait up to %g s for a dump", timeout)
-        self._hold.begin(self._clock.monotonic() + timeout, holders)
-        self._replication.set_awaiting_lost_dump(awaits=True)
-        self._hold_began.set()
+    def _apply_hold(self) -> None:
+        """Reject calls and wake `_watch_folder` during a hold; accept them after it."""
+        self._replication.set_awaiting_lost_dump(awaits=self._hold.is_active)
+        if self._hold.is_active:
+            self._hold_began.set()
 
     async def _load_while_held(self) -> None:
         """Load the dumps that no process has locked, and wait for the members that load the others."""
@@ -595,8 +598,14 @@ class Dumps:
             await self._send_found()
             members = {one.id: responses.get(one.id) for one in self._others()}
             members[self._replication.member] = self._progress()
-            self._hold.advance(members, self._clock.monotonic(), dumps=self.folder.other_names())
-            self._replication.set_awaiting_lost_dump(awaits=self._hold.is_active)
+            dumps = self.folder.other_names()
+            if self._hold.advance(members, self._clock.monotonic(), dumps=dumps):
+                logger.warning(
+                    "dumps.reader_absent dumps=%s: the worker that loaded them is paused or was killed, and"
+                    " their entries did not return within join_timeout + leave_timeout; serving without them",
+                    sorted(dumps),
+                )
+            self._apply_hold()
             if self._hold.is_active:
                 await asyncio.sleep(PROGRESS_INTERVAL)
 

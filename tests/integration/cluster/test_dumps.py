@@ -6,6 +6,7 @@ import asyncio
 import errno
 import itertools
 import logging
+import math
 import os
 import shutil
 import signal
@@ -456,12 +457,41 @@ async def test_a_dump_that_a_replacement_has_locked_is_awaited_also_by_a_joiner(
             assert KEYS == await joiner.map("shop").get_many(KEYS)
 
 
+async def test_a_joiner_does_not_repeat_a_wait_for_a_dump_that_has_timed_out(
+    folder: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The dump stays locked, as if its reader were paused."""
+    path, content = await _dump_to_plant(folder)
+    async with (
+        worker(folder, replica_count=1, join_timeout=0.5, leave_timeout=0.5) as survivor,
+        worker(folder, replica_count=1) as reader,
+    ):
+
+        async def is_settled() -> bool:
+            return survivor.stats().settled and reader.stats().settled
+
+        async def has_timed_out() -> bool:
+            return "dumps.reader_absent dumps=['other']" in caplog.text
+
+        await eventually(is_settled, within=20, what="a settled cluster")
+        path.write_bytes(content)
+        locked = file.open_locked(path)
+        assert locked is not None
+        with locked:
+            await reader.abort()
+            await eventually(has_timed_out, within=20, what="the end of the wait")
+
+            async with worker(folder, replica_count=1) as joiner:
+                assert not joiner._services.replication.awaits_dumps
+
+
 async def test_neither_a_start_nor_a_leave_ends_the_wait_for_a_dead_readers_dump(
     folder: Path,
 ) -> None:
     async with worker(folder) as node:
         services = node._services
-        services.dumps._hold_calls()
+        services.dumps._hold.begin(math.inf, ())
+        services.dumps._apply_hold()
 
         services.replication.set_awaiting_dumps(awaits=False)
         services.dumps.begin_leave()

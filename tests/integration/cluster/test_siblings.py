@@ -300,37 +300,47 @@ async def test_a_start_waits_for_a_paused_sibling_that_was_declared_dead(folder:
 
 @pytest.mark.slow
 @pytest.mark.processes
-async def test_calls_wait_for_the_merge_with_the_paused_reader_of_a_dump(folder: Path) -> None:
+@pytest.mark.parametrize("has_joiner", [False, True])
+async def test_calls_wait_for_the_merge_with_the_paused_reader_of_a_dump(
+    folder: Path, *, has_joiner: bool
+) -> None:
     """The test locks the file in the reader's place, and removes it as soon as the reader is back."""
-    async with workers(1) as (reader,):
+    settings = config(folder, replica_count=1, operation_timeout=30)
+    async with workers(1) as (reader,), AsyncExitStack() as stack:
         await reader.do("start", directory=str(folder), replica_count=1)
-        async with Node(config(folder, replica_count=1)) as node:
+        node = await stack.enter_async_context(Node(settings))
+        nodes = [node]
 
-            async def is_settled() -> bool:
-                return node.stats().settled and await reader.do("settled")
+        async def are_settled() -> bool:
+            owners = {one.id for one in node.members()}
+            is_spread = owners == set(node.partition_table().owners)
+            return is_spread and all(one.stats().settled for one in nodes)
 
-            async def owns_everything() -> bool:
-                return {node.id} == set(node.partition_table().owners)
+        async def has_lost_the_reader() -> bool:
+            return {node.id} == set(node.partition_table().owners)
 
-            def remove_at_return() -> None:
-                if 2 == len(node.members()):
-                    path.unlink(missing_ok=True)
+        def remove_at_return() -> None:
+            if len(node.members()) > len(nodes):
+                path.unlink(missing_ok=True)
 
-            await eventually(is_settled, within=20, what="a settled cluster")
-            await node.map("m").set_many(dict.fromkeys(KEYS, 1))
-            assert node._services.dumps.folder.path is not None
-            path = node._services.dumps.folder.path / f"loaded{READ}"
-            path.write_bytes(FIRST_LINE)
-            locked = open_locked(path)
-            assert locked is not None
-            with locked:
-                reader.process.send_signal(signal.SIGSTOP)
-                await eventually(owns_everything, within=20, what="a table without the reader")
-                node._services.membership.subscribe(remove_at_return)
-                sums = asyncio.gather(*(node.map("m").incr(key) for key in KEYS))
-                reader.process.send_signal(signal.SIGCONT)
+        await eventually(are_settled, within=20, what="a settled cluster")
+        await node.map("m").set_many(dict.fromkeys(KEYS, 1))
+        assert node._services.dumps.folder.path is not None
+        path = node._services.dumps.folder.path / f"loaded{READ}"
+        path.write_bytes(FIRST_LINE)
+        locked = open_locked(path)
+        assert locked is not None
+        stack.enter_context(locked)
+        reader.process.send_signal(signal.SIGSTOP)
+        await eventually(has_lost_the_reader, within=20, what="a table without the reader")
+        if has_joiner:
+            nodes.append(await stack.enter_async_context(Node(settings)))
+            await eventually(are_settled, within=20, what="partitions on the joiner")
+        node._services.membership.subscribe(remove_at_return)
+        sums = asyncio.gather(*(node.map("m").incr(key) for key in KEYS))
+        reader.process.send_signal(signal.SIGCONT)
 
-                assert {2} == set(await sums)
+        assert {2} == set(await sums)
 
 
 @pytest.mark.processes

@@ -65,7 +65,7 @@ def test_a_hold_ends_once_the_owners_have_the_entries(members: str) -> None:
 
 def test_responses_from_before_another_loss_do_not_end_a_hold() -> None:
     hold = holding()
-    hold.begin(DEADLINE)
+    hold.begin(DEADLINE, [])
     assert play(hold, "me=loaded")
 
     hold.begin_round()
@@ -76,7 +76,27 @@ def test_responses_from_before_another_loss_do_not_end_a_hold() -> None:
 def test_a_later_hold_does_not_wait_for_the_reader_of_an_earlier_one() -> None:
     hold = holding()
     play(hold, "me=loaded")
-    hold.begin(DEADLINE)
+    hold.begin(DEADLINE, [])
     hold.begin_round()
 
     assert not play(hold, "me=idle reader=moving")
+
+
+def test_only_a_hold_that_still_waits_reports_its_deadline() -> None:
+    assert holding().advance({READER: IDLE}, DEADLINE, dumps={"dump"})
+    assert not holding().advance({READER: IDLE}, DEADLINE, dumps=set())
+
+
+def test_a_joiner_shares_the_deadline_and_the_reader_of_a_hold() -> None:
+    hold = CallHold()
+    hold.follow(IDLE, 19.0)
+    assert not hold.is_active
+
+    hold.follow(
+        replace(IDLE, hold_seconds=holding().seconds_left(20.0), lost_holders=(READER,)), 20.0
+    )
+    hold.follow(replace(IDLE, hold_seconds=DEADLINE), 21.0)
+    hold.begin_round()
+
+    assert play(hold, "me=idle reader=moving", DEADLINE - 0.1)
+    assert not play(hold, "me=idle reader=moving", DEADLINE)
