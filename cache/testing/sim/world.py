@@ -75,6 +75,8 @@ class SimProcess:
         self.clock = SimClock(world.kernel, self.loop)
         self._memory = SimMemory(world.inboxes, self.clock.monotonic)
         self._transports: list[SimTransport] = []
+        self.on_kill: list[Callable[[], None]] = []
+        """Releases of real resources, such as file locks, which end with a real process."""
         self._waiting: dict[asyncio.Future[Any], None] = {}  # Any: results of `run`
 
     def __repr__(self) -> str:
@@ -166,6 +168,8 @@ class SimProcess:
             streams.pop(stream)
             stream.die()
         self.loop.bury()
+        for release in self.on_kill:
+            release()
         for outcome in list(self._waiting):
             if not outcome.done():
                 outcome.set_exception(ProcessKilledError(f"{self.name} was killed"))

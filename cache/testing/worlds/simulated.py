@@ -6,6 +6,7 @@ import asyncio
 from collections import Counter
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from dataclasses import asdict, fields
+from functools import partial
 from typing import Any, TypeVar
 
 from cache.cluster.client.client import ClusterClient
@@ -51,6 +52,12 @@ class SimulatedBackend:
         return asdict(await self.process.run(self.node.drain()))
 
 
+def _unlock_dumps(node: Node) -> None:
+    """Release the dumps of a killed member. They are real files, so their locks would stay."""
+    if node._built is not None:
+        node._built.dumps.folder.unlock()
+
+
 class SimulatedWorld:
     """Nodes on simulated hosts, one each."""
 
@@ -84,6 +91,7 @@ class SimulatedWorld:
 
         try:
             node = await process.run(build())
+            process.on_kill.append(partial(_unlock_dumps, node))
             await process.run(node.start())
         except BaseException:
             process.kill()

@@ -146,8 +146,6 @@ def test_two_hosts_with_every_partition_wait_for_the_last_write_of_the_third(
             return await (await cluster.restart(index)).map("shop").incr("n")
 
         assert {4, 5, 6} == set(await asyncio.gather(*map(count, range(3))))
-        for index in range(3):
-            node_of(cluster, index)._services.dumps.folder.unlock()
 
     run_cluster(scenario, world="simulated", size=0, partition_count=8)
 
@@ -683,8 +681,6 @@ def test_hosts_below_the_member_quorum_keep_their_dumps(tmp_path: Path, delay: f
         await cluster.restart(1, peers=peers)
 
         assert 101 == await counting
-        for index in range(2):
-            node_of(cluster, index)._services.dumps.folder.unlock()
 
     run_cluster(scenario, size=0, partition_count=2, member_quorum=2, **SHORT_TIMEOUTS)
 
@@ -696,8 +692,6 @@ def test_hosts_below_the_write_quorum_load_their_dumps(tmp_path: Path) -> None:
         peers = await fill_and_stop(cluster, tmp_path, 3, COUNTERS)
 
         await asyncio.gather(*(cluster.restart(index, peers=peers) for index in range(2)))
-        for index in range(2):
-            node_of(cluster, index)._services.dumps.folder.unlock()
 
         shop = cluster.member(0).map("shop")
         assert COUNTERS == await shop.get_many(COUNTERS)
@@ -941,9 +935,6 @@ def test_the_last_host_keeps_its_loaded_dump_until_the_member_quorum_is_met(tmp_
         await cluster.restart(0, peers=peers)
         await cluster.sleep(LOADED_LIFETIME + 2.0)
 
-        node_of(
-            cluster, 0
-        )._services.dumps.folder.unlock()  # A simulated kill releases no file lock.
         await cluster.kill(0)
         await asyncio.gather(*(cluster.restart(index, peers=peers) for index in range(2)))
 
@@ -1000,8 +991,6 @@ def test_a_host_waits_again_if_the_quorum_is_lost_before_its_dump_is_loaded(tmp_
         assert not first.done()
         await asyncio.gather(first, cluster.restart(1, peers=peers))
         assert 101 == await cluster.member(0).map("shop").incr("n")
-        for index in range(2):
-            node_of(cluster, index)._services.dumps.folder.unlock()
 
     run_cluster(scenario, size=0, partition_count=2, member_quorum=2, **SHORT_TIMEOUTS)
 
@@ -1104,9 +1093,7 @@ async def crash_after_loading(
     with patch.object(DumpFolder, "keep", autospec=True, side_effect=DumpFolder.keep) as keep:
         starts = [asyncio.ensure_future(cluster.restart(index, peers=peers)) for index in (0, 1)]
         await cluster.sleep(0.7)
-    readers = {call.args[0].path.name: call.args[0] for call in keep.call_args_list}
-    assert {"0", "1"} == readers.keys()
-    readers["1"].unlock()  # A simulated kill releases no file lock.
+    assert {"0", "1"} == {call.args[0].path.name for call in keep.call_args_list}
     assert starts[1].cancel()
     return starts[0], peers
 
