@@ -621,7 +621,12 @@ class Dumps:
         wanted = min(self._replication.partitions.replica_count(), possible)
         rows = self._replication.partitions.table.rows
         is_old = self._clock.monotonic() >= self.folder.kept[0][0] + LOADED_LIFETIME
-        if is_old or all(len(row.replicas) >= wanted for row in rows):
+        # After a pause of this member, the listed replicas may be empty until it has merged its entries.
+        is_merging = any(
+            replica.entry_count and self._replication.member not in rows[partition].replicas
+            for partition, replica in self._replication.replicas.items()
+        )
+        if is_old or (not is_merging and all(len(row.replicas) >= wanted for row in rows)):
             self.folder.discard()
 
     # -- leave -------------------------------------------------------------------------------

@@ -46,6 +46,7 @@ from cache.cluster.dumps import file, loading, service, writing
 from cache.cluster.dumps.rules import DeleteHistory
 from cache.cluster.environment import Environment
 from cache.cluster.hlc import wall_of
+from cache.cluster.ids import MemberId
 from cache.cluster.membership.members import Member
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.opened import ClusterCache
@@ -483,6 +484,30 @@ async def test_a_joiner_does_not_repeat_a_wait_for_a_dump_that_has_timed_out(
 
             async with worker(folder, replica_count=1) as joiner:
                 assert not joiner._services.replication.awaits_dumps
+
+
+async def test_a_reader_keeps_its_dump_while_it_has_entries_that_the_table_does_not_list(
+    folder: Path,
+) -> None:
+    """The table of the others lists only their empty replicas when a paused reader resumes."""
+    async with worker(folder) as first:
+        await first.map("shop").set_many(KEYS)
+    reader = worker(folder)
+    with patch.object(service.Dumps, "discard_copied"):
+        await reader.start()
+    try:
+        services = reader._services
+        table = services.partitions.table
+        rows = tuple(structs.replace(row, replicas=(MemberId("other"),)) for row in table.rows)
+        with patch.object(services.partitions._coordinator, "table", replace(table, rows=rows)):
+            services.dumps.discard_copied()
+        assert dumps(folder)
+
+        services.dumps.discard_copied()
+
+        assert not dumps(folder)
+    finally:
+        await reader.abort()
 
 
 async def test_neither_a_start_nor_a_leave_ends_the_wait_for_a_dead_readers_dump(
