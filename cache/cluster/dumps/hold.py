@@ -1,7 +1,7 @@
 """Decides how long a member rejects calls while a dump has the entries of a lost partition. Pure.
 
-The dump's reader has died or is paused. A counter would restart on the empty partition, and then win over
-its sum in the dump.
+The reader is the worker that has loaded the dump. It was killed or is paused. A counter would restart on the
+empty partition, and then win over its sum in the dump.
 
 A hold proceeds in rounds, like a `Start`. `service.py` calls `begin_round`, requests the progress of the
 other data members, loads the dumps that it can lock, and calls `advance`.
@@ -35,7 +35,8 @@ class CallHold:
     def follow(self, other: StartProgress, now: float) -> None:
         """Share the hold of another member, if it has one, because its lost partitions can move here.
 
-        Both holds have the same deadline. Otherwise members that start in turn could extend it without end.
+        A new hold gets the other's deadline, and an active one keeps its own. Otherwise members that start
+        in turn could extend a hold without end.
         """
         if other.hold_seconds > 0 and not self.is_active:
             self.begin(now + other.hold_seconds, other.lost_holders)

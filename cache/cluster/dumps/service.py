@@ -444,8 +444,8 @@ class Dumps:
         """Get lost partitions from the dumps that are still there.
 
         A starting member queues its loaded dumps again. A serving member does not, because the partition
-        could have lost a later delete. It waits only for dumps whose reader has died. So does a starting
-        sibling, because it serves as soon as it has met a serving member.
+        could have lost a later delete. It waits only for dumps whose reader was killed or is paused. So does
+        a starting sibling, because it serves as soon as it has met a serving member.
         """
         lost = [old.rows[p] for p in new.changed_since(old) if new.rows[p].lost > old.rows[p].lost]
         if not lost:
@@ -599,10 +599,11 @@ class Dumps:
             members = {one.id: responses.get(one.id) for one in self._others()}
             members[self._replication.member] = self._progress()
             dumps = self.folder.other_names()
-            if self._hold.advance(members, self._clock.monotonic(), dumps=dumps):
+            has_timed_out = self._hold.advance(members, self._clock.monotonic(), dumps=dumps)
+            if has_timed_out:
                 logger.warning(
-                    "dumps.reader_absent dumps=%s: the worker that loaded them is paused or was killed, and"
-                    " their entries did not return within join_timeout + leave_timeout; serving without them",
+                    "dumps.reader_absent dumps=%s: serving although their entries may still be missing."
+                    " A worker was paused, or its load or merge outlasted join_timeout + leave_timeout",
                     sorted(dumps),
                 )
             self._apply_hold()
@@ -610,7 +611,7 @@ class Dumps:
                 await asyncio.sleep(PROGRESS_INTERVAL)
 
     def discard_copied(self) -> None:
-        """Remove the loaded dumps once their entries have as many replicas as possible.
+        """Remove the loaded dumps once their entries are merged, and have as many replicas as possible.
 
         A lone member removes them when it starts serving. Its later changes exist nowhere else, so loading
         the old dump again after a crash would restore deleted keys.
@@ -622,6 +623,7 @@ class Dumps:
         rows = self._replication.partitions.table.rows
         is_old = self._clock.monotonic() >= self.folder.kept[0][0] + LOADED_LIFETIME
         # After a pause of this member, the listed replicas may be empty until it has merged its entries.
+        # Unlike `Repair.orphans`, this includes the partitions that the member is rejoining.
         is_merging = any(
             replica.entry_count and self._replication.member not in rows[partition].replicas
             for partition, replica in self._replication.replicas.items()

@@ -2,14 +2,20 @@
 
 A `LeaseAttempt` of a caller holds a lease, or a `LeaseQuery` of the map's store, or both:
 
-| holders | begins with | ends with |
+| holders | event | holders afterwards |
 | --- | --- | --- |
-| attempt | `grant` | `release`, the death of its member, or `LEASE_SECONDS` without a renewal |
-| query | `grant` for a plain read; `release` of both | the query's end; `take_over` |
-| both | `take_over`; a query under an attempt's lease | `release`; the query's end |
+| none | `grant` | attempt, or query for a plain read |
+| attempt | a query begins | both |
+| attempt | `release` | none |
+| query | `take_over` | both |
+| query | the query ends | none |
+| both | `release` | query |
+| both | the query ends without a row, or fails | attempt |
+| any | a value is stored, or the lease is outdated | none |
 
-A write, a delete or a tag invalidation outdates a lease in any state: the waiters retry, and the owner does
-not store the result.
+A write or a delete outdates a lease, and so does an invalidation of one of its tags or of its result's tags.
+The waiters then retry, and the owner does not store the result. The next request for the key also ends a
+lease whose attempt is not running any more; see `LeaseAttempt.is_running`.
 
 A lease is valid for one epoch of the partition, because neither leases nor their outdating is replicated.
 The next owner does not store a value that was loaded under an earlier lease. The caller reloads the key.

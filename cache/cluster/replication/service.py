@@ -230,7 +230,7 @@ class ReplicationService:
         self._update_awaits_dumps()
 
     def set_awaiting_lost_dump(self, *, awaits: bool) -> None:
-        """Reject all operations while the dump of a dead member is loaded again.
+        """Reject all operations until the entries of a dump whose reader was killed or paused are back.
 
         `set_awaiting_dumps` does not end this wait.
         """
