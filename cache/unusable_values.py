@@ -76,9 +76,9 @@ class Unusable:
         if self.unreadable == 1:
             logger.warning("cache.value_unreadable cache=%s error=%s", self._name, error)
 
-    def log_not_stored(self, reason: CacheError | str) -> None:
+    def log_not_stored(self, reason: CacheError) -> None:
         """Log why a loaded value was not stored. Unlike the other warnings, this one appears each time."""
-        last = getattr(reason, "__cause__", None) or reason  # The error of the last retry.
+        last = reason.__cause__ or reason  # The error of the last retry.
         text = str(last) or str(reason)  # The `TimeoutError` of asyncio has no message.
         logger.warning("cache.loaded_not_stored cache=%s error=%s", self._name, text)
 

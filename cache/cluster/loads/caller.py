@@ -31,7 +31,14 @@ from cache.cluster.routing.state import MapState
 from cache.cluster.transport.link import StalledLinkError
 from cache.cluster.wire.messages import NEVER, Done
 from cache.entries import ABSENT
-from cache.errors import NO_RESPONSE, CacheError, LoaderError, StoreError, UnavailableError
+from cache.errors import (
+    NO_RESPONSE,
+    CacheError,
+    IndeterminateError,
+    LoaderError,
+    StoreError,
+    UnavailableError,
+)
 from cache.flights import Factory, Loaded, SingleFlight
 from cache.keys import Key
 from cache.load_attempts import Attempt
@@ -115,7 +122,7 @@ class Loader:
         access = self._access
         result: LoadResult | None = None
         needed_ttl = max(0.0, min_ttl)
-        reason: CacheError | str = "the key's owner changed, or the lease ended, during the load"
+        fault: CacheError | None = None
         new_attempt = partial(
             OwnerAttempt, access, self._flights, key=key, factory=factory, ttl=ttl, tags=tags
         )
@@ -128,7 +135,7 @@ class Loader:
                         attempt.has_loader_error or not isinstance(error, UNRESPONSIVE_OWNER_ERRORS)
                     ):
                         raise
-                    reason = error
+                    fault = error
                     break
                 if raw is None:
                     self._counts.misses += is_counted(factory)
@@ -138,20 +145,28 @@ class Loader:
                         return result
                     # The call may still return this result, which is too old for later callers.
                     self._flights.outdate_current(key)
+                    # A former owner may have stored the value, if its response was lost.
+                    fault = IndeterminateError(
+                        f"a key of {access.name!r} may keep its old value, because its owner changed or its"
+                        f" lease ended during each of {LOADS_MAX} loads; repeat the call"
+                    )
                 elif (value := self._unusable.read(access.decode, raw)) is not ABSENT:
                     self._counts.hits += is_counted(factory)
                     return LoadResult(value, raw, min_ttl=needed_ttl)
                 else:
                     needed_ttl = math.inf
-                    reason = "other callers load values that are unreadable here"
+                    fault = UnavailableError(
+                        f"other callers load values for a key of {access.name!r} that are unreadable here;"
+                        " give all callers the same serializer"
+                    )
             until = _wait_deadline(access)
         if result is None:
             self._counts.misses += is_counted(factory)
             loaded = await new_attempt(until=until).load_without_lease()
             result = self._unusable.loaded(access, loaded.value, ())
-        if isinstance(reason, CacheError):
-            result.fault = reason
-        self._unusable.log_not_stored(reason)
+        assert fault is not None
+        result.fault = fault
+        self._unusable.log_not_stored(fault)
         return result
 
 

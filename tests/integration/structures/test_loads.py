@@ -15,14 +15,20 @@ from unittest.mock import patch
 import pytest
 
 from cache.cluster import LimitsConfig, MutableEntry, NearCache
-from cache.cluster.loads.caller import UNRESPONSIVE_OWNER_TIMEOUT
+from cache.cluster.loads.caller import LOADS_MAX, UNRESPONSIVE_OWNER_TIMEOUT
 from cache.cluster.maps.messages import Execute
 from cache.cluster.replication.entries import Entry
 from cache.cluster.routing.access import MapAccess
 from cache.cluster.transport.rpc import Peer
 from cache.cluster.wire.messages import NEVER
 from cache.codec import encode_key, encode_value
-from cache.errors import CacheError, LoaderError, OverloadedError, UnavailableError
+from cache.errors import (
+    CacheError,
+    IndeterminateError,
+    LoaderError,
+    OverloadedError,
+    UnavailableError,
+)
 from cache.flights import Loaded
 from cache.load_attempts import LEASE_SECONDS, RENEW_SECONDS
 from cache.testing import TestCluster, cluster_test, run_cluster
@@ -943,6 +949,31 @@ async def test_a_refresh_is_repeated_when_the_load_at_the_next_owner_is_cancelle
     cancelled.cancel()
 
     assert "new" == await refreshing == await cluster.member(one).map("users").get(KEY)
+
+
+@cluster_test("simulated", size=LOADS_MAX + 2, partition_count=8)
+async def test_a_refresh_raises_if_the_owner_changes_during_each_of_its_loads(
+    cluster: TestCluster,
+) -> None:
+    client = await cluster.client()
+    await client.run(lambda one: one.map("users").set(KEY, "old"))
+    partition, _, _ = await _placed(cluster)
+    loads = Loads("new", released=False)
+    refreshing = asyncio.ensure_future(
+        client.run(lambda one: one.map("users").get_or_set(KEY, loads.on(0), min_ttl=math.inf))
+    )
+    for _ in range(LOADS_MAX):
+        await _begun(cluster, loads)
+        await cluster.remove_member(await cluster.owner_of(partition))
+        await cluster.wait_for_convergence()
+        loads.started.clear()
+        loads.released.set()  # Only the running load gets through.
+        loads.released.clear()
+
+    with pytest.raises(IndeterminateError, match="during each of 5 loads"):
+        await refreshing
+
+    assert "old" == await client.run(lambda one: one.map("users").get(KEY))
 
 
 @cluster_test("simulated", size=3, partition_count=8)
