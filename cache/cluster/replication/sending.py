@@ -19,6 +19,7 @@ from typing import Final
 
 from cache.cluster.config.limits import payload_bytes_max
 from cache.cluster.ids import Address, MemberId
+from cache.cluster.replication.copying import BANDWIDTH_MIN
 from cache.cluster.replication.entries import Entry, remaining, to_record
 from cache.cluster.replication.handover import Handover
 from cache.cluster.replication.messages import (
@@ -32,7 +33,7 @@ from cache.cluster.replication.messages import (
     ReplicatedEach,
     ReplicateEach,
 )
-from cache.cluster.replication.operations import fitted, size_of, without_keys
+from cache.cluster.replication.operations import fitted, size_of, size_of_entries, without_keys
 from cache.cluster.replication.ownership import (
     BATCH_BYTES_MAX,
     BATCH_MAX,
@@ -345,14 +346,18 @@ class Sender:
         holders: Iterable[MemberId],
         transit: float = 0.0,
         victims: Sequence[KeyVersion] = (),
+        *,
+        is_resent: bool = False,
     ) -> None:
         """Send a write in a message of its own, with its times to live shortened by `transit` seconds.
 
-        The holders evict `victims` together with the write's own evictions.
+        The holders evict `victims` together with the write's own evictions. A resent write gets time for
+        its size, because repetitions that all time out would fill a narrow link without end.
         """
         message = self._message(pending, self._clock.monotonic() + transit, victims)
         if message.operations:
             message.operations[:] = fitted(message.operations, message.entries, self._bytes_max)
+        extra = size_of_entries(message.entries) / BANDWIDTH_MIN if is_resent else 0.0
         for holder in list(holders):
             if self._gathered or self._bundles:
                 self._flush(holder)
@@ -361,7 +366,7 @@ class Sender:
             elif (address := self._replication.address_of(holder)) is None:
                 self._missed(holder, pending)
             else:
-                self._call(holder, address, message, (pending,), (message.epoch,))
+                self._call(holder, address, message, (pending,), (message.epoch,), extra)
 
     def _message(
         self, pending: PendingWrite, now: float, victims: Sequence[KeyVersion] = ()
@@ -388,10 +393,11 @@ class Sender:
         message: Replicate | ReplicateEach | ReplicateBundle,
         sent: Sequence[Unconfirmed],
         epochs: Sequence[int],
+        extra_seconds: float = 0.0,
     ) -> None:
         """Send `message`, which has the writes `sent` in their `epochs`, and handle the response later."""
         now = self._clock.monotonic()
-        timeout = CONFIRM_TIMEOUT + self._replication.round_trips.to(address)
+        timeout = CONFIRM_TIMEOUT + self._replication.round_trips.to(address) + extra_seconds
         call = self._rpc.call(address, message, timeout=timeout)
         if call.done():
             for write in apart(sent):
@@ -540,7 +546,7 @@ class Sender:
     def _resend(self, holder: MemberId, pending: PendingWrite, transit: float = 0.0) -> None:
         if self._is_awaited(holder, pending):
             self._resent.add()
-            self._send(pending, (holder,), transit, pending.evicted_since())
+            self._send(pending, (holder,), transit, pending.evicted_since(), is_resent=True)
 
     def _report_unreachable(self, holder: MemberId) -> None:
         """Report `holder` to the coordinator as unreachable, at most once per `CONFIRM_TIMEOUT`."""
