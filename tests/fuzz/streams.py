@@ -169,6 +169,7 @@ class StreamTarget(Target):
         connection.flush()
         stream.drain()
         connection.flush()
+        stream.drain()  # The last replies may have filled the buffer again.
         expect(stream.closing or stream.reading, "a drained stream is not read any more")
         trusted = self._established or self._secret is None
         if not trusted:
