@@ -397,6 +397,7 @@ def _build_map_owner(
     upkeep.on_sweep(through.invalidate_expired)
     behind = WriteBehind(replication, commits, stores, rng, metrics)
     removals = Removals(replication, commits, stores, loads.leases, events, through)
+    replication.on_taken_over = removals.finish_interrupted
     memory, salts = context.environment.shared_memory, context.environment.seed("cells")
     shared = SharedOwner(replication, membership, memory, salts, metrics)
     upkeep.on_valid = shared.extend

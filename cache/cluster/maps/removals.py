@@ -4,6 +4,9 @@ A removal is one operation per partition. Its timestamp orders it among the writ
 A retry reports the number of keys that the first attempt found, and removes those that remain. Count and
 timestamp are replicated with the first keys, so that no replica has the effect without them. Nothing is
 awaited between listing the keys and taking the timestamp, because a retry removes every earlier entry.
+
+A removal that needs several writes also records its request, so that the next owner finishes it before it
+admits a write. An `incr` or a `touch` would otherwise give an old value a timestamp that the retry spares.
 """
 
 from __future__ import annotations
@@ -12,6 +15,8 @@ import asyncio
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Final, NamedTuple
+
+from msgspec.structs import replace
 
 from cache.cluster.entry_events.owner import EventOwner
 from cache.cluster.hlc import creation_timestamp, is_before
@@ -26,6 +31,7 @@ from cache.cluster.stores.stores import Stores
 from cache.cluster.stores.through import Decided, WriteThrough
 from cache.cluster.transport.failures import failure_to_exception
 from cache.cluster.transport.rpc import Peer
+from cache.cluster.wire.encoding import decode_request, encode_message
 from cache.cluster.wire.messages import Done, Failure
 from cache.cluster.wire.registry import Reply
 from cache.codec import key_starts
@@ -39,6 +45,30 @@ SLICE_KEYS: Final = 2_000
 
 Confirmations = list[PendingWrite]
 """The writes that the replicas must confirm before a removal responds."""
+
+
+class _Result(NamedTuple):
+    """The result in the record of a removal. It begins with a digit, unlike that of any other operation."""
+
+    key_count: int
+    timestamp: int
+    loaded_until: int
+    """The latest timestamp at which one of the keys was loaded, or 0."""
+    request: bytes = b""
+    """The encoded request, if the removal needs several writes."""
+
+    def pack(self) -> bytes:
+        return b"%d %d %d %b" % self
+
+    @classmethod
+    def of(cls, done: OperationRecord) -> _Result:
+        """Decode a record. One from an earlier version's dump has no request."""
+        count, timestamp, loaded_until, *request = (done.result or b"0 0 0").split(b" ", 3)
+        return cls(int(count), int(timestamp), int(loaded_until), *request)
+
+    def covers(self, version: tuple[int, int]) -> bool:
+        """Return whether an entry with this version precedes the removal."""
+        return is_before(*version, self.timestamp, max(self.timestamp, self.loaded_until))
 
 
 class _Removal(NamedTuple):
@@ -130,6 +160,38 @@ class Removals:
             await after(None, *confirmations)
         return Counted(count=count, rejected=rejected)
 
+    def finish_interrupted(self, ownership: Ownership) -> None:
+        """Remove the keys that a former owner's removals have left, if their callers may still retry."""
+        records = [*ownership.replica.operations.on_many_keys(), *self._through.begun(ownership)]
+        for done in {one.id: one for one in records if not one.key}.values():
+            is_removal = (done.result or b"")[:1].isdigit()
+            if is_removal and done.id >= self._replication.callers.lowest(done.id):
+                self._finish(ownership, done)
+
+    def _finish(self, ownership: Ownership, done: OperationRecord) -> None:
+        if not (result := _Result.of(done)).request:
+            return
+        message, replica, now = (
+            decode_request(result.request),
+            ownership.replica,
+            self._clock.monotonic(),
+        )
+        if isinstance(message, InvalidateTags):
+            keys = replica.tagged(done.map, frozenset(message.tags), now)
+        else:
+            assert isinstance(message, ClearEntries), "`_begin` has encoded it"
+            starts = key_starts(message.prefix)
+            keys = [key for key in replica.keys(done.map, now) if key.startswith(starts)]
+        left = [key for key in keys if result.covers(replica.version(done.map, key))]
+        removal = _Removal(done, result.key_count, left, [])
+        if isinstance(message, InvalidateTags):
+            with self._events.invalidating():
+                self._commit(ownership, message, removal, [], needs_quorum=False)
+        elif done.map in self._stores.through:
+            self._through.intend_deletes(ownership, left, done)
+        else:
+            self._commit(ownership, message, removal, [], needs_quorum=False)
+
     @contextmanager
     def _attempt(self, operation: int) -> Iterator[list[int]]:
         """Register an attempt as the latest of its operation, and yield its list of rejected partitions.
@@ -190,22 +252,22 @@ class Removals:
             created = 0
             if keys and name in self._replication.config.stores:
                 created = max(creation_timestamp(*replica.version(name, key)) for key in keys)
-            result = b"%d %d %d" % (len(keys), timestamp, created)
-            done = OperationRecord(number, name, b"", result)
+            request = b""
+            if len(keys) > (1 if name in self._stores.through else self._batch // 2):
+                request = encode_message(replace(message, partitions=[]))
+            result = _Result(len(keys), timestamp, created, request)
+            done = OperationRecord(number, name, b"", result.pack())
             return _Removal(done, len(keys), list(keys), [])
-        count, timestamp, *latest = map(int, (done.result or b"0 0").split())
-        loaded_until = max([timestamp, *latest])
-        left = [
-            key for key in keys if is_before(*replica.version(name, key), timestamp, loaded_until)
-        ]
+        result = _Result.of(done)
+        left = [key for key in keys if result.covers(replica.version(name, key))]
         removed = [
             (*place, held)
             for key, entry in replica.entries(name).items()
-            if entry.value is None and entry.hlc > timestamp
+            if entry.value is None and entry.hlc > result.timestamp
             for place in self._stores.keys(name, key)
             if (held := replica.entry(*place)) is not None
         ]
-        return _Removal(done, count, left, removed)
+        return _Removal(done, result.key_count, left, removed)
 
     def _remove(
         self,
@@ -231,6 +293,8 @@ class Removals:
         message: ClearEntries | InvalidateTags,
         removal: _Removal,
         confirmations: Confirmations,
+        *,
+        needs_quorum: bool = True,
     ) -> int:
         done, count, left, removed = removal
         gone = self._replication.tombstones(message.map, left)
@@ -244,7 +308,12 @@ class Removals:
             for start in range(0, len(changes), self._batch):
                 batch = changes[start : start + self._batch]
                 pending = self._commits.commit(
-                    ownership, batch, operations, merging=is_repeated, bundled=True
+                    ownership,
+                    batch,
+                    operations,
+                    merging=is_repeated,
+                    needs_quorum=needs_quorum,
+                    bundled=True,
                 )
                 operations = []
                 if pending is not None:

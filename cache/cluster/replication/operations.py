@@ -304,6 +304,11 @@ class Operations:
         self._unsorted.sort()
         return [_record(*pair) for kept in (self.before, self.recent) for pair in kept.items()]
 
+    def on_many_keys(self) -> list[OperationRecord]:
+        """Return the operations that have no key of their own, oldest first."""
+        kept = (*self.before.values(), *self.recent.values())
+        return [one for one in kept if isinstance(one, OperationRecord) and not one.key]
+
     def to_pass_on(self, now: float) -> list[OperationRecord]:
         """Return the operations that may still be retried, oldest first, each with its `ttl`.
 

@@ -56,6 +56,8 @@ class ReplicationService:
 
     has_received_entries = False
     """Whether this member has accepted a write, a copy, an offer or a comparison from another one."""
+    has_lower_quorum = False
+    """Whether a backup may lack an acknowledged write. It stays set when the last such owner is gone."""
     awaits_approval = False
     """Whether the quorum is missing because a cluster has not admitted this member."""
     _doubts_table_until = -math.inf
@@ -103,8 +105,6 @@ class ReplicationService:
         """Decoded values of recently read keys in the served partitions."""
         self._has_quorum, self.has_retired, self.awaits_dumps = True, False, False
         self._awaits_last_run = self._awaits_lost_dump = False
-        self.has_lower_quorum = False
-        """Whether a backup may lack an acknowledged write. It stays set when the last such owner is gone."""
         self._replica_count_min = config.replica_count
         self.unconfirmed: dict[Unconfirmed, None] = {}
         """Writes that wait for other replicas. `Commits` maintains them."""
@@ -114,6 +114,8 @@ class ReplicationService:
         self.needs_repair: dict[int, float] = {}
         """The instant of the last `request_repair` for each partition that `Repair` has yet to compare."""
         self.on_repair_needed: Callable[[int], None] = lambda _: None
+        self.on_taken_over: Callable[[Ownership], None] = lambda _: None
+        """Called when the owner of a new epoch is up to date, before it admits a write."""
         self.on_serving: ServingHook | None = None
         self._former_holders = FormerHolders(former_seconds(config.gossip))
         self._table_hooks: list[Callable[[Table, Table], None]] = []
@@ -473,9 +475,12 @@ class ReplicationService:
         if is_doubtful := may_have_lost_table(old, new):
             self._doubts_table_until = self.clock.monotonic() + former_seconds(self.config.gossip)
         frozen = [partition for partition, ownership in owned.items() if ownership.frozen]
+        taken: list[int] = []
         for partition in dict.fromkeys((*new.changed_since(old), *frozen)):
             row, ownership = rows[partition], owned.get(partition)
             if row.owner == self.member:
+                if ownership is None or row.epoch != ownership.epoch:
+                    taken.append(partition)
                 if ownership is None:
                     self._take_over(partition, old, new)
                 elif row != ownership.row or ownership.frozen:
@@ -494,6 +499,9 @@ class ReplicationService:
         self.budget.follow(old, new)
         for hook in self._table_hooks:
             hook(old, new)
+        for partition in taken:
+            if owned[partition].settling is None:  # Otherwise `Settler` calls it.
+                self.on_taken_over(owned[partition])
 
     def _take_over(self, partition: int, old: Table, new: Table) -> None:
         row = new.rows[partition]

@@ -205,6 +205,7 @@ class Settler:
         ownership.settling, ownership.is_incomplete = None, False
         self._on_settled(ownership)
         self._replication.refresh_serving(ownership.partition)
+        self._replication.on_taken_over(ownership)
 
     def _share_inherited(self, ownership: Ownership, keys: Collection[Key]) -> None:
         """Resend those of `keys` whose writes may be retried, with their records.

@@ -282,6 +282,27 @@ class WriteThrough:
 
     # -- unfinished writes -------------------------------------------------------------------
 
+    def begun(self, ownership: Ownership) -> list[OperationRecord]:
+        """Return the operations of a partition's unfinished writes, except those of damaged intents."""
+        operations: list[OperationRecord] = []
+        for name in map(intents_of, self._stores.through):
+            for key in ownership.replica.keys(name, self._now()):
+                intent = ownership.replica.entry(name, key)
+                assert intent is not None, "a listed key has an entry"
+                with suppress(CacheError):  # `locked` reports it.
+                    operations += decided(intent)[1]
+        return operations
+
+    def intend_deletes(
+        self, ownership: Ownership, keys: Iterable[bytes], done: OperationRecord
+    ) -> None:
+        """Leave unfinished deletes of the operation `done`, except for keys with an unfinished write."""
+        stamper, now = self._replication.stamper(done.map), self._now()
+        for key in keys:
+            if ownership.replica.peek(intents_of(done.map), key, now) is None:
+                intent = intended(done.map, key, stamper.tombstone(), [done], now)
+                self._commits.commit(ownership, [intent], needs_quorum=False, bundled=True)
+
     def invalidate_unfinished(self) -> None:
         """Invalidate the keys of all unfinished writes, because a dump may outlive their intents."""
         for map_name in self._stores.through:

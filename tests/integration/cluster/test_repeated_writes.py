@@ -6,10 +6,12 @@ Invariant 10. The callers here are the library's own, or repeat a request by han
 from __future__ import annotations
 
 import asyncio
+import itertools
 import math
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -25,7 +27,8 @@ from cache.cluster.maps.messages import (
     Set,
     SetMany,
 )
-from cache.cluster.replication.operations import KEPT_SECONDS
+from cache.cluster.maps.removals import BATCH
+from cache.cluster.replication.operations import KEPT_SECONDS, REPORT_INTERVAL
 from cache.cluster.replication.upkeep import SWEEP_INTERVAL
 from cache.cluster.transport.rpc import Peer
 from cache.cluster.wire.messages import NEVER
@@ -432,6 +435,48 @@ def test_a_repeated_removal_spares_later_writes(
         assert 2 == await cluster.members[0].map("users").get(KEY)
 
     run_cluster(scenario, size=3, partition_count=8)
+
+
+@pytest.mark.parametrize("name", ["clear", "invalidate_tags"])
+@pytest.mark.parametrize("write", [None, "behind", "through"])
+@pytest.mark.parametrize("size", [2, 3])
+def test_no_old_value_survives_a_removal_whose_owner_dies_halfway(
+    name: str, write: str | None, size: int
+) -> None:
+    """The backups get only the first write. Another caller changes the other keys before the retry."""
+    keys, rows = [f"k{number}" for number in range(BATCH + 2)], RecordingStore()
+
+    async def scenario(cluster: TestCluster) -> None:
+        owner, backup, *_ = replicas_of_first(cluster)
+        users, commits = (
+            cluster.member(backup).map("users"),
+            node_of(cluster, owner)._services.commits,
+        )
+        for key in keys:
+            await users.set(key, 5, tags=["t"])
+        await cluster.sleep(5.0)
+        request, commit = (clear_of if name == "clear" else invalidate_of)(cluster), commits.commit
+        calls = itertools.count()
+        with patch.object(
+            commits, "commit", lambda *a, **k: None if next(calls) else commit(*a, **k)
+        ):
+            rows.before = 1.0
+            first = asyncio.ensure_future(send(cluster, request))
+            await cluster.sleep(0.1)
+            await cluster.kill(owner)
+        rows.before = 0.0
+        await asyncio.gather(first, return_exceptions=True)
+        for key in reversed(keys):
+            await users.touch(key, 600.0)
+
+        assert Counted(len(keys), []) == await send(cluster, request)
+
+        assert 0 == await users.size()
+        await cluster.sleep(5.0)
+        assert len(rows.rows) == (len(keys) if write and name != "clear" else 0)
+
+    stores = {"users": StoreConfig(store=rows, read=False, write=write)} if write else {}
+    run_cluster(scenario, size=size, replica_count=size, partition_count=1, stores=stores)
 
 
 @pytest.mark.parametrize("make", [clear_of, invalidate_of])
