@@ -330,6 +330,7 @@ class Node:
         services.repair.start()
         services.map_owner.start()
         services.shared_reader.start()
+        services.router.start()
         # Visitors and host members use no map. A visitor may have come to examine the outage. A host member's
         # worker joins only after this start, and may be the member that the quorum lacks.
         is_exempt = VISITOR_TAG in self.config.tags or self._worker is not None

@@ -177,6 +177,7 @@ class ClusterClient:
         self._maps = OpenMaps(router, near)
         self._site.on_view = self._on_view
         self._site.start()
+        router.start()
 
     def _configure(self, view: ClusterView) -> None:
         try:

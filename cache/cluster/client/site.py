@@ -24,6 +24,7 @@ from cache.cluster.loop_guard import LoopGuard
 from cache.cluster.partitions.messages import TableId
 from cache.cluster.partitions.stalls import Validity
 from cache.cluster.partitions.table import Table, empty_table
+from cache.cluster.replication.messages import OperationsFinished
 from cache.cluster.replication.recent import RecentReads
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.usage import MapUsage
@@ -126,6 +127,11 @@ class ClientSite:
     def check_member_quorum(self) -> None:
         """Raise unless called in the client's event loop and process. Members check the quorum."""
         self._guard.check()
+
+    def report_finished(self, finished_below: int) -> None:
+        """Send the id to one connected member, which passes it on. A client has no links to backups."""
+        if address := next(filter(self.rpc.is_responsive, self.table.addresses.values()), None):
+            self.rpc.notify(address, OperationsFinished(finished_below))
 
     def on_table(self, hook: Callable[[Table, Table], None]) -> None:
         """Call `hook(old, new)` after each change of the table."""

@@ -35,6 +35,7 @@ from cache.cluster.replication.messages import (
     FetchVersions,
     KeyVersions,
     OperationRecord,
+    OperationsFinished,
     Replicate,
     ReplicateBundle,
     Replicated,
@@ -91,6 +92,13 @@ class Holder:
         rpc.register(FetchVersions, self._on_fetch_versions)
         rpc.register(FetchKeyVersions, self._on_fetch_key_versions)
         rpc.register(FetchEntries, self._on_fetch_entries)
+        rpc.register_one_way(OperationsFinished, self._on_operations_finished)
+
+    def _on_operations_finished(self, message: OperationsFinished, peer: Peer) -> None:
+        if peer.member:
+            self._replication.callers.advance(message.finished_below)
+        else:
+            self._replication.report_finished(message.finished_below)
 
     def _on_replicate(self, message: Replicate, peer: Peer) -> Replicated:
         replication, partition, entries = self._replication, message.partition, message.entries

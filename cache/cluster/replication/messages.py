@@ -45,6 +45,12 @@ class OperationRecord(WireMessage, frozen=True):
     """Seconds for which a retry may still arrive. Only records for a new replica or a dump have them."""
 
 
+class OperationsFinished(WireMessage, frozen=True, tag=57):
+    """One-way, caller to holders: its operations below this id are over. A member passes a client's on."""
+
+    finished_below: Operation
+
+
 class Replicate(WireMessage, frozen=True, tag=40):
     """Owner to holder: apply these entries by version. The response is `Replicated`."""
 

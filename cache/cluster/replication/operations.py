@@ -5,9 +5,10 @@ run the operation again. The effect keeps its original position in the order of 
 
 Callers number their operations (`OperationIds`). Each request says which ones are *over*, meaning that they
 will not be retried (`Callers`). Their records are discarded, so memory follows the number of operations in
-flight. The last records of an inactive caller stay for at most two generations. A generation is longer than
-any call. A record moves to a new replica or a dump with its remaining time, because members that are replaced
-often would otherwise pass it on without end.
+flight. A caller also reports that to all holders every few seconds, and when it closes. The last records of a
+dead caller stay for at most two generations. A generation is longer than any call. A record moves to a new
+replica or a dump with its remaining time, because members that are replaced often would otherwise pass it on
+without end.
 
 Source: Lee et al., "Implementing Linearizability at Large Scale and Low Latency" (RIFL), SOSP 2015.
 """
@@ -51,6 +52,9 @@ DROPPED: Final = b"\x01"
 Completed = bytes | OperationRecord
 """The key of a plain write, or the result of another operation."""
 
+REPORT_INTERVAL: Final = 2.0
+"""Seconds between two reports of a caller to all holders, see `OperationIds.to_report`."""
+
 LOWEST_INTERVAL: Final = 61
 """An unbatched set carries `OperationIds.lowest` only if its id is a multiple of this, because sets leave no
 results. The number is prime, so that each set in a short loop of operations gets such an id in turn.
@@ -64,12 +68,13 @@ class OperationIds:
     so that owners can discard the results of finished operations.
     """
 
-    __slots__ = ("_lowest", "_token", "last", "under_way")
+    __slots__ = ("_lowest", "_reported", "_token", "last", "under_way")
 
     def __init__(self, rng: Random) -> None:
         self.last = rng.getrandbits(62) + 1
         """The most recently issued id."""
         self._lowest = self.last
+        self._reported = self.last + 1
         self._token = rng.getrandbits(62) + 1
         self.under_way: dict[int, None] = {}
         """The first id of each operation or batch in progress, in order."""
@@ -94,6 +99,17 @@ class OperationIds:
         if self.last - self._lowest >= 2 * len(under_way):
             self._lowest = next(iter(under_way), self.last)
         return self._lowest
+
+    def to_report(self) -> list[int]:
+        """Return the ids that tell holders which operations have ended since the last call.
+
+        Holders track each span apart, so a span that has ended gets its last id.
+        """
+        before, self._reported = self._reported, next(iter(self.under_way), self.last + 1)
+        if self._reported == before:
+            return []
+        ended = range(before >> SPAN_BITS, self._reported >> SPAN_BITS)
+        return [*(((span + 1) << SPAN_BITS) - 1 for span in ended), self._reported]
 
     def token(self) -> bytes:
         """Return a unique token for a lease or a held lock, which outlasts one operation."""
@@ -175,8 +191,12 @@ class Unsorted:
                 latest[first >> SPAN_BITS] = last
         self._messages.append((numbers, partitions, keys))
         if len(self._messages) >= self._due:
-            self._messages = [one for one in self._messages if self._is_under_way(one[0])]
-            self._due = MESSAGES_MIN + 2 * len(self._messages)
+            self.discard_finished()
+
+    def discard_finished(self) -> None:
+        """Discard the messages whose writes are all over."""
+        self._messages = [one for one in self._messages if self._is_under_way(one[0])]
+        self._due = MESSAGES_MIN + 2 * len(self._messages)
 
     def sort_from(self, first: int, count: int = 1) -> None:
         """Call `sort` if one of `count` numbers from `first` may be stored. New numbers never are."""

@@ -25,7 +25,7 @@ from cache.cluster.replication.budget import MemoryBudget
 from cache.cluster.replication.digest import seed_of
 from cache.cluster.replication.entries import Entry, Stamper, entry_of, shared_origin
 from cache.cluster.replication.former_holders import FormerHolders, former_seconds
-from cache.cluster.replication.messages import EntryRecord, OperationRecord
+from cache.cluster.replication.messages import EntryRecord, OperationRecord, OperationsFinished
 from cache.cluster.replication.operations import DROPPED, SPAN_BITS, Callers, Unsorted
 from cache.cluster.replication.ownership import (
     Change,
@@ -437,6 +437,13 @@ class ReplicationService:
                 "the operation has already run, but its large result was discarded"
             )
         return found
+
+    def report_finished(self, finished_below: int) -> None:
+        """Tell this member and all holders that a caller's operations below an id are over. Best effort."""
+        self.callers.advance(finished_below)
+        for member, address in self.partitions.table.addresses.items():
+            if member != self.member and self.partitions.is_in_view(member):
+                self.rpc.notify(address, OperationsFinished(finished_below))
 
     def remember(self, replica: PartitionReplica, operations: Sequence[OperationRecord]) -> None:
         """Record operations in a replica, and free results if they use too much memory."""

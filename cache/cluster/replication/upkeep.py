@@ -144,6 +144,7 @@ class Upkeep:
             now = replication.clock.monotonic()
             for sweep in self._sweeps:
                 sweep(now)
+            replication.unsorted.discard_finished()
             is_rotation = number % generation == 0
             if is_rotation:
                 replication.unsorted.sort()

@@ -24,7 +24,7 @@ from cache.cluster.maps.messages import Get, GetEntry, GetMany, Set, TimeToLive,
 from cache.cluster.near.messages import GetNear
 from cache.cluster.owner.replies import ReplyOrAwaitable, confirmed, outcome
 from cache.cluster.partitions.table import Table
-from cache.cluster.replication.operations import LOWEST_INTERVAL, OperationIds
+from cache.cluster.replication.operations import LOWEST_INTERVAL, REPORT_INTERVAL, OperationIds
 from cache.cluster.routing.gather import Reads, Sets
 from cache.cluster.routing.outcomes import NOT_APPLIED, each, gave_up
 from cache.cluster.routing.routes import Route, routes_of
@@ -121,9 +121,24 @@ class Router:
         """Whether the router rejects all operations."""
         return self._closed
 
+    def start(self) -> None:
+        """Begin to report finished operations, so that holders discard their results without a new write."""
+
+        async def keep_reporting() -> None:
+            while True:
+                await asyncio.sleep(REPORT_INTERVAL)
+                self._report_finished()
+
+        self.site.scope.spawn(keep_reporting(), name="report_finished")
+
     def close(self) -> None:
         """Reject all further operations."""
         self._closed = True
+        self._report_finished()
+
+    def _report_finished(self) -> None:
+        for finished_below in self.operations.to_report():
+            self.site.report_finished(finished_below)
 
     def check(self) -> None:
         """Raise `ClosedError` or `NoQuorumError` if every operation would be rejected now."""

@@ -79,6 +79,10 @@ class Site(Protocol):
         """Raise unless operations may start now, on this event loop."""
         ...
 
+    def report_finished(self, finished_below: int) -> None:
+        """Tell all holders that this process's operations below an id are over. The message may be lost."""
+        ...
+
     def on_table(self, hook: Callable[[Table, Table], None]) -> None:
         """Call `hook(old, new)` after each change of the table."""
         ...

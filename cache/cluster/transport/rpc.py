@@ -305,6 +305,10 @@ class RpcEndpoint:
         self._arm_sweep(now, now + SWEEP_INTERVAL)
         return True
 
+    def is_responsive(self, to: Address) -> bool:
+        """Return whether the link to `to` is open, and awaits no response to a ping."""
+        return (link := self._links.get(to)) is not None and not link.is_unresponsive
+
     def flush(self, to: Address) -> None:
         """Write the calls to `to` now, for a caller that has already batched an iteration's requests."""
         if (link := self._links.get(to)) is not None:

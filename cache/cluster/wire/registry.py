@@ -96,6 +96,7 @@ from cache.cluster.replication.messages import (
     FetchVersions,
     KeyVersions,
     Offer,
+    OperationsFinished,
     Replicate,
     ReplicateBundle,
     Replicated,
@@ -117,7 +118,7 @@ from cache.cluster.topics.messages import (
 from cache.cluster.transport.messages import Hello, NoPlace, Proof, Rejection, Traced
 from cache.cluster.wire.messages import Done, Failure
 
-OneWayMessage = RaftEnvelope | ReplicaGone | LeaderElected
+OneWayMessage = RaftEnvelope | ReplicaGone | LeaderElected | OperationsFinished
 """One-way messages. They get no reply, and are lost if the link is down."""
 
 Write = (

@@ -354,14 +354,18 @@ async def test_results_expire_although_members_are_replaced_all_the_time(
     cluster: TestCluster,
 ) -> None:
     """No member lives for a generation. A retry finds the result for as long as it may arrive."""
-    await cluster.member(0).map("m").incr("n")
+    caller = await cluster.client()
+    await caller.map("m").incr("n")
+    cluster.isolate(caller.index)  # It cannot report that the operation is over.
     counts = []
 
-    for oldest in range(5):
-        await cluster.add_member()
-        await cluster.remove_member(oldest)
+    for _ in range(5):
+        newest = await cluster.add_member()
+        await cluster.remove_member(cluster.members[0].index)
         await cluster.wait_for_convergence()
-        counts.append(len(_node(cluster, oldest + 2)._services.replication.replicas[0].operations))
+        counts.append(
+            len(_node(cluster, newest.index)._services.replication.replicas[0].operations)
+        )
         await cluster.sleep(0.4 * KEPT_SECONDS)
 
     assert ([1, 1, 1], 0) == (counts[:3], counts[-1])

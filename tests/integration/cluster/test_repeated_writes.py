@@ -258,6 +258,33 @@ async def test_results_are_kept_only_while_they_can_be_asked_for(cluster: TestCl
     assert 0 == sum(map(len, kept))
 
 
+@pytest.mark.parametrize("kind", ["member", "client"])
+@pytest.mark.parametrize("closes", [False, True], ids=["idle", "closed"])
+def test_the_last_results_of_a_caller_go_without_another_write(kind: str, *, closes: bool) -> None:
+    """That includes the records of plain writes, and the backups, to which a client has no link."""
+    values = dict.fromkeys(map(str, range(20)), bytes(10_000))
+
+    async def write(caller: Node | ClusterClient) -> None:
+        users = caller.map("users")
+        await users.set_many(values)
+        await asyncio.gather(*map(users.pop, values))
+        await users.set_many(values)
+        if closes:
+            await caller.close()
+
+    async def scenario(cluster: TestCluster) -> None:
+        holders = [node_of(cluster, index)._services.replication for index in range(3)]
+        caller = await (cluster.client() if kind == "client" else cluster.add_member(data=False))
+        await caller.run(write)
+
+        await cluster.sleep((0.0 if closes else REPORT_INTERVAL) + 2 * SWEEP_INTERVAL)
+
+        assert [0, 0, 0] == [one.budget.usage.result_bytes + len(one.unsorted) for one in holders]
+        assert not any(replica.operations for one in holders for replica in one.replicas.values())
+
+    run_cluster(scenario, size=3, replica_count=3, partition_count=1)
+
+
 @cluster_test("simulated", size=1, partition_count=1)
 async def test_an_open_pipeline_keeps_no_results_of_other_calls(cluster: TestCluster) -> None:
     value, usage = bytes(300_000), node_of(cluster, 0)._services.replication.budget.usage
