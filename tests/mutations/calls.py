@@ -33,7 +33,7 @@ CALL_MUTATIONS: Final[tuple[Mutation, ...]] = (
     Mutation(
         "loads: a silent owner ends them",
         "Loader._load",
-        always("UNRESPONSIVE_OWNER_ERRORS"),
+        always("is_owner_silent"),
         f"{LOAD_TESTS}::test_a_silent_owner_holds_up_no_load_for_long[simulated]",
     ),
     Mutation(

@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from cache.cached_factory import RequestLimit, is_counted, limit_of, unlimited
 from cache.cluster.loads.messages import (
+    LOAD_BUSY,
     LOAD_FAILED,
     LOAD_LOST,
     LOAD_PRESENT,
@@ -36,6 +37,7 @@ from cache.errors import (
     CacheError,
     IndeterminateError,
     LoaderError,
+    OverloadedError,
     StoreError,
     UnavailableError,
 )
@@ -131,9 +133,7 @@ class Loader:
                 try:
                     raw = await attempt.acquire(needed_ttl)
                 except CacheError as error:
-                    if result is None and (
-                        attempt.has_loader_error or not isinstance(error, UNRESPONSIVE_OWNER_ERRORS)
-                    ):
+                    if result is None and not attempt.is_owner_silent(error):
                         raise
                     fault = error
                     break
@@ -192,14 +192,21 @@ class OwnerAttempt(Attempt):
         self._lease = (access.name, self._partition, encoded, self._token)
         self._ttl = ttl
         self._until = until
-        self._epoch = 0
-        """Epoch in which the owner granted the lease."""
-        self._replaces: tuple[int, int] | None = None
-        """Size and hash of the value that the key had then."""
+        self._grant = LoadTurn(LOAD_BUSY, b"")
+        """The response with which the owner granted the lease, once it has."""
         self.must_reload = False
         """Whether the value was not stored, although the key may still have an older one."""
-        self.has_loader_error = False
+        self._has_loader_error = False
         """Whether `acquire` raised the error of another caller's factory, which can have any class."""
+        self._is_late = until <= access.now()
+        """Whether the read has used up the time. The owner is then silent, even before a ping shows that."""
+
+    def is_owner_silent(self, error: CacheError) -> bool:
+        """Return whether an error of `acquire` means that the caller should load without a lease."""
+        is_full = self._is_late and isinstance(error, OverloadedError)
+        return not self._has_loader_error and (
+            is_full or isinstance(error, UNRESPONSIVE_OWNER_ERRORS)
+        )
 
     async def _request(self, min_ttl: float) -> bytes | None:
         limit = _limit_before_lease(self._access, self._factory)
@@ -215,12 +222,12 @@ class OwnerAttempt(Attempt):
             reply = await limit(call, WAIT_SECONDS if polls else 0.0)
             assert isinstance(reply, LoadTurn)
             if reply.turn == LOAD_FAILED:
-                self.has_loader_error = True
+                self._has_loader_error = True
                 raise unpack_error(reply.value, LoaderError, "the loader on another member")
             if reply.turn == LOAD_PRESENT:
                 return reply.value
             if reply.turn == LOAD_YOURS:
-                self._epoch, self._replaces = reply.epoch, reply.replaces
+                self._grant = reply
                 return None
             if reply.turn == LOAD_LOST:
                 loss_count += 1
@@ -246,7 +253,8 @@ class OwnerAttempt(Attempt):
     async def _send(self, loaded: Loaded[bytes]) -> bool:
         outcome = LoadOutcome.STORE if loaded.store else LoadOutcome.PASS
         ttl = wire_ttl(loaded.ttl, self._ttl)
-        request = EndLoad(*self._lease, outcome, loaded.value, ttl, self._epoch, self._replaces)
+        grant = (self._grant.epoch, self._grant.replaces, self._grant.granted_at)
+        request = EndLoad(*self._lease, outcome, loaded.value, ttl, *grant)
         until = _wait_deadline(self._access)
         reply = await self._router.call_owner(self._partition, request, until)
         self.must_reload = loaded.store and not isinstance(reply, Done)
@@ -254,7 +262,7 @@ class OwnerAttempt(Attempt):
 
     def _release(self, packed_error: bytes | None) -> None:
         outcome = LoadOutcome.NOTHING if packed_error is None else LoadOutcome.ERROR
-        request = EndLoad(*self._lease, outcome, packed_error or b"", 0.0, self._epoch)
+        request = EndLoad(*self._lease, outcome, packed_error or b"", 0.0, self._grant.epoch)
         self._router.notify_owner(self._partition, request)
 
 

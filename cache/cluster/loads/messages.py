@@ -5,7 +5,7 @@ from __future__ import annotations
 from enum import IntEnum
 from typing import Final
 
-from cache.cluster.wire.messages import NEVER, SecondsRemaining, WireMessage
+from cache.cluster.wire.messages import NEVER, SecondsRemaining, VersionPart, WireMessage
 
 
 class BeginLoad(WireMessage, frozen=True, tag=85):
@@ -38,6 +38,8 @@ class LoadTurn(WireMessage, frozen=True, tag=86):
     """For `LOAD_YOURS`, the partition's epoch in which the lease was granted."""
     replaces: tuple[int, int] | None = None
     """For `LOAD_YOURS`, the size and the hash of the live value that the load is to replace, if any."""
+    granted_at: VersionPart = 0
+    """For `LOAD_YOURS` of a reload, a timestamp. The load is to replace every earlier value of the key."""
 
 
 LOAD_PRESENT: Final = 0
@@ -67,7 +69,7 @@ class EndLoad(WireMessage, frozen=True, tag=88):
     """Finish a load. The response is `Done`, even if a concurrent write kept the value from being stored.
 
     The response is `LOAD_BUSY` if the caller must reload: the lease was granted in another epoch, or it ended
-    although the old value is still there.
+    although the key has an old value.
     """
 
     map: str
@@ -83,6 +85,8 @@ class EndLoad(WireMessage, frozen=True, tag=88):
     """The epoch from `LoadTurn`."""
     replaces: tuple[int, int] | None = None
     """The size and the hash from `LoadTurn`."""
+    granted_at: VersionPart = 0
+    """The timestamp from `LoadTurn`."""
 
 
 class LoadOutcome(IntEnum):

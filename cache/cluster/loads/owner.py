@@ -7,6 +7,7 @@ from typing import Final
 
 from xxhash import xxh3_64_intdigest
 
+from cache.cluster.hlc import made_at, wall_of
 from cache.cluster.loads.leases import Lease, LeaseAttempt, LeaseKey, Leases
 from cache.cluster.loads.messages import (
     LOAD_BUSY,
@@ -102,7 +103,9 @@ class LoadService:
         elif lease.attempt.token != message.token:
             attempt = lease.attempt
             return _wait(lease, attempt) if message.polls else LoadTurn(LOAD_BUSY, attempt.marks)
-        return LoadTurn(LOAD_YOURS, b"", ownership.epoch, self._digest(message, ownership))
+        granted_at = self._replication.next_timestamp() if message.min_ttl > 0 else 0
+        replaces = self._digest(message, ownership)
+        return LoadTurn(LOAD_YOURS, b"", ownership.epoch, replaces, granted_at)
 
     def _digest(self, message: BeginLoad | EndLoad, ownership: Ownership) -> tuple[int, int] | None:
         """Return the size and the hash of the key's live value, if it has one.
@@ -115,8 +118,14 @@ class LoadService:
         return len(entry.value), xxh3_64_intdigest(entry.value)
 
     def _is_old_value_left(self, message: EndLoad, ownership: Ownership) -> bool:
-        """Return whether the key still has the value that the load was to replace."""
-        return message.replaces is not None and message.replaces == self._digest(message, ownership)
+        """Return whether the key has a value that the load was to replace.
+
+        That includes an old value that a dump or a merge has brought during a reload.
+        """
+        if (digest := self._digest(message, ownership)) is None:
+            return False
+        version = ownership.replica.version(message.map, message.key)
+        return digest == message.replaces or made_at(*version) < wall_of(message.granted_at)
 
     def _held(
         self, message: RenewLoad | EndLoad, ownership: Ownership

@@ -30,6 +30,7 @@ from cache.cluster.routing.outcomes import NOT_APPLIED, each, gave_up
 from cache.cluster.routing.routes import Route, routes_of
 from cache.cluster.routing.site import Site, TableSource
 from cache.cluster.shared_reads.caller import SharedReader
+from cache.cluster.transport.link import StalledLinkError
 from cache.cluster.waiters import TopicWaiters
 from cache.cluster.wire.messages import Done
 from cache.cluster.wire.registry import Reply
@@ -38,6 +39,7 @@ from cache.errors import (
     ClosedError,
     IndeterminateError,
     NotOwnerError,
+    OperationTimeoutError,
     OverloadedError,
     UnavailableError,
 )
@@ -53,6 +55,9 @@ ATTEMPT_MIN: Final = 0.001
 
 RETRIED: Final = (IndeterminateError, NotOwnerError, OverloadedError, UnavailableError)
 """Errors after which another attempt may succeed."""
+
+SILENT: Final = (OperationTimeoutError, StalledLinkError)
+"""Errors of an attempt whose member does not respond."""
 
 READ_TIMEOUT: Final = 1.0
 """Seconds an owner has to respond to a read before the router tries a backup. The timeout doubles with each
@@ -132,7 +137,7 @@ class Router:
         self.site.scope.spawn(keep_reporting(), name="report_finished")
 
     def close(self) -> None:
-        """Reject all further operations."""
+        """Reject all further operations, and report the finished ones."""
         self._closed = True
         self._report_finished()
 
@@ -273,26 +278,26 @@ class Router:
 
         With `read_quorum=1`, a backup serves the read if the owner does not respond.
         """
-        began_at, attempt = self._now(), 0
+        began_at, failed = self._now(), None
         route = (self._routes or self._find_routes())[partition]
         if route is not None and not self._closed:
             self.site.check_member_quorum()
             try:  # The first attempt bypasses the retry loop, and may join a batch.
                 return await self._reads.read(route.address, map_name, partition, key)
-            except RETRIED:
+            except RETRIED as error:
                 self._retries.add()
-                attempt = 1
+                failed = error
         if deadline is None:
             deadline = began_at + self.config.operation_timeout
         request = Get(map_name, partition, key, False)
-        return await self._read_with_retries(request, deadline, attempt=attempt)
+        return await self._read_with_retries(request, deadline, failed)
 
     async def peek(
         self, map_name: str, partition: int, key: bytes, deadline: float
     ) -> bytes | None:
         """Read a key like `read`, but do not load it from the map's store."""
         request = Get(map_name, partition, key, False, loads=False)
-        return await self._read_with_retries(request, deadline, attempt=0)
+        return await self._read_with_retries(request, deadline, None)
 
     def _find_routes(self) -> Sequence[Route | None]:
         routes = routes_of(self._tables.table, self.site.member, self.site.address_of)
@@ -300,14 +305,19 @@ class Router:
         return routes
 
     async def _read_with_retries(
-        self, request: Get, deadline: float, *, attempt: int
+        self, request: Get, deadline: float, failed: CacheError | None
     ) -> bytes | None:
-        """Alternate between the owner and its backups. `attempt` counts the attempts already made."""
-        partition = request.partition
+        """Alternate between the owner and its backups. `failed` is the error of an earlier attempt.
+
+        Raises:
+            StalledLinkError: an attempt got no response, and the retries found their links full.
+        """
+        partition, attempt = request.partition, int(failed is not None)
+        is_silent = isinstance(failed, SILENT)
         backup = msgspec.structs.replace(request, backup=True)
 
         async def send(remaining: float) -> Reply:
-            nonlocal attempt
+            nonlocal attempt, is_silent
             attempt += 1
             member, message = self.owner(partition), request
             # The table must be confirmed, because an old one may name a former backup with stale data.
@@ -323,11 +333,20 @@ class Router:
                 if replicas := self._tables.table.rows[partition].replicas[1:]:
                     member, message = replicas[(attempt // 2 - 1) % len(replicas)], backup
             attempt_timeout = READ_TIMEOUT * 2 ** (attempt - 1)
-            return await self._request(
-                member, message, min(self._remaining(deadline), attempt_timeout)
-            )
+            try:
+                return await self._request(
+                    member, message, min(self._remaining(deadline), attempt_timeout)
+                )
+            except SILENT:
+                is_silent |= message is request
+                raise
 
-        reply = await self._retry_until(send, deadline, is_read=True)
+        try:
+            reply = await self._retry_until(send, deadline, is_read=True)
+        except OverloadedError as error:
+            if is_silent:
+                raise StalledLinkError(f"the owner did not respond; then: {error}") from error
+            raise
         assert isinstance(reply, Value)
         return reply.value
 

@@ -242,8 +242,15 @@ class Link(Connection):
         raise self._error(UnavailableError, ELSEWHERE)
 
     def _overload(self, reason: str, now: float) -> OverloadedError:
-        """Count a message for which this link has no room, and return its error."""
+        """Count a message for which this link has no room, and return its error.
+
+        The link pings at once, because the caller may give up before `SILENCE_BEFORE_PING` has passed.
+        """
         self.context.overloads.add()
+        if self._open and self._pinged_at is None:
+            self._pinged_at, self.has_received = now, False
+            self._search_at = now + SILENCE_BEFORE_PING + self.round_trip + SILENCE_BEFORE_SEARCH
+            self.ping()
         # A healthy peer that holds long polls gets pings, too, and needs a round trip to respond.
         allowed = self.round_trip + SILENCE_BEFORE_SEARCH
         is_ping_recent = self._pinged_at is not None and now - self._pinged_at < allowed

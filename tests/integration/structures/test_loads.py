@@ -320,6 +320,26 @@ async def test_a_new_time_to_live_does_not_outdate_a_reload(cluster: TestCluster
     assert ["new", "new"] == [await caller, await users.get(KEY)]
 
 
+@cluster_test("simulated", size=2, partition_count=1)
+async def test_a_reload_without_a_lease_replaces_an_old_value_that_arrived_late(
+    cluster: TestCluster,
+) -> None:
+    """The key was absent when the reload began. A dump or a merge then brings an earlier value."""
+    _, owner, (other,) = await _placed(cluster)
+    services = node_of(cluster, owner)._services
+    old = Entry(encode_value("old"), services.replication.next_timestamp(), 7, math.inf)
+    await cluster.sleep(0.1)
+    loads = Loads("new", released=False)
+    caller = _get(cluster, other, loads, min_ttl=math.inf)
+    await _begun(cluster, loads)
+
+    services.map_owner._leases.finish((0, "users", encode_key(KEY)))
+    services.replication.replica_of(0).apply("users", encode_key(KEY), old)
+    loads.released.set()
+
+    assert ["new", "new"] == [await caller, await cluster.member(owner).map("users").get(KEY)]
+
+
 @cluster_test("simulated", size=3, partition_count=8, replica_count=1)
 async def test_a_silent_owner_holds_up_no_load_for_long(cluster: TestCluster) -> None:
     """The source of the values is fine: its callers get one, which the next caller may load again."""
@@ -357,6 +377,32 @@ async def test_loads_run_although_a_silent_owner_has_filled_its_link(cluster: Te
     assert ["loaded"] * len(keys) == values
     assert cluster.now() - began_at <= UNRESPONSIVE_OWNER_TIMEOUT + 0.01
     await cluster.resume(owner)
+
+
+@pytest.mark.parametrize("timeout", [0.3, 0.5, 1.0])
+@pytest.mark.parametrize("write_count", [0, 16])
+def test_a_short_timeout_shows_that_a_full_link_is_silent(timeout: float, write_count: int) -> None:
+    """The calls give up before an ordinary link would have pinged. Their retries fill other links, too."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        _, owner, (first, _) = await _placed(cluster)
+        users = node_of(cluster, first).map("users")
+        keys = [key for key in range(200) if users.owner_of(key) == cluster.member(owner).id]
+        get = partial(users.get_or_set, factory=Loads().on(first))
+        await cluster.member(first).map("users").get(KEY)
+        await cluster.pause(owner)
+
+        async def write_and_get() -> list[object]:
+            writes = asyncio.gather(*map(users.incr, keys[:write_count]), return_exceptions=True)
+            values: list[object] = await asyncio.gather(*map(get, keys))
+            await writes
+            return values
+
+        assert ["loaded"] * len(keys) == await run_on(cluster, first, write_and_get)
+        await cluster.resume(owner)
+
+    limits = LimitsConfig(in_flight_max=16)
+    run_cluster(scenario, size=3, partition_count=8, limits=limits, operation_timeout=timeout)
 
 
 @cluster_test("simulated", size=3, partition_count=8, limits=LimitsConfig(in_flight_max=16))
