@@ -50,6 +50,7 @@ class DumpLoader:
         self._config = replication.config
         self._clock = folder.clock
         self._is_only_host = folder.is_only_host
+        self._boot = folder.boot
         self._replication = replication
         self._repair = repair
         self._batch_bytes = self._config.chunk_bytes
@@ -97,6 +98,7 @@ class DumpLoader:
         """Yield the blocks of a dump. An entry expires if it exceeds a frame or its map's `max_idle`.
 
         If other hosts may start later, the tombstones that are later than any valid dump are renewed.
+        After a reboot, the age does not count for operations, because the wall clock may have jumped.
         """
         after, lifetime = history.runs.history_timestamp, self._config.tombstone_lifetime
         for block in dump.blocks():
@@ -106,6 +108,8 @@ class DumpLoader:
             age, policies = self._clock.monotonic() - dump.written_at, self._replication.policies
             if idle := {name for name in block.maps if age >= policies.of(name).max_idle}:
                 _expire_idle(block, idle)
+            if not dump.header.is_of_boot(self._boot):
+                block.done[:] = _operations(block.done, -age)
             yield block
 
     def _put(self, block: Block, written_at: float) -> int:

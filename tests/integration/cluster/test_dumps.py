@@ -205,6 +205,19 @@ async def test_an_operation_outlasts_a_restart_although_its_partition_is_empty(
         assert done == operations(after)
 
 
+async def test_a_clock_that_jumps_at_a_reboot_expires_no_result(folder: Path) -> None:
+    """The dump seems an hour old, although a client may still be retrying."""
+    async with worker(folder) as before:
+        await before.map("shop").incr("count")
+        done = operations(before)
+    config = ClusterConfig.local(discovery=Siblings("shop", folder))
+    rebooted = replace(system_environment(), clock=Shifted(HOUR), clock_origin="another boot")
+
+    async with Node(config, environment=rebooted) as after:
+        assert done
+        assert done == operations(after)
+
+
 async def test_restarts_do_not_renew_the_results_of_operations(folder: Path) -> None:
     """A script runs every 50 seconds. No caller can retry after 120."""
     counts = []
