@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
@@ -285,13 +286,15 @@ class Leaving:
         clock = self._replication.clock
         starter_deadline = min(deadline, clock.monotonic() + STARTER_TIMEOUT)
         may_leave = False
+        # Later joiners are not awaited, because they may be waiting for this member to go.
+        joiners = self._membership.joiners()
         # Poll, because several unrelated events can end the wait.
         while clock.monotonic() < deadline:
             if not self._is_needed():
                 may_leave = await self._may_leave()
                 if may_leave and await self._retire_backups(deadline):
                     return 0
-            elif not self._has_successor():
+            elif not (self._has_successor() or self._is_any_expected(joiners)):
                 # A process that is starting may take the data. Once starts are held, no other can appear.
                 is_held = self._finder.hold_starts(self._membership.addresses())
                 if is_held or clock.monotonic() >= starter_deadline:
@@ -299,6 +302,11 @@ class Leaving:
             await asyncio.sleep(DRAIN_POLL_INTERVAL)
         self._is_unconfirmed = not may_leave
         return sum(map(len, self._backups().values()))
+
+    def _is_any_expected(self, joiners: Mapping[MemberId, float]) -> bool:
+        """Return whether one of `joiners` may still become a member. It would find no entries later."""
+        now = self._replication.clock.monotonic()
+        return any(now < joiners[one] and self._membership.member(one) is None for one in joiners)
 
     async def _flush_last_writes(self, deadline: float, *, is_last: bool) -> None:
         """Flush the write-behind queues. A last member also waits for those that it cannot flush yet.

@@ -452,6 +452,7 @@ class Node:
                 finder=self._finder,
                 storage=self._storage,
                 member=self._id,
+                worker=(self._worker or self).id,
                 awaits_worker=self._awaits_worker,
                 address=self._address,
                 transport=transport,

@@ -102,6 +102,8 @@ class NodeContext:
     storage: Storage | None
     """The store for consensus logs; None keeps them in memory."""
     member: MemberId
+    worker: MemberId
+    """The worker that runs this node if it is a host member, otherwise `member`."""
     awaits_worker: Callable[[], bool]
     """Returns whether this node is a host member whose worker does not serve yet."""
     address: Address
@@ -445,7 +447,16 @@ def _dumps(
     writer = DumpWriter(
         folder, membership, replication, context.metrics, announce=context.finder.announce_dump
     )
-    return Dumps(folder, loader, writer, membership, replication, repair, finder=context.finder)
+    return Dumps(
+        folder,
+        loader,
+        writer,
+        membership,
+        replication,
+        repair,
+        finder=context.finder,
+        worker=context.worker,
+    )
 
 
 def _timekeeping(

@@ -153,6 +153,7 @@ class DumpFolder:
         """Names of the other dumps that the found ones mention."""
         self.uptime = 0.0
         """The longest `StartProgress.uptime` of this member and of those that it queried last."""
+        self._loaded_at: dict[str, float] = {}
         self._ignored: set[Path] = set()
         """Files that this member cannot load. It examines each of them once."""
         self._config = config
@@ -313,6 +314,12 @@ class DumpFolder:
         with suppress(OSError):
             dump.path = dump.path.rename(dump.path.with_suffix(READ))
         self.kept.append((self.clock.monotonic(), dump))
+        self._loaded_at[dump.path.stem] = self.clock.monotonic()
+
+    def loaded_since(self, instant: float) -> tuple[str, ...]:
+        """Return the names of the dumps that were loaded after `instant`, and discard the earlier ones."""
+        self._loaded_at = {name: at for name, at in self._loaded_at.items() if at > instant}
+        return tuple(self._loaded_at)
 
     def load_again(self) -> None:
         """Queue the loaded dumps again."""

@@ -1,7 +1,8 @@
 """Decides how long a member rejects calls while a dump has the entries of a lost partition. Pure.
 
-The reader is the worker that has loaded the dump. It was killed or is paused. A counter would restart on the
-empty partition, and then win over its sum in the dump.
+The partition's last holder has loaded the dump, and was then killed or paused. Or it has written the dump,
+because its migration timed out. A counter would restart on the empty partition, and then win over its sum in
+the dump. If the dump is on another host, a member must first start there, so that wait is shorter.
 
 A hold proceeds in rounds, like a `Start`. `service.py` calls `begin_round`, requests the progress of the
 other data members, loads the dumps that it can lock, and calls `advance`.
@@ -16,14 +17,21 @@ from cache.cluster.ids import MemberId
 
 
 class CallHold:
-    """One member's wait for the dumps that have the entries of lost partitions."""
+    """One member's wait for the dumps that have the entries of lost partitions.
 
-    def __init__(self) -> None:
+    Args:
+        host_timeout: seconds for which `dumps` are awaited while no member loads a dump.
+    """
+
+    def __init__(self, host_timeout: float) -> None:
         self.is_active = False
         """Whether the member rejects calls."""
         self.lost_holders: set[MemberId] = set()
         """The last holders of the lost partitions."""
-        self._deadline = 0.0
+        self.dumps: set[str] = set()
+        """The names of those holders' dumps that no member has loaded since. They may be on other hosts."""
+        self._host_timeout = host_timeout
+        self._deadline = self._host_deadline = 0.0
         self._is_round_outdated = False
         """Whether a loss has followed the beginning of this round."""
 
@@ -31,6 +39,12 @@ class CallHold:
         """Begin or extend the hold, because the partitions of `lost_holders` were lost."""
         self.is_active, self._deadline, self._is_round_outdated = True, deadline, True
         self.lost_holders.update(lost_holders)
+
+    def expect(self, dumps: Iterable[str], now: float) -> None:
+        """Let an active hold wait for these dumps, too."""
+        if new := set(dumps) - self.dumps:
+            self.dumps |= new
+            self._host_deadline = now + self._host_timeout
 
     def follow(self, other: StartProgress, now: float) -> None:
         """Share the hold of another member, if it has one, because its lost partitions can move here.
@@ -40,6 +54,7 @@ class CallHold:
         """
         if other.hold_seconds > 0 and not self.is_active:
             self.begin(now + other.hold_seconds, other.lost_holders)
+            self.expect(other.hold_dumps, now)
         elif self.is_active:
             self.lost_holders.update(other.lost_holders)
 
@@ -64,12 +79,16 @@ class CallHold:
         Returns:
             Whether the hold has ended although entries may still be missing.
         """
+        if not self._is_round_outdated:
+            self.dumps -= {name for one in members.values() if one for name in one.loaded}
         waits = self._is_round_outdated or self._waits(members, dumps)
-        if waits and now < self._deadline:
+        awaits_host = bool(self.dumps)
+        if (waits or (awaits_host and now < self._host_deadline)) and now < self._deadline:
             return False
         self.is_active = False
         self.lost_holders.clear()
-        return waits
+        self.dumps.clear()
+        return waits or awaits_host
 
     def _waits(self, members: Mapping[MemberId, StartProgress | None], dumps: set[str]) -> bool:
         responses = [one for one in members.values() if one is not None]

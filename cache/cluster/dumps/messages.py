@@ -82,3 +82,9 @@ class StartProgress(WireMessage, frozen=True, tag=56):
     """Maximum seconds for which the member still rejects calls, see `CallHold`. 0 without a hold."""
     lost_holders: tuple[MemberId, ...] = ()
     """The last holders of the partitions whose loss has caused that hold."""
+    worker: MemberId | None = None
+    """The member that has this host's dumps: the worker of a host member, otherwise the member itself."""
+    loaded: tuple[str, ...] = ()
+    """Names of the dumps that the member has recently loaded, even if it has removed them."""
+    hold_dumps: tuple[str, ...] = ()
+    """Names of the dumps on any host that the member's hold waits for."""

@@ -34,10 +34,10 @@ from cache.cluster.dumps.loading import DumpLoader
 from cache.cluster.dumps.messages import UNSETTLED, FetchProgress, Stage, StartProgress
 from cache.cluster.dumps.rules import DeleteHistory
 from cache.cluster.dumps.start import Phase, Start, knows_last_run
-from cache.cluster.dumps.writing import DumpWriter, other_data_members
+from cache.cluster.dumps.writing import DumpWriter, dump_name, other_data_members
 from cache.cluster.hlc import wall_of
 from cache.cluster.ids import Address, MemberId
-from cache.cluster.membership.members import Member
+from cache.cluster.membership.members import Member, MemberState
 from cache.cluster.membership.service import JOIN_SECONDS, MembershipService
 from cache.cluster.partitions.service import QUORUM_WARNING_INTERVAL
 from cache.cluster.partitions.table import Table, epoch_of
@@ -77,7 +77,11 @@ PENDING_WRITES_TIMEOUT: Final = 1.0
 
 
 class Dumps:
-    """Decides when one member loads and writes its dumps, and when it may serve."""
+    """Decides when one member loads and writes its dumps, and when it may serve.
+
+    Args:
+        worker: see `StartProgress.worker`.
+    """
 
     _loop_ran_at = 0.0
     """The last instant at which the event loop is known to have run."""
@@ -92,6 +96,7 @@ class Dumps:
         repair: Repair,
         *,
         finder: Finder,
+        worker: MemberId,
     ) -> None:
         self.folder = folder
         self.writer = writer
@@ -105,6 +110,9 @@ class Dumps:
         self._replication = replication
         self._repair = repair
         self._finder = finder
+        self._worker = worker
+        self._peers_deadline = -math.inf
+        """The end of the wait for `Start.absent_peers`."""
         self._clock = folder.clock
         self._history = DeleteHistory()
         self._early_history = DeleteHistory()
@@ -123,7 +131,9 @@ class Dumps:
         self._starters: set[MemberId] = set()
         """Members that were still starting at `_served_at`. Siblings without other hosts need no wait."""
         self._members_changed = asyncio.Event()
-        self._hold = CallHold()
+        self._hold = CallHold(self._config.join_timeout)
+        self._readers: dict[MemberId, tuple[str, ...]] = {}
+        """The dumps that other starting members have loaded, until all partitions have their backups."""
         self._hold_began = asyncio.Event()
         """Wakes `_watch_folder` when a hold begins."""
         replication.rpc.register(FetchProgress, self._on_fetch_progress)
@@ -144,6 +154,8 @@ class Dumps:
         self._replication.partitions.expects_dumps = self.folder.path is not None
         self._loop_ran_at = self._clock.monotonic()
         self.folder.find()
+        if self.folder.path is not None and not (self.folder.is_only_host or self.folder.names):
+            self._peers_deadline = self._clock.monotonic() + self._config.join_timeout
 
     async def note_join(self) -> None:
         """Record the siblings that run but are unknown to the cluster that this member has just joined.
@@ -259,6 +271,7 @@ class Dumps:
             absent_deadline=now + config.join_timeout,
             busy_deadline=now + config.join_timeout + config.leave_timeout,
         )
+        self._start.absent_peers = self._membership.peers()
         return self._start
 
     def _is_paused(self) -> bool:
@@ -307,6 +320,7 @@ class Dumps:
         elif is_late and not self._is_stuck(start):
             self._warn_of_few_members()
             await self._send_found()
+        await self._note_peers(start)
         await self._note_dead(start)
         if not self._is_paused():
             start.advance(
@@ -319,6 +333,19 @@ class Dumps:
         if not start.is_over:
             self._warn_of_absent_host(start)
             await asyncio.sleep(PROGRESS_INTERVAL)
+
+    async def _note_peers(self, start: Start) -> None:
+        """Stop waiting for the peers whose workers have joined, or for all if none can bring the entries."""
+        if start.is_ordinary_join or self._clock.monotonic() >= self._peers_deadline:
+            start.absent_peers = []
+        # A peer's address may be a name that no member advertises.
+        fetch = partial(self._fetch_from, anybody=True)
+        responses = await asyncio.gather(*map(fetch, start.absent_peers))
+        start.absent_peers = [
+            peer
+            for peer, one in zip(start.absent_peers, responses, strict=True)
+            if not (one and one.worker and self._membership.member(one.worker))
+        ]
 
     def _dead_holders(self) -> set[Address]:
         """Return the addresses of the data members that were declared dead; see `StartProgress.dead`."""
@@ -363,7 +390,7 @@ class Dumps:
         if self._elapsed(start) >= HOST_WARNING_DELAY and not self._has_warned_of_host:
             self._has_warned_of_host = True
             logger.warning(
-                "dumps.awaits_host join_timeout=%g s: another host of the last run may have newer entries."
+                "dumps.awaits_host join_timeout=%g s: another host may have entries of the last run."
                 " Start the other hosts now; after the timeout, this member serves without their entries",
                 self._config.join_timeout,
             )
@@ -444,25 +471,35 @@ class Dumps:
         """Get lost partitions from the dumps that are still there.
 
         A starting member queues its loaded dumps again. A serving member does not, because the partition
-        could have lost a later delete. It waits only for dumps whose reader was killed or is paused. So does
-        a starting sibling, because it serves as soon as it has met a serving member.
+        could have lost a later delete. It waits only for the dumps that `hold.py` describes. So does a
+        starting member, if it serves as soon as it has met a serving member.
         """
         lost = [old.rows[p] for p in new.changed_since(old) if new.rows[p].lost > old.rows[p].lost]
         if not lost:
             return
-        is_starting_sibling = self._stage is Stage.STARTING and self.folder.is_only_host
-        may_hold = self.folder.path is not None and (
-            self._stage is Stage.SERVING or is_starting_sibling
-        )
+        is_joining = self.folder.is_only_host or bool(self._start and self._start.is_ordinary_join)
+        may_hold = self._stage is Stage.SERVING or (self._stage is Stage.STARTING and is_joining)
         # The first table also shows losses whose hold is over. `_query` follows a hold that is not.
-        if may_hold and old.id.version and (self.folder.found or self.folder.is_busy()):
-            timeout = self._config.join_timeout + self._config.leave_timeout
-            holders = [holder for row in lost for holder in row.replicas]
-            self._hold.begin(self._clock.monotonic() + timeout, holders)
-            self._apply_hold()
+        if may_hold and self.folder.path is not None and old.id.version:
+            self._hold_for({holder for row in lost for holder in row.replicas})
         if self._stage is Stage.STARTING and self._start and not self._start.is_ordinary_join:
             self._loss_count += 1
             self.folder.load_again()
+
+    def _hold_for(self, holders: set[MemberId]) -> None:
+        """Begin a hold if a dump may have the entries of the partitions that only `holders` had."""
+        dumps: list[str] = []
+        for holder in () if self.folder.is_only_host else holders:
+            member = self._membership.member(holder)
+            if member is not None and member.leaving and member.state is not MemberState.DEAD:
+                dumps.append(dump_name(holder))
+            else:
+                dumps += self._readers.pop(holder, ())
+        if dumps or self.folder.found or self.folder.is_busy():
+            now, config = self._clock.monotonic(), self._config
+            self._hold.begin(now + config.join_timeout + config.leave_timeout, holders)
+            self._hold.expect(dumps, now)
+            self._apply_hold()
 
     # -- progress of the start ---------------------------------------------------------------
 
@@ -496,6 +533,9 @@ class Dumps:
             kept=tuple(dump.path.stem for _, dump in self.folder.kept),
             hold_seconds=self._hold.seconds_left(self._clock.monotonic()),
             lost_holders=tuple(sorted(self._hold.lost_holders)),
+            worker=self._worker,
+            loaded=self.folder.loaded_since(self._clock.monotonic() - LOADED_LIFETIME),
+            hold_dumps=tuple(sorted(self._hold.dumps)),
         )
 
     def _on_fetch_progress(self, message: FetchProgress, peer: Peer) -> Reply:
@@ -540,12 +580,15 @@ class Dumps:
         return by_member
 
     async def _fetch_progress(self, member: Member) -> StartProgress | None:
+        return await self._fetch_from(member.address, anybody=False)
+
+    async def _fetch_from(self, address: Address, *, anybody: bool) -> StartProgress | None:
         try:
             response = await self._replication.rpc.call(
-                member.address, FetchProgress(), timeout=PROGRESS_TIMEOUT
+                address, FetchProgress(), timeout=PROGRESS_TIMEOUT, anybody=anybody
             )
         except CacheError as error:
-            logger.debug("dumps.no_progress member=%s error=%s", member.id, error)
+            logger.debug("dumps.no_progress address=%s error=%s", address, error)
             return None
         assert isinstance(response, StartProgress)
         return response
@@ -557,7 +600,8 @@ class Dumps:
         self.folder.awaited.merge(response.awaited, self._clock.monotonic())
         self.folder.awaited.mark_found(response.dumps)
         if self._start is not None:
-            if self.folder.is_only_host:
+            self._readers[member.id] = response.kept
+            if self.folder.path is not None:
                 self._hold.follow(response, self._clock.monotonic())
                 self._apply_hold()
             version = epoch_of(self._replication.partitions.table.id)
@@ -576,6 +620,9 @@ class Dumps:
             self._hold_began.clear()
             await self._load_while_held()
             self.discard_copied()
+            is_old = self._clock.monotonic() >= self._served_at + LOADED_LIFETIME
+            if self._readers and (is_old or self._has_all_replicas()):
+                self._readers.clear()
             if self._stage is Stage.SERVING:
                 self.folder.find()
                 if self.folder.found or self.folder.awaited.is_waiting(self._clock.monotonic()):
@@ -598,13 +645,14 @@ class Dumps:
             await self._send_found()
             members = {one.id: responses.get(one.id) for one in self._others()}
             members[self._replication.member] = self._progress()
-            dumps = self.folder.other_names()
+            dumps, remote = self.folder.other_names(), set(self._hold.dumps)
             has_timed_out = self._hold.advance(members, self._clock.monotonic(), dumps=dumps)
             if has_timed_out:
                 logger.warning(
                     "dumps.reader_absent dumps=%s: serving although their entries may still be missing."
-                    " A worker was paused, or its load or merge outlasted join_timeout + leave_timeout",
-                    sorted(dumps),
+                    " No member started on their host within join_timeout, a worker was paused, or a load or"
+                    " merge outlasted join_timeout + leave_timeout",
+                    sorted(dumps | remote),
                 )
             self._apply_hold()
             if self._hold.is_active:
@@ -618,8 +666,6 @@ class Dumps:
         """
         if not self.folder.kept or self._stage is Stage.STARTING:
             return
-        possible = sum(one.holds_data for one in self._membership.members())
-        wanted = min(self._replication.partitions.replica_count(), possible)
         rows = self._replication.partitions.table.rows
         is_old = self._clock.monotonic() >= self.folder.kept[0][0] + LOADED_LIFETIME
         # After a pause of this member, the listed replicas may be empty until it has merged its entries.
@@ -628,8 +674,15 @@ class Dumps:
             replica.entry_count and self._replication.member not in rows[partition].replicas
             for partition, replica in self._replication.replicas.items()
         )
-        if is_old or (not is_merging and all(len(row.replicas) >= wanted for row in rows)):
+        if is_old or (not is_merging and self._has_all_replicas()):
             self.folder.discard()
+
+    def _has_all_replicas(self) -> bool:
+        """Return whether every partition has as many replicas as the members allow."""
+        table = self._replication.partitions.table
+        possible = sum(one.holds_data for one in self._membership.members())
+        wanted = min(self._replication.partitions.replica_count(), possible)
+        return all(len(row.replicas) >= wanted for row in table.rows)
 
     # -- leave -------------------------------------------------------------------------------
 

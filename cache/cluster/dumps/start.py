@@ -28,7 +28,10 @@ class Phase(enum.Enum):
     AWAITING_MEMBER = enum.auto()
     """A process that is not a member has locked a dump in this folder."""
     AWAITING_HOST = enum.auto()
-    """The latest entries of some partitions may be on a host that has not started."""
+    """The latest entries of some partitions may be on a host that has not started.
+
+    If no member has a dump, that is any peer that has not joined.
+    """
     MERGING = enum.auto()
     """Replicas are moving. A merge of clusters that formed together may promote an empty replica."""
     COMPLETE = enum.auto()
@@ -62,6 +65,8 @@ class Start:
         """Whether a member of this cluster serves and stays, so that the partitions here may serve, too."""
         self.saw_dumping = False
         """Whether a member has dumped during this start. The other leavers then lack its entries."""
+        self.absent_peers: list[Address] = []
+        """The peers that are still awaited, because they may bring the first dump."""
         self.starters: set[MemberId] = set()
         """The other members that were starting in the last round."""
         self.dead: set[Address] = set()
@@ -160,6 +165,8 @@ class Start:
         self.starters = {one for one, it in self._responses.items() if it.stage is Stage.STARTING}
         members, self._responses = {**self._responses, self._me: mine}, {}
         lacks_response = any(other not in members for other in others)
+        if any(one.expects_dumps for one in members.values()):
+            self.absent_peers = []  # The dumps say which hosts are needed.
         self.phase = self._next(
             members, lacks_response=lacks_response, is_folder_busy=is_folder_busy
         )
@@ -184,6 +191,7 @@ class Start:
             (lacks_response, Phase.LOADING),
             (Stage.MIGRATING in stages and not self.saw_dumping, Phase.COMPLETE),
             (self._has_paused_sibling, Phase.LOADING),
+            (not is_restart and bool(self.absent_peers), Phase.AWAITING_HOST),
             (not is_restart, Phase.AWAITING_MEMBER if is_folder_busy else Phase.COMPLETE),
             (len(recovered(members)) < self._partition_count, Phase.AWAITING_HOST),
             (any(members[self._me].awaited.values()), Phase.AWAITING_HOST),

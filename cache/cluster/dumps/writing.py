@@ -86,7 +86,7 @@ class DumpWriter:
         """Record the replicas of this leaving member. Stop serving if one replaces a dumped partition."""
         if not self._folder.is_only_host:
             self.this_run.update(
-                _dump_name(member.id) for member in other_data_members(self._membership)
+                dump_name(member.id) for member in other_data_members(self._membership)
             )
         for partition, row in enumerate(table.rows):
             if self._replication.member not in row.replicas:
@@ -113,7 +113,7 @@ class DumpWriter:
             if row.owner == me:
                 ahead.intersection_update(ownership.skipped if ownership else ())
             if ahead:
-                names.update(map(_dump_name, ahead))
+                names.update(map(dump_name, ahead))
                 if ownership is not None:
                     self._replication.set_awaiting_dumps(awaits=True)
 
@@ -129,7 +129,7 @@ class DumpWriter:
         for partition in sorted(self._held):
             row = table.rows[partition]
             if stage is Stage.DUMPING and me in row.replicas:
-                names = (*map(_dump_name, row.replicas), *sorted(self._held[partition]))
+                names = (*map(dump_name, row.replicas), *sorted(self._held[partition]))
                 shares.setdefault((names, None), []).append(partition)
             if row.owner not in (me, None):
                 shares.setdefault(((), row.owner), []).append(partition)
@@ -152,7 +152,7 @@ class DumpWriter:
         assert folder is not None
         self._folder.discard()  # Older dumps must go even if the new one cannot be written.
         now, count = clock.monotonic(), 0
-        name = _dump_name(self._replication.member)
+        name = dump_name(self._replication.member)
         owned, end = self._holdings(stage)
         timestamp = self._replication.hlc.last
         remembered, runs = history.to_pass_on(now, self._config.tombstone_lifetime, timestamp)
@@ -223,7 +223,7 @@ def _blocks(partition: int, replica: PartitionReplica, now: float) -> Iterator[B
         yield Block(partition, [], [], [], [], [], [], [], list(unwritten.values()))
 
 
-def _dump_name(member: MemberId) -> str:
+def dump_name(member: MemberId) -> str:
     """Return the name of a member's dump, without the suffix."""
     return member.replace(GENERATION_SEPARATOR, ".")
 

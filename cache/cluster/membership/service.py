@@ -212,6 +212,10 @@ class MembershipService:
         """Return the member with this id, even if it is dead, or None."""
         return self._swim.view.members.get(member)
 
+    def peers(self) -> list[Address]:
+        """Return the addresses that the settings and the last discovery have named, except this member's."""
+        return [peer for peer in self._swim.peers if peer != self.local().address]
+
     def joiners(self) -> dict[MemberId, float]:
         """Return the nodes that have just requested to join, with the instant until which each may."""
         now = self._clock.monotonic()
@@ -394,8 +398,7 @@ class MembershipService:
         was_first = False
         while True:
             self._swim.peers = await self._finder.find()
-            peers = [peer for peer in self._swim.peers if peer != self.local().address]
-            if not peers:
+            if not (peers := self.peers()):
                 break
             responses = await asyncio.gather(*(self._request_join(peer) for peer in peers))
             if self.gate is not None and await self.gate.await_ticket():

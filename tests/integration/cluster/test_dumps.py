@@ -52,6 +52,7 @@ from cache.cluster.membership.service import MembershipService
 from cache.cluster.opened import ClusterCache
 from cache.cluster.partitions.table import Row
 from cache.cluster.replication.messages import Entries, FetchEntries, OperationRecord
+from cache.cluster.replication.repair import Repair
 from cache.cluster.resp.port import SharedPort
 from cache.cluster.services import Services
 from cache.cluster.system import system_environment
@@ -1271,8 +1272,11 @@ async def first_looks(nodes: list[Node]) -> tuple[bool, list[tuple[bool, int]]]:
 
 
 async def filled(nodes: list[Node]) -> list[Node]:
-    for node in nodes:
-        await node.start()
+    """Start a new cluster, without the first node's wait for its peers, and write the entries."""
+    skip = AsyncMock(side_effect=lambda start: start.absent_peers.clear())
+    with patch.object(service.Dumps, "_note_peers", skip):
+        for node in nodes:
+            await node.start()
     await nodes[0].map("shop").set_many(KEYS)
     await nodes[0].map("shop").incr("count", 10)
     return nodes
@@ -1298,6 +1302,102 @@ async def test_several_hosts_that_stop_and_start_lose_nothing(
 
     assert [(True, 11), (True, 12), (True, 13)] == found
     assert has_waited or at_once, "the first to leave has nothing but a note"
+
+
+@pytest.mark.parametrize("name", ["127.0.0.1", "localhost"])
+async def test_a_host_without_a_dump_waits_for_its_peers(
+    folder: Path, ports: list[int], name: str
+) -> None:
+    """It is new, or has lost its folder. It cannot know that the cache is empty."""
+    for node in await filled([host(folder, ports, 2, peers=())]):
+        await node.drain()
+    peers = tuple(f"{name}:{port}" for port in ports)
+
+    has_waited, found = await first_looks(
+        [host(folder, ports, index, peers=peers) for index in range(3)]
+    )
+
+    assert has_waited
+    assert [(True, 11), (True, 12), (True, 13)] == found
+
+
+async def test_a_first_start_serves_without_a_peer_that_stays_away(
+    folder: Path, ports: list[int], caplog: pytest.LogCaptureFixture
+) -> None:
+    async with host(folder, ports, 0, join_timeout=0.5) as alone:
+        assert 1 == await alone.map("shop").incr("count")
+
+    assert "dumps.incomplete" not in caplog.text
+
+
+async def _count_during_restart(survivor: Node, gone: Node, restarted: Node) -> int:
+    """Increment a counter once `survivor` owns everything, and only then start the other host again."""
+
+    async def has_taken_over() -> bool:
+        return gone.id not in survivor.partition_table().owners
+
+    await eventually(has_taken_over, within=20, what="a table without the other host")
+    counting = asyncio.ensure_future(survivor.map("shop").incr("count"))
+    await asyncio.wait([counting], timeout=0.5)
+    async with restarted:
+        assert KEYS == await survivor.map("shop").get_many(KEYS)
+        return await counting
+
+
+async def test_other_hosts_wait_for_the_dump_of_a_migration_that_timed_out(
+    folder: Path, ports: list[int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    settings: dict[str, Any] = {"peers": (f"127.0.0.1:{ports[0]}",), "operation_timeout": 30.0}
+    (leaver,) = await filled([host(folder, ports, 0, leave_timeout=0.5, **settings)])
+    with monkeypatch.context() as stuck:
+        stuck.setattr(Repair, "_bring_up", AsyncMock())
+        async with host(folder, ports, 1, **settings) as survivor:
+            assert (await leaver.drain()).dumped
+            stuck.undo()
+            restarted = host(folder, ports, 0, peers=(survivor.address,))
+
+            assert 11 == await _count_during_restart(survivor, leaver, restarted)
+
+
+async def test_other_hosts_wait_for_the_dump_of_a_reader_that_was_killed(
+    folder: Path, ports: list[int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It has loaded the dump, and dies before the other host has replicas."""
+    settings: dict[str, Any] = {"replica_count": 2, "operation_timeout": 30.0}
+    for node in await filled([host(folder, ports, 0, peers=(), **settings)]):
+        await node.drain()
+    reader, survivor, restarted = (host(folder, ports[:2], one, **settings) for one in (0, 1, 0))
+    with monkeypatch.context() as stuck:
+        stuck.setattr(Repair, "_bring_up", AsyncMock())
+        stuck.setattr(service.Dumps, "discard_copied", Mock())  # As if both had started together.
+        await reader.start()
+        await survivor.start()
+        await reader.abort()
+    async with AsyncExitStack() as stack:
+        stack.push_async_callback(survivor.abort)
+
+        assert 11 == await _count_during_restart(survivor, reader, restarted)
+
+
+async def test_the_last_member_waits_for_a_joiner_that_an_unresponsive_peer_delays(
+    folder: Path, ports: list[int]
+) -> None:
+    """It would otherwise dump on its own host, and the new member would serve an empty cache."""
+    (last,) = await filled([host(folder, ports, 0, peers=())])
+    joiner = host(folder, ports, 1, join_timeout=1.0)
+
+    async def has_requested() -> bool:
+        return bool(last._services.membership.joiners())
+
+    with socket.create_server(("127.0.0.1", ports[2])):
+        starting = asyncio.ensure_future(joiner.start())
+        await eventually(has_requested, within=20, what="the request to join")
+        await last.drain()
+        await starting
+    try:
+        assert 11 == await joiner.map("shop").incr("count")
+    finally:
+        await joiner.abort()
 
 
 async def test_members_that_share_a_volume_need_not_wait(folder: Path, ports: list[int]) -> None:
@@ -1412,10 +1512,10 @@ async def test_a_start_with_an_outlived_dump_is_a_warning(
     folder: Path, ports: list[int], caplog: pytest.LogCaptureFixture
 ) -> None:
     """The second host ran for hours without the first one, which then starts before it."""
-    async with host(folder, ports, 0) as first:
+    async with host(folder, ports, 0, join_timeout=0.1) as first:
         await first.map("shop").set("old", 1)
     environment = replace(system_environment(), clock=Later(3 * HOUR))
-    async with host(folder, ports, 1, environment) as second:
+    async with host(folder, ports, 1, environment, join_timeout=0.1) as second:
         await second.map("shop").set("new", 1)
         second._services.dumps._history = DeleteHistory(began_at=SystemClock.monotonic())
 

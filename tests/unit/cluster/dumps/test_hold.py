@@ -12,20 +12,21 @@ from cache.cluster.dumps.messages import UNSETTLED, Stage, StartProgress
 from cache.cluster.ids import MemberId
 
 READER = MemberId("reader")
-DEADLINE = 25.0
+HOST_TIMEOUT, DEADLINE = 5.0, 25.0
 IDLE: Final = StartProgress(Stage.SERVING, False, 1.0, 0.0, settled_version=7)
 PROGRESS: Final = {
     "idle": IDLE,
     "silent": None,
     "loading": replace(IDLE, is_loading=True),
     "loaded": replace(IDLE, kept=("dump",)),
+    "brought": replace(IDLE, loaded=("remote",)),
     "moving": replace(IDLE, kept=("dump",), settled_version=UNSETTLED),
     "behind": replace(IDLE, kept=("dump",), settled_version=6),
 }
 
 
 def holding() -> CallHold:
-    hold = CallHold()
+    hold = CallHold(HOST_TIMEOUT)
     hold.begin(DEADLINE, [READER])
     hold.begin_round()
     return hold
@@ -88,7 +89,7 @@ def test_only_a_hold_that_still_waits_reports_its_deadline() -> None:
 
 
 def test_a_joiner_shares_the_deadline_and_the_reader_of_a_hold() -> None:
-    hold = CallHold()
+    hold = CallHold(HOST_TIMEOUT)
     hold.follow(IDLE, 19.0)
     assert not hold.is_active
 
@@ -100,3 +101,21 @@ def test_a_joiner_shares_the_deadline_and_the_reader_of_a_hold() -> None:
 
     assert play(hold, "me=idle reader=moving", DEADLINE - 0.1)
     assert not play(hold, "me=idle reader=moving", DEADLINE)
+
+
+def test_a_dump_on_another_host_is_awaited_until_a_member_has_loaded_it() -> None:
+    hold = holding()
+    hold.expect(["remote"], 0.0)
+
+    assert play(hold, "me=loaded other=idle")
+    assert not play(hold, "me=loaded other=brought")
+
+
+@pytest.mark.parametrize(("other", "deadline"), [("idle", HOST_TIMEOUT), ("loading", DEADLINE)])
+def test_a_host_that_starts_no_member_is_awaited_more_briefly(other: str, deadline: float) -> None:
+    hold = CallHold(HOST_TIMEOUT)
+    hold.follow(replace(IDLE, hold_seconds=DEADLINE, hold_dumps=("remote",)), 0.0)
+    hold.begin_round()
+
+    assert play(hold, f"me=loaded other={other}", deadline - 0.1)
+    assert not play(hold, f"me=loaded other={other}", deadline)

@@ -79,6 +79,23 @@ def test_a_round_ends_in_the_first_phase_that_applies(members: str, phase: Phase
     assert phase is play(begin(OTHER, THIRD), members)
 
 
+@pytest.mark.parametrize(
+    ("members", "phase"),
+    [
+        ("empty empty", Phase.AWAITING_HOST),
+        ("empty serving", Phase.COMPLETE),
+        ("empty all", Phase.COMPLETE),
+    ],
+)
+def test_an_absent_peer_is_awaited_only_while_nobody_has_entries(
+    members: str, phase: Phase
+) -> None:
+    start = begin(OTHER)
+    start.absent_peers = [PAUSED]
+
+    assert phase is play(start, members)
+
+
 @pytest.mark.parametrize("mine", ["empty", "note", "half", "all", "backup", "loading"])
 def test_every_round_of_three_members_is_safe_and_ends(mine: str) -> None:
     """The order of the responses has no effect, and only work that may be under way extends the wait."""
