@@ -346,18 +346,16 @@ class Sender:
         holders: Iterable[MemberId],
         transit: float = 0.0,
         victims: Sequence[KeyVersion] = (),
-        *,
-        is_resent: bool = False,
     ) -> None:
         """Send a write in a message of its own, with its times to live shortened by `transit` seconds.
 
-        The holders evict `victims` together with the write's own evictions. A resent write gets time for
-        its size, because repetitions that all time out would fill a narrow link without end.
+        The holders evict `victims` together with the write's own evictions. A write that is already over
+        gets time for its size, because repetitions that all time out would fill a narrow link.
         """
         message = self._message(pending, self._clock.monotonic() + transit, victims)
         if message.operations:
             message.operations[:] = fitted(message.operations, message.entries, self._bytes_max)
-        extra = size_of_entries(message.entries) / BANDWIDTH_MIN if is_resent else 0.0
+        extra = size_of_entries(message.entries) / BANDWIDTH_MIN if pending.is_over else 0.0
         for holder in list(holders):
             if self._gathered or self._bundles:
                 self._flush(holder)
@@ -546,7 +544,7 @@ class Sender:
     def _resend(self, holder: MemberId, pending: PendingWrite, transit: float = 0.0) -> None:
         if self._is_awaited(holder, pending):
             self._resent.add()
-            self._send(pending, (holder,), transit, pending.evicted_since(), is_resent=True)
+            self._send(pending, (holder,), transit, pending.evicted_since())
 
     def _report_unreachable(self, holder: MemberId) -> None:
         """Report `holder` to the coordinator as unreachable, at most once per `CONFIRM_TIMEOUT`."""
