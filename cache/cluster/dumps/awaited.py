@@ -3,12 +3,25 @@
 A short run, such as a script on one host, replaces the dumps that made this host wait for others. Its own
 dumps therefore name the missing ones, and the next start waits for them again. The wait expires when the
 missing dumps can no longer be loaded, so a host that never returns delays only some starts.
+
+A cluster that has started without any dump knows no names. It awaits its absent peers instead.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Mapping
+from typing import Final
+
+from cache.cluster.ids import Address
+
+_PEER: Final = "peer/"
+"""Prefix of the name that stands for the unknown dumps of a peer. No file has such a name."""
+
+
+def names_of_peers(peers: Iterable[Address]) -> list[str]:
+    """Return the names under which the dumps of these peers are awaited."""
+    return [_PEER + peer for peer in peers]
 
 
 class AwaitedDumps:
@@ -20,6 +33,11 @@ class AwaitedDumps:
     def is_waiting(self, now: float) -> bool:
         """Return whether a dump is still missing."""
         return any(deadline > now for deadline in self._deadlines.values())
+
+    def peers(self, now: float) -> list[Address]:
+        """Return the peers whose dumps are still awaited."""
+        names = (name for name, deadline in self._deadlines.items() if deadline > now)
+        return [Address(name.removeprefix(_PEER)) for name in names if name.startswith(_PEER)]
 
     def mark_found(self, names: Iterable[str]) -> None:
         """Record that some member has found these dumps."""

@@ -20,7 +20,7 @@ class CallHold:
     """One member's wait for the dumps that have the entries of lost partitions.
 
     Args:
-        host_timeout: seconds for which `dumps` are awaited while no member loads a dump.
+        host_timeout: seconds for which the hold waits for `awaited` while no member loads a dump.
     """
 
     def __init__(self, host_timeout: float) -> None:
@@ -28,7 +28,7 @@ class CallHold:
         """Whether the member rejects calls."""
         self.lost_holders: set[MemberId] = set()
         """The last holders of the lost partitions."""
-        self.dumps: set[str] = set()
+        self.awaited: set[str] = set()
         """The names of those holders' dumps that no member has loaded since. They may be on other hosts."""
         self._host_timeout = host_timeout
         self._deadline = self._host_deadline = 0.0
@@ -42,8 +42,8 @@ class CallHold:
 
     def expect(self, dumps: Iterable[str], now: float) -> None:
         """Let an active hold wait for these dumps, too."""
-        if new := set(dumps) - self.dumps:
-            self.dumps |= new
+        if new := set(dumps) - self.awaited:
+            self.awaited |= new
             self._host_deadline = now + self._host_timeout
 
     def follow(self, other: StartProgress, now: float) -> None:
@@ -80,14 +80,14 @@ class CallHold:
             Whether the hold has ended although entries may still be missing.
         """
         if not self._is_round_outdated:
-            self.dumps -= {name for one in members.values() if one for name in one.loaded}
+            self.awaited -= {name for one in members.values() if one for name in one.loaded}
         waits = self._is_round_outdated or self._waits(members, dumps)
-        awaits_host = bool(self.dumps)
+        awaits_host = bool(self.awaited)
         if (waits or (awaits_host and now < self._host_deadline)) and now < self._deadline:
             return False
         self.is_active = False
         self.lost_holders.clear()
-        self.dumps.clear()
+        self.awaited.clear()
         return waits or awaits_host
 
     def _waits(self, members: Mapping[MemberId, StartProgress | None], dumps: set[str]) -> bool:

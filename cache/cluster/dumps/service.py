@@ -28,6 +28,7 @@ from functools import partial
 from typing import Final
 
 from cache.cluster.discovery.finder import Finder
+from cache.cluster.dumps.awaited import names_of_peers
 from cache.cluster.dumps.folder import Dump, DumpFolder
 from cache.cluster.dumps.hold import CallHold
 from cache.cluster.dumps.loading import DumpLoader
@@ -111,8 +112,6 @@ class Dumps:
         self._repair = repair
         self._finder = finder
         self._worker = worker
-        self._peers_deadline = -math.inf
-        """The end of the wait for `Start.absent_peers`."""
         self._clock = folder.clock
         self._history = DeleteHistory()
         self._early_history = DeleteHistory()
@@ -154,8 +153,6 @@ class Dumps:
         self._replication.partitions.expects_dumps = self.folder.path is not None
         self._loop_ran_at = self._clock.monotonic()
         self.folder.find()
-        if self.folder.path is not None and not (self.folder.is_only_host or self.folder.names):
-            self._peers_deadline = self._clock.monotonic() + self._config.join_timeout
 
     async def note_join(self) -> None:
         """Record the siblings that run but are unknown to the cluster that this member has just joined.
@@ -263,6 +260,9 @@ class Dumps:
     def _begin_start(self, known: Sequence[MemberId]) -> Start:
         """Return a start whose timeouts count from now."""
         config, now = self._config, self._clock.monotonic()
+        awaits_peers = self.folder.path is not None and not (
+            self.folder.is_only_host or self.folder.names
+        )
         self._start = Start(
             self._replication.member,
             known=known,
@@ -270,8 +270,8 @@ class Dumps:
             is_only_host=self.folder.is_only_host,
             absent_deadline=now + config.join_timeout,
             busy_deadline=now + config.join_timeout + config.leave_timeout,
+            peers=self._membership.peers() if awaits_peers else (),
         )
-        self._start.absent_peers = self._membership.peers()
         return self._start
 
     def _is_paused(self) -> bool:
@@ -320,7 +320,8 @@ class Dumps:
         elif is_late and not self._is_stuck(start):
             self._warn_of_few_members()
             await self._send_found()
-        await self._note_peers(start)
+        if not start.saw_entries:
+            start.note_peers(await self._find_peers(start.absent_peers))
         await self._note_dead(start)
         if not self._is_paused():
             start.advance(
@@ -334,18 +335,19 @@ class Dumps:
             self._warn_of_absent_host(start)
             await asyncio.sleep(PROGRESS_INTERVAL)
 
-    async def _note_peers(self, start: Start) -> None:
-        """Stop waiting for the peers whose workers have joined, or for all if none can bring the entries."""
-        if start.is_ordinary_join or self._clock.monotonic() >= self._peers_deadline:
-            start.absent_peers = []
+    async def _find_peers(self, absent: Sequence[Address]) -> set[Address]:
+        """Return the peers whose workers have joined, of `absent` and of those that a start has missed."""
+        awaited = self.folder.awaited
+        peers = list(dict.fromkeys((*absent, *awaited.peers(self._clock.monotonic()))))
         # A peer's address may be a name that no member advertises.
-        fetch = partial(self._fetch_from, anybody=True)
-        responses = await asyncio.gather(*map(fetch, start.absent_peers))
-        start.absent_peers = [
+        responses = await asyncio.gather(*(self._fetch_from(one, anybody=True) for one in peers))
+        joined = {
             peer
-            for peer, one in zip(start.absent_peers, responses, strict=True)
-            if not (one and one.worker and self._membership.member(one.worker))
-        ]
+            for peer, one in zip(peers, responses, strict=True)
+            if one and one.worker and self._membership.member(one.worker)
+        }
+        awaited.mark_found(names_of_peers(sorted(joined.intersection(awaited.peers(-math.inf)))))
+        return joined
 
     def _dead_holders(self) -> set[Address]:
         """Return the addresses of the data members that were declared dead; see `StartProgress.dead`."""
@@ -420,8 +422,9 @@ class Dumps:
         """End the start, and open the partitions."""
         now = self._clock.monotonic()
         self._warn_of_dead_members(start)
+        self._await_dumps(names_of_peers(start.absent_peers))
         if start.phase is Phase.INCOMPLETE:
-            self._await_last_run()
+            self._await_dumps(self.folder.last_run)
             logger.warning(
                 "dumps.incomplete: entries of the last run may be missing, and no other host brought them"
                 " within %.3g s; serving without them. Other hosts join at their first call, unless they"
@@ -436,9 +439,9 @@ class Dumps:
         if self.folder.path is not None:
             self._replication.scope.spawn(self._watch_folder(), name="dumps")
 
-    def _await_last_run(self) -> None:
+    def _await_dumps(self, names: Sequence[str]) -> None:
         """Let later starts wait for the dumps that this one has not seen."""
-        seconds = dict.fromkeys(self.folder.last_run, self._config.tombstone_lifetime)
+        seconds = dict.fromkeys(names, self._config.tombstone_lifetime)
         self.folder.awaited.merge(seconds, self._clock.monotonic())
 
     def _has_entries(self) -> bool:
@@ -535,7 +538,7 @@ class Dumps:
             lost_holders=tuple(sorted(self._hold.lost_holders)),
             worker=self._worker,
             loaded=self.folder.loaded_since(self._clock.monotonic() - LOADED_LIFETIME),
-            hold_dumps=tuple(sorted(self._hold.dumps)),
+            hold_dumps=tuple(sorted(self._hold.awaited)),
         )
 
     def _on_fetch_progress(self, message: FetchProgress, peer: Peer) -> Reply:
@@ -628,6 +631,7 @@ class Dumps:
                 if self.folder.found or self.folder.awaited.is_waiting(self._clock.monotonic()):
                     await self._query_others(is_late=True)
                     await self._send_found()
+                    await self._find_peers(())
 
     def _apply_hold(self) -> None:
         """Reject calls and wake `_watch_folder` during a hold; accept them after it."""
@@ -645,7 +649,7 @@ class Dumps:
             await self._send_found()
             members = {one.id: responses.get(one.id) for one in self._others()}
             members[self._replication.member] = self._progress()
-            dumps, remote = self.folder.other_names(), set(self._hold.dumps)
+            dumps, remote = self.folder.other_names(), set(self._hold.awaited)
             has_timed_out = self._hold.advance(members, self._clock.monotonic(), dumps=dumps)
             if has_timed_out:
                 logger.warning(
@@ -711,7 +715,7 @@ class Dumps:
     def begin_leave(self) -> None:
         """Record that this member begins to leave: from now on other leavers may write dumps."""
         if self._opening is not None and self._opening.cancel() and not self._progress().was_last:
-            self._await_last_run()
+            self._await_dumps(self.folder.last_run)
         self._stage, self._loop_ran_at = Stage.MIGRATING, self._clock.monotonic()
         if self.folder.path is not None:
             self._replication.partitions.expects_dumps = True

@@ -45,6 +45,7 @@ class Start:
 
     Args:
         known: the other data members at the time of the join.
+        peers: the addresses to wait for while no member has a dump or entries.
         is_only_host: whether all members are siblings, which start in turn and so form a single cluster.
         absent_deadline: the end of the wait for processes and hosts that may never join.
         busy_deadline: the end of the wait for live members, which will finish or be declared dead.
@@ -59,13 +60,14 @@ class Start:
         is_only_host: bool,
         absent_deadline: float,
         busy_deadline: float,
+        peers: Iterable[Address] = (),
     ) -> None:
         self.phase = Phase.LOADING
         self.is_ordinary_join = False
         """Whether a member of this cluster serves and stays, so that the partitions here may serve, too."""
         self.saw_dumping = False
         """Whether a member has dumped during this start. The other leavers then lack its entries."""
-        self.absent_peers: list[Address] = []
+        self.absent_peers = list(peers)
         """The peers that are still awaited, because they may bring the first dump."""
         self.starters: set[MemberId] = set()
         """The other members that were starting in the last round."""
@@ -104,6 +106,10 @@ class Start:
     def saw_entries(self) -> bool:
         """Whether another member has served, migrated or dumped entries during this start."""
         return self.is_ordinary_join or self._saw_migrating or self.saw_dumping
+
+    def note_peers(self, joined: Collection[Address]) -> None:
+        """Stop waiting for the peers whose workers have joined."""
+        self.absent_peers = [peer for peer in self.absent_peers if peer not in joined]
 
     def note_siblings(
         self, *, running: Collection[Address], live: Collection[Address], absent_deadline: float
@@ -165,13 +171,14 @@ class Start:
         self.starters = {one for one, it in self._responses.items() if it.stage is Stage.STARTING}
         members, self._responses = {**self._responses, self._me: mine}, {}
         lacks_response = any(other not in members for other in others)
-        if any(one.expects_dumps for one in members.values()):
-            self.absent_peers = []  # The dumps say which hosts are needed.
+        if self.saw_entries or any(one.expects_dumps for one in members.values()):
+            self.absent_peers = []  # Members or dumps say which hosts are needed.
         self.phase = self._next(
             members, lacks_response=lacks_response, is_folder_busy=is_folder_busy
         )
         if not self.is_over and now >= self._deadlines[self.phase] + self.grace:
-            self.phase = Phase.INCOMPLETE
+            may_be_new = self.phase is Phase.AWAITING_HOST and self.absent_peers
+            self.phase = Phase.COMPLETE if may_be_new else Phase.INCOMPLETE
         return self.phase
 
     def _next(
@@ -191,7 +198,7 @@ class Start:
             (lacks_response, Phase.LOADING),
             (Stage.MIGRATING in stages and not self.saw_dumping, Phase.COMPLETE),
             (self._has_paused_sibling, Phase.LOADING),
-            (not is_restart and bool(self.absent_peers), Phase.AWAITING_HOST),
+            (bool(self.absent_peers), Phase.AWAITING_HOST),
             (not is_restart, Phase.AWAITING_MEMBER if is_folder_busy else Phase.COMPLETE),
             (len(recovered(members)) < self._partition_count, Phase.AWAITING_HOST),
             (any(members[self._me].awaited.values()), Phase.AWAITING_HOST),

@@ -43,6 +43,7 @@ from cache.cluster.discovery.finder import Finder
 from cache.cluster.discovery.register import Register
 from cache.cluster.discovery.standbys import Standbys
 from cache.cluster.dumps import file, loading, service, writing
+from cache.cluster.dumps.messages import Stage
 from cache.cluster.dumps.rules import DeleteHistory
 from cache.cluster.environment import Environment
 from cache.cluster.hlc import wall_of
@@ -1273,8 +1274,7 @@ async def first_looks(nodes: list[Node]) -> tuple[bool, list[tuple[bool, int]]]:
 
 async def filled(nodes: list[Node]) -> list[Node]:
     """Start a new cluster, without the first node's wait for its peers, and write the entries."""
-    skip = AsyncMock(side_effect=lambda start: start.absent_peers.clear())
-    with patch.object(service.Dumps, "_note_peers", skip):
+    with patch.object(service.Dumps, "_find_peers", AsyncMock(side_effect=set)):
         for node in nodes:
             await node.start()
     await nodes[0].map("shop").set_many(KEYS)
@@ -1328,6 +1328,52 @@ async def test_a_first_start_serves_without_a_peer_that_stays_away(
         assert 1 == await alone.map("shop").incr("count")
 
     assert "dumps.incomplete" not in caplog.text
+
+
+@pytest.mark.parametrize("delay", ["the quorum", "a silent peer", "an earlier start"])
+async def test_a_host_without_a_dump_still_waits_for_its_peers_after(
+    folder: Path, ports: list[int], delay: str
+) -> None:
+    """Each of these lasts for the first host's whole `join_timeout`."""
+    for node in await filled([host(folder, ports, 1, peers=())]):
+        await node.drain()
+    quorum = 2 if delay == "the quorum" else 1
+    first, last, third = (
+        host(folder, ports, index, member_quorum=quorum, join_timeout=timeout)
+        for index, timeout in enumerate((4.0, 20.0, 20.0))
+    )
+
+    async def count() -> int:
+        await first.start()
+        await eventually(is_serving, within=60, what="the end of the start")
+        return await first.map("shop").incr("count")
+
+    async def is_serving() -> bool:
+        return first._services.dumps._stage is Stage.SERVING
+
+    async def has_begun() -> bool:
+        return first._built is not None and first._services.dumps._start is not None
+
+    async with AsyncExitStack() as stack, asyncio.TaskGroup() as group:
+        for node in (first, last, third):
+            stack.push_async_callback(node.abort)
+        if delay == "an earlier start":
+            async with host(folder, ports, 0, join_timeout=0.1):
+                pass
+        with socket.socket() as silent:
+            if delay == "a silent peer":  # The system drops connections to a full backlog.
+                silent.bind(("127.0.0.1", ports[2]))
+                silent.listen(0)
+                stack.enter_context(socket.create_connection(silent.getsockname()))
+            counting = group.create_task(count())
+            await eventually(has_begun, within=60, what="the end of the join")
+        if delay == "the quorum":
+            await asyncio.wait([counting], timeout=4.0)
+        group.create_task(third.start())
+        await asyncio.wait([counting], timeout=1.0)
+        await last.start()
+
+    assert 11 == counting.result()
 
 
 async def _count_during_restart(survivor: Node, gone: Node, restarted: Node) -> int:
@@ -1519,7 +1565,10 @@ async def test_a_start_with_an_outlived_dump_is_a_warning(
         await second.map("shop").set("new", 1)
         second._services.dumps._history = DeleteHistory(began_at=SystemClock.monotonic())
 
-    async with host(folder, ports, 0, environment), host(folder, ports, 1, environment):
+    async with (
+        host(folder, ports, 0, environment, join_timeout=0.1),
+        host(folder, ports, 1, environment),
+    ):
         assert 1 == caplog.text.count("dumps.stale_start")
 
 
