@@ -56,6 +56,11 @@ def is_before(hlc: int, origin: int, timestamp: int, loaded_until: int) -> bool:
     )
 
 
+def is_certainly_before(hlc: int, origin: int, timestamp: int) -> bool:
+    """Return whether a version precedes `timestamp`. A load must be of an earlier millisecond."""
+    return hlc < timestamp and (origin < LOADED or _loaded_at(origin) < timestamp >> COUNTER_BITS)
+
+
 def _loaded_at(origin: int) -> int:
     return (origin >> _LOADER_BITS) & _LOADED_AT_MAX
 

@@ -199,7 +199,7 @@ class OwnerAttempt(Attempt):
         self._has_loader_error = False
         """Whether `acquire` raised the error of another caller's factory, which can have any class."""
         self._is_late = until <= access.now()
-        """Whether the read has used up the time. The owner is then silent, even before a ping shows that."""
+        """Whether the preceding read has reached the deadline, which counts as an unresponsive owner."""
 
     def is_owner_silent(self, error: CacheError) -> bool:
         """Return whether an error of `acquire` means that the caller should load without a lease."""

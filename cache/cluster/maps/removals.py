@@ -13,13 +13,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
+from functools import partial
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
 from cache.cluster.entry_events.owner import EventOwner
-from cache.cluster.hlc import creation_timestamp, is_before
+from cache.cluster.hlc import creation_timestamp, is_before, is_certainly_before
 from cache.cluster.loads.leases import Leases
 from cache.cluster.maps.messages import ClearEntries, Counted, InvalidateTags
 from cache.cluster.owner.replies import outcomes
@@ -45,30 +46,6 @@ SLICE_KEYS: Final = 2_000
 
 Confirmations = list[PendingWrite]
 """The writes that the replicas must confirm before a removal responds."""
-
-
-class _Result(NamedTuple):
-    """The result in the record of a removal. It begins with a digit, unlike that of any other operation."""
-
-    key_count: int
-    timestamp: int
-    loaded_until: int
-    """The latest timestamp at which one of the keys was loaded, or 0."""
-    request: bytes = b""
-    """The encoded request, if the removal needs several writes."""
-
-    def pack(self) -> bytes:
-        return b"%d %d %d %b" % self
-
-    @classmethod
-    def of(cls, done: OperationRecord) -> _Result:
-        """Decode a record. One from an earlier version's dump has no request."""
-        count, timestamp, loaded_until, *request = (done.result or b"0 0 0").split(b" ", 3)
-        return cls(int(count), int(timestamp), int(loaded_until), *request)
-
-    def covers(self, version: tuple[int, int]) -> bool:
-        """Return whether an entry with this version precedes the removal."""
-        return is_before(*version, self.timestamp, max(self.timestamp, self.loaded_until))
 
 
 class _Removal(NamedTuple):
@@ -162,35 +139,43 @@ class Removals:
 
     def finish_interrupted(self, ownership: Ownership) -> None:
         """Remove the keys that a former owner's removals have left, if their callers may still retry."""
-        records = [*ownership.replica.operations.on_many_keys(), *self._through.begun(ownership)]
-        for done in {one.id: one for one in records if not one.key}.values():
-            is_removal = (done.result or b"")[:1].isdigit()
-            if is_removal and done.id >= self._replication.callers.lowest(done.id):
+        records = [
+            *ownership.replica.operations.with_request(),
+            *self._through.unfinished_operations(ownership),
+        ]
+        for done in {one.id: one for one in records if one.request}.values():
+            if done.id >= self._replication.callers.lowest(done.id):
                 self._finish(ownership, done)
 
     def _finish(self, ownership: Ownership, done: OperationRecord) -> None:
-        if not (result := _Result.of(done)).request:
-            return
-        message, replica, now = (
-            decode_request(result.request),
-            ownership.replica,
-            self._clock.monotonic(),
-        )
-        if isinstance(message, InvalidateTags):
-            keys = replica.tagged(done.map, frozenset(message.tags), now)
-        else:
-            assert isinstance(message, ClearEntries), "`_begin` has encoded it"
-            starts = key_starts(message.prefix)
-            keys = [key for key in replica.keys(done.map, now) if key.startswith(starts)]
-        left = [key for key in keys if result.covers(replica.version(done.map, key))]
-        removal = _Removal(done, result.key_count, left, [])
-        if isinstance(message, InvalidateTags):
-            with self._events.invalidating():
-                self._commit(ownership, message, removal, [], needs_quorum=False)
-        elif done.map in self._stores.through:
+        """Remove the keys that certainly precede a removal, because its call may have returned.
+
+        A load in the removal's millisecond, or one whose version is ahead of the clock, may have followed it.
+        """
+        message = decode_request(done.request)
+        assert isinstance(message, ClearEntries | InvalidateTags), "`_begin` has encoded it"
+        count, timestamp, _ = _unpack(done)
+        version = partial(ownership.replica.version, done.map)
+        left = [
+            key
+            for key in self._keys(ownership, message)
+            if is_certainly_before(*version(key), timestamp)
+        ]
+        if isinstance(message, ClearEntries) and done.map in self._stores.through:
             self._through.intend_deletes(ownership, left, done)
-        else:
-            self._commit(ownership, message, removal, [], needs_quorum=False)
+            return
+        with self._events.invalidating() if isinstance(message, InvalidateTags) else nullcontext():
+            self._commit(
+                ownership, message, _Removal(done, count, left, []), [], needs_quorum=False
+            )
+
+    def _keys(self, ownership: Ownership, message: ClearEntries | InvalidateTags) -> list[bytes]:
+        """Return the live keys of a partition that `message` selects."""
+        replica, now = ownership.replica, self._clock.monotonic()
+        if isinstance(message, InvalidateTags):
+            return replica.tagged(message.map, frozenset(message.tags), now)
+        starts = key_starts(message.prefix)
+        return [key for key in replica.keys(message.map, now) if key.startswith(starts)]
 
     @contextmanager
     def _attempt(self, operation: int) -> Iterator[list[int]]:
@@ -255,19 +240,21 @@ class Removals:
             request = b""
             if len(keys) > (1 if name in self._stores.through else self._batch // 2):
                 request = encode_message(replace(message, partitions=[]))
-            result = _Result(len(keys), timestamp, created, request)
-            done = OperationRecord(number, name, b"", result.pack())
+            result = b"%d %d %d" % (len(keys), timestamp, created)
+            done = OperationRecord(number, name, b"", result, request=request)
             return _Removal(done, len(keys), list(keys), [])
-        result = _Result.of(done)
-        left = [key for key in keys if result.covers(replica.version(name, key))]
+        count, timestamp, loaded_until = _unpack(done)
+        left = [
+            key for key in keys if is_before(*replica.version(name, key), timestamp, loaded_until)
+        ]
         removed = [
             (*place, held)
             for key, entry in replica.entries(name).items()
-            if entry.value is None and entry.hlc > result.timestamp
+            if entry.value is None and entry.hlc > timestamp
             for place in self._stores.keys(name, key)
             if (held := replica.entry(*place)) is not None
         ]
-        return _Removal(done, result.key_count, left, removed)
+        return _Removal(done, count, left, removed)
 
     def _remove(
         self,
@@ -362,6 +349,12 @@ class Removals:
                     f"some keys were removed; then: {failure_to_exception(reply)}"
                 )
         return count
+
+
+def _unpack(done: OperationRecord) -> tuple[int, int, int]:
+    """Return a removal's count, its timestamp, and the latest timestamp of a load that it may cover."""
+    count, timestamp, created = map(int, (done.result or b"0 0 0").split())
+    return count, timestamp, max(timestamp, created)
 
 
 def _unconfirmed(ownership: Ownership, map_name: str, now: float) -> Confirmations:

@@ -43,6 +43,8 @@ class OperationRecord(WireMessage, frozen=True):
     """Encoded reply for a retry, or None for a plain write."""
     ttl: SecondsRemaining | None = None
     """Seconds for which a retry may still arrive. Only records for a new replica or a dump have them."""
+    request: bytes = b""
+    """The encoded request of a removal that needs several writes. A new owner finishes that removal."""
 
 
 class OperationsFinished(WireMessage, frozen=True, tag=57):

@@ -53,7 +53,7 @@ Completed = bytes | OperationRecord
 """The key of a plain write, or the result of another operation."""
 
 REPORT_INTERVAL: Final = 2.0
-"""Seconds between two reports of a caller to all holders, see `OperationIds.to_report`."""
+"""Seconds between two reports of a caller to all holders, see `OperationIds.take_report`."""
 
 LOWEST_INTERVAL: Final = 61
 """An unbatched set carries `OperationIds.lowest` only if its id is a multiple of this, because sets leave no
@@ -100,8 +100,8 @@ class OperationIds:
             self._lowest = next(iter(under_way), self.last)
         return self._lowest
 
-    def to_report(self) -> list[int]:
-        """Return the ids that tell holders which operations have ended since the last call.
+    def take_report(self) -> list[int]:
+        """Return the ids below which operations have ended, unless an earlier call has returned them.
 
         Holders track each span apart, so a span that has ended gets its last id.
         """
@@ -324,10 +324,10 @@ class Operations:
         self._unsorted.sort()
         return [_record(*pair) for kept in (self.before, self.recent) for pair in kept.items()]
 
-    def on_many_keys(self) -> list[OperationRecord]:
-        """Return the operations that have no key of their own, oldest first."""
+    def with_request(self) -> list[OperationRecord]:
+        """Return the operations that have an `OperationRecord.request`, oldest first."""
         kept = (*self.before.values(), *self.recent.values())
-        return [one for one in kept if isinstance(one, OperationRecord) and not one.key]
+        return [one for one in kept if isinstance(one, OperationRecord) and one.request]
 
     def to_pass_on(self, now: float) -> list[OperationRecord]:
         """Return the operations that may still be retried, oldest first, each with its `ttl`.
@@ -530,11 +530,12 @@ def _record(operation: int, kept: Completed) -> OperationRecord:
 
 def _sent_size(one: OperationRecord, overhead_bytes: int = RECORD_BYTES) -> int:
     """Return the approximate bytes of a record in a message. Each record repeats the name of its map."""
-    return overhead_bytes + len(one.map.encode()) + len(one.key) + len(one.result or b"")
+    content = len(one.key) + len(one.result or b"") + len(one.request)
+    return overhead_bytes + len(one.map.encode()) + content
 
 
 def _size(kept: Completed) -> int:
     """Return the approximate memory of a stored result. A plain write has none."""
     if isinstance(kept, bytes):
         return 0
-    return RECORD_BYTES + len(kept.key) + len(kept.result or b"")
+    return RECORD_BYTES + len(kept.key) + len(kept.result or b"") + len(kept.request)

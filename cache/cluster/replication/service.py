@@ -439,7 +439,7 @@ class ReplicationService:
         return found
 
     def report_finished(self, finished_below: int) -> None:
-        """Tell this member and all holders that a caller's operations below an id are over. Best effort."""
+        """Notify all holders that a caller has finished its operations below an id. Best effort."""
         self.callers.advance(finished_below)
         for member, address in self.partitions.table.addresses.items():
             if member != self.member and self.partitions.is_in_view(member):

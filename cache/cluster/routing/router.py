@@ -142,7 +142,7 @@ class Router:
         self._report_finished()
 
     def _report_finished(self) -> None:
-        for finished_below in self.operations.to_report():
+        for finished_below in self.operations.take_report():
             self.site.report_finished(finished_below)
 
     def check(self) -> None:

@@ -80,7 +80,7 @@ class Site(Protocol):
         ...
 
     def report_finished(self, finished_below: int) -> None:
-        """Tell all holders that this process's operations below an id are over. The message may be lost."""
+        """Notify all holders that this process has finished its operations below an id. Best effort."""
         ...
 
     def on_table(self, hook: Callable[[Table, Table], None]) -> None:

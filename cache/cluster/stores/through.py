@@ -282,7 +282,7 @@ class WriteThrough:
 
     # -- unfinished writes -------------------------------------------------------------------
 
-    def begun(self, ownership: Ownership) -> list[OperationRecord]:
+    def unfinished_operations(self, ownership: Ownership) -> list[OperationRecord]:
         """Return the operations of a partition's unfinished writes, except those of damaged intents."""
         operations: list[OperationRecord] = []
         for name in map(intents_of, self._stores.through):
@@ -296,7 +296,7 @@ class WriteThrough:
     def intend_deletes(
         self, ownership: Ownership, keys: Iterable[bytes], done: OperationRecord
     ) -> None:
-        """Leave unfinished deletes of the operation `done`, except for keys with an unfinished write."""
+        """Replicate an intent to delete each key that has no intent. Each carries the record `done`."""
         stamper, now = self._replication.stamper(done.map), self._now()
         for key in keys:
             if ownership.replica.peek(intents_of(done.map), key, now) is None:

@@ -582,6 +582,44 @@ def test_a_repeated_clear_spares_rows_that_were_loaded_since(write: str) -> None
     run_cluster(scenario, size=1, partition_count=8, stores=stores)
 
 
+@pytest.mark.parametrize("write", ["through", "behind"])
+def test_a_new_owner_spares_rows_that_were_loaded_after_a_clear(write: str) -> None:
+    """Each touch moves the version of a loaded key a millisecond ahead of the clock."""
+    rows = RecordingStore()
+
+    async def scenario(cluster: TestCluster) -> None:
+        owner, backup = replicas_of_first(cluster)
+        users = cluster.member(backup).map("users")
+        rows.rows.update({**dict.fromkeys(range(BATCH), 1), "later": 2})
+        await users.get_many(list(range(BATCH)))
+        await asyncio.gather(*(users.touch(0, 600.0) for _ in range(500)))
+        await send(cluster, clear_of(cluster))
+        assert 2 == await users.get("later")
+
+        await cluster.remove_member(owner)
+        await cluster.sleep(10.0)
+
+        assert {"later": 2} == rows.rows
+
+    run_cluster(
+        scenario, size=2, partition_count=1, stores={"users": StoreConfig(store=rows, write=write)}
+    )
+
+
+@cluster_test("simulated", size=1, partition_count=1)
+async def test_the_count_of_a_removal_with_long_tags_stays_when_memory_is_short(
+    cluster: TestCluster,
+) -> None:
+    for key in range(BATCH):
+        await cluster.member(0).map("users").set(key, 1, tags=["t"])
+    request = InvalidateTags("users", [0], ["t", "x" * 250], 7)
+    await send(cluster, request)
+
+    node_of(cluster, 0)._services.replication.replicas[0].operations.drop_results()
+
+    assert Counted(BATCH, []) == await send(cluster, request)
+
+
 @pytest.mark.parametrize("name", ["clear", "invalidate_tags"])
 def test_a_removal_without_an_answer_is_not_called_rejected(name: str) -> None:
     """The requests of one owner arrive, and its answers do not."""
