@@ -98,7 +98,7 @@ class Removals:
                 if message.map in self._stores.through:
                     try:
                         count += await self._remove_through(
-                            ownership, message, confirmations, deadline
+                            ownership, message, confirmations, deadline, rejected
                         )
                     except RejectedError:
                         if not count:
@@ -106,8 +106,7 @@ class Removals:
                         # The caller must still receive the count of the earlier partitions.
                         rejected.append(ownership.partition)
                 else:
-                    keys = ownership.replica.keys(message.map, self._clock.monotonic())
-                    keys = [key for key in keys if key.startswith(starts)]
+                    keys = self._keys(ownership, message)
                     count += self._remove(ownership, message, keys, confirmations)
                 looked += ownership.replica.entry_count
                 if looked > SLICE_KEYS:
@@ -155,6 +154,7 @@ class Removals:
         message = decode_request(done.request)
         assert isinstance(message, ClearEntries | InvalidateTags), "`_begin` has encoded it"
         count, timestamp, _ = _unpack(done)
+        ownership.removed_at = max(ownership.removed_at, timestamp)
         version = partial(ownership.replica.version, done.map)
         left = [
             key
@@ -233,6 +233,7 @@ class Removals:
         )
         done = self._replication.find(ownership, number, message.finished_below)
         if done is None:
+            ownership.removed_at = max(ownership.removed_at, timestamp)
             # Each reload or `touch` of a key adds a millisecond, so its version may be ahead of the clock.
             created = 0
             if keys and name in self._replication.config.stores:
@@ -313,11 +314,13 @@ class Removals:
         message: ClearEntries,
         confirmations: Confirmations,
         deadline: float,
+        attempt: list[int],
     ) -> int:
         """Delete a map's keys of one partition from the store and from memory, blocking their writes.
 
-        The removal waits for writes in progress, because they are ordered before it. Writes that start during
-        this wait are ordered after it, and stay.
+        The removal lists the keys and waits for their locks. All writes that get a lock first precede it.
+        Keys that are created during this wait stay. The timestamp is then that of the listing, so that a
+        retry spares them, too.
         """
         name, partition, timestamp = (
             message.map,
@@ -329,12 +332,13 @@ class Removals:
         async with self._through.locked(name, [(partition, key) for key in keys], deadline):
             if self._replication.admit(partition, frees=True) is not ownership:
                 raise NotOwnerError(f"partition {partition} moved away and back during the clear")
-            replica = ownership.replica
+            if self._attempts.get(message.operation) is not attempt:
+                raise NotOwnerError("a retry has replaced this attempt")
             # Idle keys are included, because the next owner would count them as just used.
-            live = frozenset(replica.keys(name, self._clock.monotonic()))
-            present = [
-                key for key in keys if key in live and replica.version(name, key)[0] < timestamp
-            ]
+            live = frozenset(self._keys(ownership, message))
+            present = [key for key in keys if key in live]
+            if len(present) == len(live):
+                timestamp = self._replication.next_timestamp()
             confirmations += _unconfirmed(ownership, name, self._clock.monotonic())
             removal = self._begin(ownership, message, present, timestamp)
             stamper, done = self._replication.stamper(name), [removal.done]

@@ -464,6 +464,7 @@ class Ownership:
         "partition",
         "pending",
         "quorum_of",
+        "removed_at",
         "replica",
         "replica_count_min",
         "retiring",
@@ -505,6 +506,8 @@ class Ownership:
         replica.pending = self.pending
         self.overdue_count = 0
         """Number of pending writes that have timed out."""
+        self.removed_at = 0
+        """The latest timestamp of a `clear` or `invalidate_tags` that has found keys here."""
         self.store_calls = 0
         """Running writes to stores. A handover waits for them, because the next owner could overtake them."""
         self.stores_resume_at = 0.0

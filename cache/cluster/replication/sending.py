@@ -349,8 +349,8 @@ class Sender:
     ) -> None:
         """Send a write in a message of its own, with its times to live shortened by `transit` seconds.
 
-        The holders evict `victims` together with the write's own evictions. A write that is already over
-        gets time for its size, because repetitions that all time out would fill a narrow link.
+        The holders evict `victims` together with the write's own evictions. If the write has its outcome,
+        the timeout grows with its size, because repetitions that all time out would fill a narrow link.
         """
         message = self._message(pending, self._clock.monotonic() + transit, victims)
         if message.operations:

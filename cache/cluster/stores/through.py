@@ -205,9 +205,7 @@ class WriteThrough:
         for write in writes:
             try:
                 self._stores.check_deadline(map_name, deadline)
-                responses += await self._write_together(
-                    map_name, [self._above_held(map_name, write)]
-                )
+                responses += await self._write_together(map_name, [self._restamped(write)])
             except CacheError as error:
                 if not responses:
                     raise
@@ -273,10 +271,18 @@ class WriteThrough:
         return reply if pending is None else after(reply, pending)
 
     def _above_held(self, map_name: str, write: Decided) -> Decided:
-        """Return `write`, with a new version if a merge or an invalidation has overtaken it."""
+        """Return `write`, with a new version if a merge, an invalidation or a removal has overtaken it."""
         held, entry = write.ownership.replica.entry(map_name, write.key), write.entry
-        if held is None or held.version <= entry.version:
-            return write
+        is_latest = held is None or held.version <= entry.version
+        return (
+            write
+            if is_latest and entry.hlc > write.ownership.removed_at
+            else self._restamped(write)
+        )
+
+    def _restamped(self, write: Decided) -> Decided:
+        """Return `write` with a new version. A removal that has spared it would otherwise cover it later."""
+        entry = write.entry
         timestamp, origin = self._replication.next_timestamp(), self._replication.origin
         return write._replace(entry=Entry(entry.value, timestamp, origin, entry.expires_at))
 

@@ -15,7 +15,7 @@ from unittest.mock import patch
 
 import pytest
 
-from cache.cluster import ClusterClient, LimitsConfig, Node, StoreConfig
+from cache.cluster import ClusterClient, LimitsConfig, MapStore, Node, StoreConfig
 from cache.cluster.config.cluster import OPERATION_TIMEOUT_MAX
 from cache.cluster.maps.messages import (
     ClearEntries,
@@ -34,6 +34,7 @@ from cache.cluster.transport.rpc import Peer
 from cache.cluster.wire.messages import NEVER
 from cache.codec import encode_key, encode_value
 from cache.errors import BatchError, CacheError, IndeterminateError, WrongTypeError
+from cache.keys import Key
 from cache.testing import RecordingStore, TestCluster, cluster_test, run_cluster
 from tests.integration.inside import forbid_tunnels, node_of, replicas_of_first, run_on
 
@@ -604,6 +605,67 @@ def test_a_new_owner_spares_rows_that_were_loaded_after_a_clear(write: str) -> N
     run_cluster(
         scenario, size=2, partition_count=1, stores={"users": StoreConfig(store=rows, write=write)}
     )
+
+
+class SingleRows(RecordingStore):
+    """A store without batch methods, which gets the writes of a batch one after the other."""
+
+    store_many = MapStore.store_many
+
+    async def store(self, key: Key, value: Any, version: int) -> None:  # Any: values of the map
+        await RecordingStore.store_many(self, {key: value}, {key: version})
+
+
+@pytest.mark.parametrize("name", ["clear", "invalidate_tags"])
+def test_a_new_owner_keeps_the_writes_that_a_removal_has_spared(name: str) -> None:
+    """They were decided before the removal, and reach the store after it has listed its keys."""
+    rows, keys = SingleRows(), ["a", "b", "c"]
+
+    async def scenario(cluster: TestCluster) -> None:
+        owner, backup = replicas_of_first(cluster)
+        users = cluster.member(backup).map("users")
+        for key in ("old", "older"):
+            await users.set(key, 1, tags=["t"])
+        rows.before = 0.01
+        is_clear = name == "clear"
+        write = (
+            users.set_many(dict.fromkeys(keys, 1)) if is_clear else users.set("a", 1, tags=["t"])
+        )
+        writing = asyncio.ensure_future(write)
+        await cluster.sleep(0.005)
+        await send(cluster, (clear_of if is_clear else invalidate_of)(cluster))
+        await writing
+        spared = await users.get_many(keys), dict(rows.rows)
+
+        await cluster.remove_member(owner)
+        await cluster.sleep(10.0)
+
+        assert spared[0]
+        assert spared == (await users.get_many(keys), rows.rows)
+
+    stores = {"users": StoreConfig(store=rows, read=False)}
+    run_cluster(scenario, size=2, partition_count=1, stores=stores)
+
+
+@pytest.mark.parametrize("slow", ["a", "b"])
+def test_a_clear_through_a_store_removes_a_sum_that_was_made_while_it_waited(slow: str) -> None:
+    """An increment that reads the old value precedes the clear, whichever lock the clear takes first."""
+    rows, counter = RecordingStore(), "b" if slow == "a" else "a"
+
+    async def scenario(cluster: TestCluster) -> None:
+        users = cluster.member(0).map("users")
+        await users.set_many({"a": 5, "b": 5})
+        rows.before = 0.1
+        writing = asyncio.ensure_future(users.set(slow, 7))
+        await cluster.sleep(0.01)
+        clearing = asyncio.ensure_future(users.clear())
+        await cluster.sleep(0.01)
+
+        total, *_ = await asyncio.gather(users.incr(counter), writing, clearing)
+
+        assert (total, rows.rows) in ((6, {}), (1, {counter: 1}))
+
+    run_cluster(scenario, size=1, partition_count=1, stores={"users": StoreConfig(store=rows)})
 
 
 @cluster_test("simulated", size=1, partition_count=1)
