@@ -591,7 +591,8 @@ def test_a_new_owner_spares_rows_that_were_loaded_after_a_clear(write: str) -> N
     async def scenario(cluster: TestCluster) -> None:
         owner, backup = replicas_of_first(cluster)
         users = cluster.member(backup).map("users")
-        rows.rows.update({**dict.fromkeys(range(BATCH), 1), "later": 2})
+        rows.rows.update(dict.fromkeys(range(BATCH), 1))
+        rows.rows["later"] = 2
         await users.get_many(list(range(BATCH)))
         await asyncio.gather(*(users.touch(0, 600.0) for _ in range(500)))
         await send(cluster, clear_of(cluster))
