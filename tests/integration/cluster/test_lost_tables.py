@@ -129,6 +129,7 @@ def test_no_read_is_stale_after_a_leaving_coordinator_hangs(change: Change) -> N
 
 
 @pytest.mark.sim
+@pytest.mark.slow
 def test_no_read_is_stale_while_slow_probes_have_yet_to_detect_the_stalled_owner() -> None:
     """The owner counts as alive for over 30 s after the death of the coordinator."""
 
