@@ -7,6 +7,10 @@ awaited between listing the keys and taking the timestamp, because a retry remov
 
 A removal that needs several writes also records its request, so that the next owner finishes it before it
 admits a write. An `incr` or a `touch` would otherwise give an old value a timestamp that the retry spares.
+
+A write-through `clear` waits for the store, so no single timestamp describes it. It deletes the keys in
+ascending order, in steps. The record of each step has the count so far and the last key. A retry deletes all
+keys after that one, whatever their versions, and no others.
 """
 
 from __future__ import annotations
@@ -23,17 +27,14 @@ from cache.cluster.entry_events.owner import EventOwner
 from cache.cluster.hlc import creation_timestamp, is_before, is_certainly_before
 from cache.cluster.loads.leases import Leases
 from cache.cluster.maps.messages import ClearEntries, Counted, InvalidateTags
-from cache.cluster.owner.replies import outcomes
 from cache.cluster.replication.commits import Commits
 from cache.cluster.replication.messages import OperationRecord
 from cache.cluster.replication.ownership import Change, Ownership, PendingWrite, after
 from cache.cluster.replication.service import ReplicationService
-from cache.cluster.stores.stores import Stores
-from cache.cluster.stores.through import Decided, WriteThrough
-from cache.cluster.transport.failures import failure_to_exception
+from cache.cluster.stores.stores import Stores, queued
+from cache.cluster.stores.through import WriteThrough
 from cache.cluster.transport.rpc import Peer
 from cache.cluster.wire.encoding import decode_request, encode_message
-from cache.cluster.wire.messages import Done, Failure
 from cache.cluster.wire.registry import Reply
 from cache.codec import key_starts
 from cache.errors import IndeterminateError, NotOwnerError, RejectedError
@@ -48,10 +49,35 @@ Confirmations = list[PendingWrite]
 """The writes that the replicas must confirm before a removal responds."""
 
 
+class _Result(NamedTuple):
+    """The result in the record of a removal."""
+
+    key_count: int
+    timestamp: int
+    loaded_until: int
+    """The latest timestamp at which one of the keys was loaded, or 0."""
+
+    @classmethod
+    def of(cls, record: OperationRecord) -> _Result:
+        return cls(*map(int, (record.result or b"0 0 0").split()))
+
+    def covers(self, version: tuple[int, int]) -> bool:
+        """Return whether a retry removes an entry with this version."""
+        return is_before(*version, self.timestamp, max(self.timestamp, self.loaded_until))
+
+
+def _counted(record: OperationRecord, more: int, resume_after: bytes = b"") -> OperationRecord:
+    """Return the record of a removal with `more` added to its count."""
+    result = _Result.of(record)
+    packed = b"%d %d %d" % result._replace(key_count=result.key_count + more)
+    return replace(record, result=packed, resume_after=resume_after)
+
+
 class _Removal(NamedTuple):
     """One operation on one partition."""
 
-    done: OperationRecord
+    record: OperationRecord
+    """The record of the finished removal."""
     key_count: int
     """The number of keys that all attempts remove together."""
     left: list[bytes]
@@ -119,13 +145,12 @@ class Removals:
     async def invalidate(self, message: InvalidateTags, peer: Peer | None) -> Reply:
         """Delete the entries of a map that have one of the tags."""
         count, looked = 0, 0
-        tags = frozenset(message.tags)
         confirmations: Confirmations = []
         with self._attempt(message.operation) as rejected:
             for ownership in self._admitted(message, rejected):
                 self._stores.queue_intents(message.map, ownership)
                 self._leases.invalidate(ownership.partition, message.map, message.tags)
-                keys = ownership.replica.tagged(message.map, tags, self._clock.monotonic())
+                keys = self._keys(ownership, message)
                 with self._events.invalidating():
                     count += self._remove(ownership, message, keys, confirmations)
                 looked += ownership.replica.entry_count
@@ -138,11 +163,7 @@ class Removals:
 
     def finish_interrupted(self, ownership: Ownership) -> None:
         """Remove the keys that a former owner's removals have left, if their callers may still retry."""
-        records = [
-            *ownership.replica.operations.with_request(),
-            *self._through.unfinished_operations(ownership),
-        ]
-        for done in {one.id: one for one in records if one.request}.values():
+        for done in ownership.replica.operations.with_request():
             if done.id >= self._replication.callers.lowest(done.id):
                 self._finish(ownership, done)
 
@@ -153,7 +174,7 @@ class Removals:
         """
         message = decode_request(done.request)
         assert isinstance(message, ClearEntries | InvalidateTags), "`_begin` has encoded it"
-        count, timestamp, _ = _unpack(done)
+        count, timestamp, _ = _Result.of(done)
         ownership.removed_at = max(ownership.removed_at, timestamp)
         version = partial(ownership.replica.version, done.map)
         left = [
@@ -161,9 +182,6 @@ class Removals:
             for key in self._keys(ownership, message)
             if is_certainly_before(*version(key), timestamp)
         ]
-        if isinstance(message, ClearEntries) and done.map in self._stores.through:
-            self._through.intend_deletes(ownership, left, done)
-            return
         with self._events.invalidating() if isinstance(message, InvalidateTags) else nullcontext():
             self._commit(
                 ownership, message, _Removal(done, count, left, []), [], needs_quorum=False
@@ -219,13 +237,11 @@ class Removals:
                 yield ownership
 
     def _begin(
-        self,
-        ownership: Ownership,
-        message: ClearEntries | InvalidateTags,
-        keys: Sequence[bytes],
-        timestamp: int,
+        self, ownership: Ownership, message: ClearEntries | InvalidateTags, keys: Sequence[bytes]
     ) -> _Removal:
-        """Plan the removal of `keys`, which were present at the timestamp `timestamp`."""
+        """Plan the removal of `keys`, or of those that an earlier attempt has left."""
+        has_steps = isinstance(message, ClearEntries) and message.map in self._stores.through
+        timestamp = self._replication.next_timestamp()
         number, name, replica = (
             message.operation + ownership.partition,
             message.map,
@@ -239,23 +255,26 @@ class Removals:
             if keys and name in self._replication.config.stores:
                 created = max(creation_timestamp(*replica.version(name, key)) for key in keys)
             request = b""
-            if len(keys) > (1 if name in self._stores.through else self._batch // 2):
+            if len(keys) > self._batch // 2 and not has_steps:
                 request = encode_message(replace(message, partitions=[]))
             result = b"%d %d %d" % (len(keys), timestamp, created)
             done = OperationRecord(number, name, b"", result, request=request)
             return _Removal(done, len(keys), list(keys), [])
-        count, timestamp, loaded_until = _unpack(done)
-        left = [
-            key for key in keys if is_before(*replica.version(name, key), timestamp, loaded_until)
-        ]
+        left: list[bytes] = []
+        earlier = _Result.of(done)
+        if done.resume_after:
+            left = [key for key in keys if key > done.resume_after]
+            done = _counted(done, len(left))
+        elif not has_steps:
+            left = [key for key in keys if earlier.covers(replica.version(name, key))]
         removed = [
             (*place, held)
             for key, entry in replica.entries(name).items()
-            if entry.value is None and entry.hlc > timestamp
+            if entry.value is None and entry.hlc > earlier.timestamp
             for place in self._stores.keys(name, key)
             if (held := replica.entry(*place)) is not None
         ]
-        return _Removal(done, count, left, removed)
+        return _Removal(done, _Result.of(done).key_count, left, removed)
 
     def _remove(
         self,
@@ -272,7 +291,7 @@ class Removals:
             not records or records.get(message.operation + ownership.partition) is None
         ):
             return 0  # Nothing to remove, and no retry.
-        removal = self._begin(ownership, message, keys, self._replication.next_timestamp())
+        removal = self._begin(ownership, message, keys)
         return self._commit(ownership, message, removal, confirmations)
 
     def _commit(
@@ -287,8 +306,8 @@ class Removals:
         done, count, left, removed = removal
         gone = self._replication.tombstones(message.map, left)
         if isinstance(message, ClearEntries):  # Invalidation does not delete from the store.
-            if message.map in self._stores.behind:
-                gone = [change for one in gone for change in self._stores.changes(*one)]
+            if message.map in self._stores.writing:  # Write-through may inherit such a `clear`.
+                gone = [change for one in gone for change in (one, queued(*one))]
         elif message.map in self._stores.through:
             gone = [self._through.below_intent(ownership, change) for change in gone]
         operations = [done]  # Sent with the first keys; replicas receive writes in order.
@@ -318,47 +337,42 @@ class Removals:
     ) -> int:
         """Delete a map's keys of one partition from the store and from memory, blocking their writes.
 
-        The removal lists the keys and waits for their locks. All writes that get a lock first precede it.
-        Keys that are created during this wait stay. The timestamp is then that of the listing, so that a
-        retry spares them, too.
+        The removal lists the keys and waits for their locks. A write that gets its lock first precedes the
+        removal. Keys that are created during this wait stay.
         """
-        name, partition, timestamp = (
-            message.map,
-            ownership.partition,
-            self._replication.next_timestamp(),
-        )
+        name, partition = message.map, ownership.partition
         starts = key_starts(message.prefix)
         keys = [key for key in self._through.keys(ownership, name) if key.startswith(starts)]
         async with self._through.locked(name, [(partition, key) for key in keys], deadline):
-            if self._replication.admit(partition, frees=True) is not ownership:
-                raise NotOwnerError(f"partition {partition} moved away and back during the clear")
-            if self._attempts.get(message.operation) is not attempt:
-                raise NotOwnerError("a retry has replaced this attempt")
+            self._check_current(ownership, message, attempt)
             # Idle keys are included, because the next owner would count them as just used.
-            live = frozenset(self._keys(ownership, message))
-            present = [key for key in keys if key in live]
-            if len(present) == len(live):
-                timestamp = self._replication.next_timestamp()
+            present = sorted(frozenset(self._keys(ownership, message)).intersection(keys))
             confirmations += _unconfirmed(ownership, name, self._clock.monotonic())
-            removal = self._begin(ownership, message, present, timestamp)
-            stamper, done = self._replication.stamper(name), [removal.done]
-            deletes = [
-                Decided(ownership, key, stamper.tombstone(), Done(), done) for key in removal.left
-            ]
-            responses = await self._through.carry_out(name, deletes, deadline)
-            count = self._commit(ownership, message, removal._replace(left=[]), confirmations)
-        for reply in await outcomes(responses):
-            if isinstance(reply, Failure):
-                raise IndeterminateError(
-                    f"some keys were removed; then: {failure_to_exception(reply)}"
-                )
-        return count
+            removal = self._begin(ownership, message, present)
+            size = self._batch // 2 if self._stores.through[name].is_atomic(deletes=True) else 1
+            for start in range(0, len(removal.left), size):
+                step = removal.left[start : start + size]
+                later = len(removal.left) - start - len(step)
+                record = _counted(removal.record, -later, step[-1] if later else b"")
+                try:
+                    self._check_current(ownership, message, attempt)
+                    await self._through.delete(ownership, step, record, deadline)
+                except RejectedError as error:
+                    if not start:
+                        raise
+                    raise IndeterminateError(f"some keys were removed; then: {error}") from error
+            return self._commit(ownership, message, removal._replace(left=[]), confirmations)
 
-
-def _unpack(done: OperationRecord) -> tuple[int, int, int]:
-    """Return a removal's count, its timestamp, and the latest timestamp of a load that it may cover."""
-    count, timestamp, created = map(int, (done.result or b"0 0 0").split())
-    return count, timestamp, max(timestamp, created)
+    def _check_current(
+        self, ownership: Ownership, message: ClearEntries, attempt: list[int]
+    ) -> None:
+        """Raise a `RejectedError` unless an attempt that has waited may still change its partition."""
+        if self._replication.admit(ownership.partition, frees=True) is not ownership:
+            raise NotOwnerError(
+                f"partition {ownership.partition} moved away and back during the clear"
+            )
+        if self._attempts.get(message.operation) is not attempt:
+            raise NotOwnerError("a retry has replaced this attempt")
 
 
 def _unconfirmed(ownership: Ownership, map_name: str, now: float) -> Confirmations:

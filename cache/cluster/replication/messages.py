@@ -45,6 +45,8 @@ class OperationRecord(WireMessage, frozen=True):
     """Seconds for which a retry may still arrive. Only records for a new replica or a dump have them."""
     request: bytes = b""
     """The encoded request of a removal that needs several writes. A new owner finishes that removal."""
+    resume_after: bytes = b""
+    """The last key that an unfinished write-through `clear` has deleted. Each step replaces the record."""
 
 
 class OperationsFinished(WireMessage, frozen=True, tag=57):

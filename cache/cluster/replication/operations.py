@@ -255,14 +255,17 @@ class Operations:
         return len(self.recent) + len(self.before)
 
     def remember(self, operation: OperationRecord) -> None:
-        """Record an operation and its result."""
+        """Record an operation and its result. A step of a `clear` never replaces a later step."""
+        if operation.resume_after and (held := self.get(operation.id)) is not None:
+            if not held.resume_after or held.resume_after > operation.resume_after:
+                return
         if self.unsent and self.is_unsent(operation):  # `discard_unsent` must spare the new record.
             del self.unsent[operation.map, operation.key][operation.id]
         if operation.result is None:
             self.recent[operation.id] = operation.key
             return
-        if operation.id not in self.recent:
-            self._count(_size(operation))
+        replaced = self.recent.get(operation.id)
+        self._count(_size(operation) - (0 if replaced is None else _size(replaced)))
         self.recent[operation.id] = operation
 
     def inherit(self, operation: OperationRecord, counted_from: float) -> None:
@@ -530,7 +533,7 @@ def _record(operation: int, kept: Completed) -> OperationRecord:
 
 def _sent_size(one: OperationRecord, overhead_bytes: int = RECORD_BYTES) -> int:
     """Return the approximate bytes of a record in a message. Each record repeats the name of its map."""
-    content = len(one.key) + len(one.result or b"") + len(one.request)
+    content = len(one.key) + len(one.result or b"") + len(one.request) + len(one.resume_after)
     return overhead_bytes + len(one.map.encode()) + content
 
 
@@ -538,4 +541,5 @@ def _size(kept: Completed) -> int:
     """Return the approximate memory of a stored result. A plain write has none."""
     if isinstance(kept, bytes):
         return 0
-    return RECORD_BYTES + len(kept.key) + len(kept.result or b"") + len(kept.request)
+    content = len(kept.key) + len(kept.result or b"") + len(kept.request) + len(kept.resume_after)
+    return RECORD_BYTES + content

@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from typing import Any, Final, NamedTuple
 
@@ -21,7 +21,7 @@ from cache.cluster.hlc import loaded_above
 from cache.cluster.loads.leases import Leases
 from cache.cluster.maps.messages import Execute, Modify, discards_value
 from cache.cluster.owner.committed import check_committed, once_committed
-from cache.cluster.owner.replies import ReplyOrAwaitable, confirmed
+from cache.cluster.owner.replies import ReplyOrAwaitable, confirmed, outcomes
 from cache.cluster.partitions.table import Table
 from cache.cluster.replication.commits import Commits
 from cache.cluster.replication.entries import Entry, is_loaded
@@ -32,7 +32,8 @@ from cache.cluster.replication.service import ReplicationService
 from cache.cluster.stores.intents import decided, intended, intents_of
 from cache.cluster.stores.retries import Place
 from cache.cluster.stores.stores import Stores, queue_of, storing
-from cache.cluster.wire.messages import Done
+from cache.cluster.transport.failures import failure_to_exception
+from cache.cluster.wire.messages import Done, Failure
 from cache.cluster.wire.registry import Reply
 from cache.errors import (
     CacheError,
@@ -116,13 +117,13 @@ class WriteThrough:
         async with self.locked(map_name, [(one.partition, one.key) for one in messages], deadline):
             if isinstance(messages[0], Modify | Execute) and self._stores.needs_load(messages[0]):
                 await self._stores.bring_in(messages[0], deadline)  # These are never batched.
-            outcomes = [self._decide(message, decide, repeated, table) for message in messages]
-            to_do = [one for one in outcomes if isinstance(one, Decided)]
+            decisions = [self._decide(message, decide, repeated, table) for message in messages]
+            to_do = [one for one in decisions if isinstance(one, Decided)]
             try:
-                done = iter(await self.carry_out(map_name, to_do, deadline))
+                done = iter(await self._carry_out(map_name, to_do, deadline))
             except CacheError as error:
-                return [error if isinstance(one, Decided) else one for one in outcomes]
-            return [next(done) if isinstance(one, Decided) else one for one in outcomes]
+                return [error if isinstance(one, Decided) else one for one in decisions]
+            return [next(done) if isinstance(one, Decided) else one for one in decisions]
 
     def _decide(
         self,
@@ -186,7 +187,25 @@ class WriteThrough:
         names = (map_name, intents_of(map_name))
         return list(dict.fromkeys(key for name in names for key in replica.keys(name, now)))
 
-    async def carry_out(
+    async def delete(
+        self, ownership: Ownership, keys: Sequence[bytes], done: OperationRecord, deadline: float
+    ) -> None:
+        """Delete locked keys with one call of the store, and wait until the replicas confirm that.
+
+        Their intents are one replicated write, so the next owner finishes all of the deletes or none.
+
+        Raises:
+            RejectedError: the store rejected the call, or `deadline` has passed; nothing was applied.
+            IndeterminateError: the store or a replica did not respond in time, or the partition moved.
+        """
+        self._stores.check_deadline(done.map, deadline)
+        stamper = self._replication.stamper(done.map)
+        deletes = [Decided(ownership, key, stamper.tombstone(), Done(), [done]) for key in keys]
+        for reply in await outcomes(await self._write_together(done.map, deletes, as_one=True)):
+            if isinstance(reply, Failure):
+                raise IndeterminateError(str(failure_to_exception(reply)))
+
+    async def _carry_out(
         self, map_name: str, writes: Sequence[Decided], deadline: float
     ) -> list[ReplyOrAwaitable | CacheError]:
         """Replicate the intents, call the store, and commit. The caller holds the locks of the keys.
@@ -213,31 +232,30 @@ class WriteThrough:
         return responses
 
     async def _write_together(
-        self, map_name: str, writes: Sequence[Decided]
+        self, map_name: str, writes: Sequence[Decided], *, as_one: bool = False
     ) -> list[ReplyOrAwaitable | CacheError]:
-        now = self._now()
+        now, groups = self._now(), [writes] if as_one else [[one] for one in writes]
         try:
             await self._replicate(
-                (one.ownership, intended(map_name, one.key, one.entry, one.operations, now))
-                for one in writes
+                groups, lambda one: intended(map_name, one.key, one.entry, one.operations, now)
             )
             await self._store(map_name, writes)
         except (IndeterminateError, asyncio.CancelledError):
             self._invalidate(map_name, writes)
             raise
         except Exception:
-            await self._replicate(
-                (one.ownership, self._stores.finished(map_name, one.key)) for one in writes
-            )
+            await self._replicate(groups, lambda one: self._stores.finished(map_name, one.key))
             raise
         return [self._commit(map_name, one) for one in writes]
 
-    async def _replicate(self, changes: Iterable[tuple[Ownership, Change]]) -> None:
-        """Commit each change, and wait until the replicas confirm them."""
+    async def _replicate(
+        self, groups: Sequence[Sequence[Decided]], change: Callable[[Decided], Change]
+    ) -> None:
+        """Commit the changes of each group as one write, and wait until the replicas confirm them."""
         pending, is_any_left = list[PendingWrite | None](), False
-        for ownership, change in changes:
-            if self._serves(ownership):
-                pending.append(self._commits.commit(ownership, [change]))
+        for group in groups:
+            if self._serves(ownership := group[0].ownership):
+                pending.append(self._commits.commit(ownership, [change(one) for one in group]))
             else:
                 is_any_left = True
         for one in pending:
@@ -281,33 +299,12 @@ class WriteThrough:
         )
 
     def _restamped(self, write: Decided) -> Decided:
-        """Return `write` with a new version. A removal that has spared it would otherwise cover it later."""
+        """Return `write` with a new timestamp, so that it follows every earlier removal and merge."""
         entry = write.entry
         timestamp, origin = self._replication.next_timestamp(), self._replication.origin
         return write._replace(entry=Entry(entry.value, timestamp, origin, entry.expires_at))
 
     # -- unfinished writes -------------------------------------------------------------------
-
-    def unfinished_operations(self, ownership: Ownership) -> list[OperationRecord]:
-        """Return the operations of a partition's unfinished writes, except those of damaged intents."""
-        operations: list[OperationRecord] = []
-        for name in map(intents_of, self._stores.through):
-            for key in ownership.replica.keys(name, self._now()):
-                intent = ownership.replica.entry(name, key)
-                assert intent is not None, "a listed key has an entry"
-                with suppress(CacheError):  # `locked` reports it.
-                    operations += decided(intent)[1]
-        return operations
-
-    def intend_deletes(
-        self, ownership: Ownership, keys: Iterable[bytes], done: OperationRecord
-    ) -> None:
-        """Replicate an intent to delete each key that has no intent. Each carries the record `done`."""
-        stamper, now = self._replication.stamper(done.map), self._now()
-        for key in keys:
-            if ownership.replica.peek(intents_of(done.map), key, now) is None:
-                intent = intended(done.map, key, stamper.tombstone(), [done], now)
-                self._commits.commit(ownership, [intent], needs_quorum=False, bundled=True)
 
     def invalidate_unfinished(self) -> None:
         """Invalidate the keys of all unfinished writes, because a dump may outlive their intents."""

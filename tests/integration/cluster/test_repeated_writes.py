@@ -466,16 +466,29 @@ def test_a_repeated_removal_spares_later_writes(
 
 
 @pytest.mark.parametrize("name", ["clear", "invalidate_tags"])
-@pytest.mark.parametrize("write", [None, "behind", "through"])
-@pytest.mark.parametrize("size", [2, 3])
+@pytest.mark.parametrize(
+    ("write", "next_write", "size"),
+    [
+        *((write, write, size) for write in (None, "behind", "through") for size in (2, 3)),
+        ("behind", "through", 2),
+        ("through", "behind", 2),
+    ],
+)
 def test_no_old_value_survives_a_removal_whose_owner_dies_halfway(
-    name: str, write: str | None, size: int
+    name: str, write: str | None, next_write: str | None, size: int
 ) -> None:
     """The backups get only the first write. Another caller changes the other keys before the retry."""
     keys, rows = [f"k{number}" for number in range(BATCH + 2)], RecordingStore()
 
+    def stores_of(mode: str | None) -> dict[str, StoreConfig]:
+        return {"users": StoreConfig(store=rows, read=False, write=mode)} if mode else {}
+
     async def scenario(cluster: TestCluster) -> None:
+        for _ in range(size - 1):
+            await cluster.add_member(stores=stores_of(next_write))
+        await cluster.wait_for_convergence()
         owner, backup, *_ = replicas_of_first(cluster)
+        assert owner == 0 or write == next_write
         users, commits = (
             cluster.member(backup).map("users"),
             node_of(cluster, owner)._services.commits,
@@ -503,8 +516,7 @@ def test_no_old_value_survives_a_removal_whose_owner_dies_halfway(
         await cluster.sleep(5.0)
         assert len(rows.rows) == (len(keys) if write and name != "clear" else 0)
 
-    stores = {"users": StoreConfig(store=rows, read=False, write=write)} if write else {}
-    run_cluster(scenario, size=size, replica_count=size, partition_count=1, stores=stores)
+    run_cluster(scenario, size=1, replica_count=size, partition_count=1, stores=stores_of(write))
 
 
 @pytest.mark.parametrize("make", [clear_of, invalidate_of])
@@ -667,6 +679,73 @@ def test_a_clear_through_a_store_removes_a_sum_that_was_made_while_it_waited(slo
         assert (total, rows.rows) in ((6, {}), (1, {counter: 1}))
 
     run_cluster(scenario, size=1, partition_count=1, stores={"users": StoreConfig(store=rows)})
+
+
+class FlakyDeletes(RecordingStore):
+    """A store that deletes one row per call, and raises `error` at its second call."""
+
+    delete_many = MapStore.delete_many
+
+    def __init__(self, error: type[Exception] | None) -> None:
+        super().__init__()
+        self.before = 0.1
+        self._errors = iter([None, error])
+
+    async def delete(self, key: Key, version: int) -> None:
+        await self._begin()
+        if error := next(self._errors, None):
+            raise error
+        self.rows.pop(key, None)
+
+
+@pytest.mark.parametrize("fault", ["rejection", "timeout", "death", "leave"])
+@pytest.mark.parametrize("order", ["abcd", "dcba"])
+def test_an_interrupted_clear_through_a_store_removes_each_key_once(fault: str, order: str) -> None:
+    """An increment either precedes the delete of its key and is removed, or starts from 0 and stays."""
+    rows = FlakyDeletes({"rejection": OSError, "timeout": TimeoutError}.get(fault))
+
+    async def scenario(cluster: TestCluster) -> None:
+        owner, backup = replicas_of_first(cluster)
+        users = cluster.member(backup).map("users")
+        await users.set_many(dict.fromkeys(order, 5))
+        clearing = asyncio.ensure_future(users.clear())
+        await cluster.sleep(0.15)
+        adding = asyncio.gather(*(users.incr(key) for key in order))
+        if fault in ("death", "leave"):
+            await (cluster.kill if fault == "death" else cluster.remove_member)(owner)
+
+        totals = dict(zip(order, await adding, strict=True))
+
+        assert len(order) == await clearing
+        assert totals["a"] == 1, "the first delete was finished"
+        expected = {key: 1 for key, total in totals.items() if total == 1}
+        assert (expected, expected) == (await users.get_many(list(order)), rows.rows)
+
+    run_cluster(scenario, size=2, partition_count=1, stores={"users": StoreConfig(store=rows)})
+
+
+def test_a_clear_whose_owner_dies_removes_a_sum_although_a_key_was_created_while_it_waited() -> (
+    None
+):
+    rows = FlakyDeletes(None)
+
+    async def scenario(cluster: TestCluster) -> None:
+        owner, backup = replicas_of_first(cluster)
+        users = cluster.member(backup).map("users")
+        await users.set_many(dict.fromkeys("bcd", 5))
+        rows.rows["a"] = 1
+        writing = asyncio.ensure_future(users.set("b", 7))
+        await cluster.sleep(0.01)
+        clearing = asyncio.ensure_future(users.clear())
+        await cluster.sleep(0.01)
+        total, *_ = await asyncio.gather(users.incr("d"), users.get("a"), writing)
+        await cluster.sleep(0.15)
+
+        await cluster.kill(owner)
+
+        assert (6, 3, {"a": 1}) == (total, await clearing, rows.rows)
+
+    run_cluster(scenario, size=2, partition_count=1, stores={"users": StoreConfig(store=rows)})
 
 
 @cluster_test("simulated", size=1, partition_count=1)

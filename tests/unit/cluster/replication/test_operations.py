@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import permutations
 from random import Random
 
 from hypothesis import given
@@ -41,6 +42,17 @@ def entry_of(key: bytes, map_name: str = "m") -> EntryRecord:
 
 
 # -- what is kept ----------------------------------------------------------------------------
+
+
+def test_the_furthest_step_of_a_clear_stays_whatever_the_order_of_arrival() -> None:
+    steps = [replace(done(7, b""), resume_after=key) for key in (b"a", b"bb", b"")]
+    for arrived in (*permutations(steps[:2]), *permutations(steps)):
+        furthest = steps[len(arrived) - 1]
+
+        operations = operations_of(*arrived)
+
+        assert [furthest] == operations.all()
+        assert operations_of(furthest).size_bytes == operations.size_bytes
 
 
 def test_an_operation_is_kept_with_its_result() -> None:
