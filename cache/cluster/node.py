@@ -120,6 +120,7 @@ class Node:
     _on_built: tuple[Callable[[Services], None], ...] = ()
     _is_founder = False
     """Whether this node has formed the cluster."""
+    _has_used_consistent = False
 
     def __init__(
         self,
@@ -792,7 +793,21 @@ class Node:
             ClosedError: the node is not running.
         """
         self._require_serving()
+        if not self._has_used_consistent:
+            self._has_used_consistent = True
+            self._warn_if_port_is_shared()
         return self._services.consistent
+
+    def _warn_if_port_is_shared(self) -> None:
+        """Warn that the consistent structures of workers with one fixed port do not survive a deploy."""
+        is_shared = self._is_beside_port or (self._standbys is not None and self._standbys.find())
+        if is_shared and not self._has_siblings:
+            logger.warning(
+                "consistent.shared_port bind=%s: several workers share this address, so a reload or the"
+                " loss of one host can lose all consistent structures, and their counters and ids then"
+                " restart; write cluster://siblings/NAME, with peers= on several hosts",
+                (self._host_settings or self.config).bind,
+            )
 
     @property
     def work_link(self) -> WorkLink:

@@ -158,7 +158,7 @@ class SqliteStorage(RecordedStorage):
             raise StorageInUseError(
                 f"{self.directory} is open in process {owner or '(unknown)'}; give each node a "
                 "directory of its own, or end that process. Workers that share a URL need "
-                "`cluster://siblings/…`, or `dump_dir` instead of `data_dir`"
+                "`cluster://siblings/…`; `dump_dir` instead of `data_dir` keeps only their maps"
             )
         os.ftruncate(descriptor, 0)
         os.pwrite(descriptor, f"{os.getpid()}\n".encode(), 0)

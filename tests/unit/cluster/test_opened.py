@@ -194,6 +194,22 @@ async def test_workers_that_share_a_port_warn_if_a_reload_would_empty_the_cache(
         assert (setting is None) == caplog.text.count("cache.no_dump_dir")
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("is_shared", [False, True])
+async def test_each_worker_that_shares_a_port_warns_once_when_it_uses_consistent_structures(
+    caplog: pytest.LogCaptureFixture, *, is_shared: bool
+) -> None:
+    bind = f"127.0.0.1:{free_port()}"
+    other = bind if is_shared else f"127.0.0.1:{free_port()}"
+    async with make(bind=bind) as first, make(bind=other, peers=[bind]) as second:
+        assert "consistent.shared_port" not in caplog.text
+
+        for worker in (first, second, first, second):
+            worker.node.consistent.counter("orders")
+
+        assert 2 * is_shared == caplog.text.count(f"consistent.shared_port bind={bind}")
+
+
 def test_each_loop_gets_a_node_of_its_own() -> None:
     """Tests call `asyncio.run` again and again; nobody closed the cache between them."""
     cache = make()
