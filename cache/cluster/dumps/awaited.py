@@ -25,7 +25,7 @@ def names_of_peers(peers: Iterable[Address]) -> list[str]:
 
 
 class AwaitedDumps:
-    """A deadline for each dump, by name. Deadlines only move earlier, so reports merge in any order."""
+    """A deadline for each dump, by name. A report only moves deadlines earlier, so any order merges."""
 
     def __init__(self) -> None:
         self._deadlines: dict[str, float] = {}
@@ -42,6 +42,10 @@ class AwaitedDumps:
     def mark_found(self, names: Iterable[str]) -> None:
         """Record that some member has found these dumps."""
         self._deadlines.update(dict.fromkeys(names, -math.inf))
+
+    def renew(self, names: Iterable[str], deadline: float) -> None:
+        """Wait for these dumps even if they were found, because their entries were lost since."""
+        self._deadlines.update(dict.fromkeys(names, deadline))
 
     def report(self, now: float) -> dict[str, float]:
         """Return the seconds for which each dump is awaited; 0 if it was found or given up."""

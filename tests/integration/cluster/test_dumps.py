@@ -1425,6 +1425,43 @@ async def test_other_hosts_wait_for_the_dump_of_a_reader_that_was_killed(
         assert 11 == await _count_during_restart(survivor, reader, restarted)
 
 
+@pytest.mark.parametrize("cause", ["migration", "reader"])
+async def test_a_host_that_restarts_while_it_waits_for_a_dump_waits_again(
+    cause: str, folder: Path, ports: list[int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    settings: dict[str, Any] = {"replica_count": 2, "leave_timeout": 0.5}
+    (holder,) = await filled([host(folder, ports[:2], 0, peers=(), **settings)])
+    survivor, returning, late = (host(folder, ports[:2], one, **settings) for one in (1, 1, 0))
+    with monkeypatch.context() as stuck:
+        stuck.setattr(Repair, "_bring_up", AsyncMock())
+        stuck.setattr(service.Dumps, "discard_copied", Mock())
+        if cause == "reader":
+            await holder.drain()
+            holder = host(folder, ports[:2], 0, **settings)
+            await holder.start()
+        await survivor.start()
+        await (holder.abort() if cause == "reader" else holder.drain())
+
+    async def is_holding() -> bool:
+        return survivor._services.dumps._hold.is_active
+
+    async def has_decided() -> bool:
+        dumps = returning._built and returning._built.dumps
+        return starting.done() or bool(dumps and any(dumps._progress().awaited.values()))
+
+    await eventually(is_holding, within=20, what="the hold")
+    await survivor.drain()
+    starting = asyncio.ensure_future(returning.start())
+    async with AsyncExitStack() as stack:
+        stack.push_async_callback(returning.abort)
+        await eventually(has_decided, within=20, what="the start or its wait")
+        assert not starting.done()
+
+        async with late:
+            await starting
+            assert 11 == await returning.map("shop").incr("count")
+
+
 async def test_the_last_member_waits_for_a_joiner_that_an_unresponsive_peer_delays(
     folder: Path, ports: list[int]
 ) -> None:
