@@ -10,14 +10,14 @@ admits a write. An `incr` or a `touch` would otherwise give an old value a times
 
 A write-through `clear` waits for the store, so no single timestamp describes it. It deletes the keys in
 ascending order, in steps. The record of each step has the count so far and the last key. A retry deletes all
-keys after that one, whatever their versions, and no others.
+keys after that one, whatever their versions, and no others. A write-behind owner continues it that way.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractAsyncContextManager, contextmanager, nullcontext
 from functools import partial
 from typing import Final, NamedTuple
 
@@ -61,25 +61,25 @@ class _Result(NamedTuple):
     def of(cls, record: OperationRecord) -> _Result:
         return cls(*map(int, (record.result or b"0 0 0").split()))
 
+    def pack(self) -> bytes:
+        return b"%d %d %d" % self
+
     def covers(self, version: tuple[int, int]) -> bool:
         """Return whether a retry removes an entry with this version."""
         return is_before(*version, self.timestamp, max(self.timestamp, self.loaded_until))
 
 
-def _counted(record: OperationRecord, more: int, resume_after: bytes = b"") -> OperationRecord:
-    """Return the record of a removal with `more` added to its count."""
+def _advanced(record: OperationRecord, key_count: int, resume_after: bytes) -> OperationRecord:
+    """Return the record of a `clear` after a step that deletes `key_count` keys."""
     result = _Result.of(record)
-    packed = b"%d %d %d" % result._replace(key_count=result.key_count + more)
-    return replace(record, result=packed, resume_after=resume_after)
+    result = result._replace(key_count=result.key_count + key_count)
+    return replace(record, result=result.pack(), resume_after=resume_after)
 
 
 class _Removal(NamedTuple):
     """One operation on one partition."""
 
     record: OperationRecord
-    """The record of the finished removal."""
-    key_count: int
-    """The number of keys that all attempts remove together."""
     left: list[bytes]
     """The keys that remain to be removed."""
     removed: list[Change]
@@ -109,21 +109,23 @@ class Removals:
         fitting = limits.frame_bytes_max // (2 * limits.key_bytes_max + 1280)
         self._batch = min(BATCH, max(2, fitting - fitting % 2))
         """Changes per write. With the longest keys and map names, they fill approximately half a frame."""
+        self._step_keys = min(self._batch // 2, limits.pending_writes_max)
+        """Keys per step of a `clear`. With their queue entries, they fit into one write."""
         self._attempts: dict[int, list[int]] = {}
         """For each running operation: the list of rejected partitions that identifies its latest attempt."""
 
     async def clear(self, message: ClearEntries, peer: Peer | None) -> Reply:
         """Delete the entries of a map, or of one of its namespaces."""
         count, looked, deadline = 0, 0, self._stores.deadline()
-        starts = key_starts(message.prefix)
+        starts, has_store = key_starts(message.prefix), message.map in self._stores.writing
         confirmations: Confirmations = []
         with self._attempt(message.operation) as rejected:
             for ownership in self._admitted(message, rejected):
                 self._stores.queue_intents(message.map, ownership)
                 self._leases.outdate_map(ownership.partition, message.map, starts)
-                if message.map in self._stores.through:
+                if has_store and self._has_steps(ownership, message):
                     try:
-                        count += await self._remove_through(
+                        count += await self._remove_in_steps(
                             ownership, message, confirmations, deadline, rejected
                         )
                     except RejectedError:
@@ -168,13 +170,13 @@ class Removals:
                 self._finish(ownership, done)
 
     def _finish(self, ownership: Ownership, done: OperationRecord) -> None:
-        """Remove the keys that certainly precede a removal, because its call may have returned.
+        """Finish a removal. Spare every key that may be later, because the call may already have returned.
 
         A load in the removal's millisecond, or one whose version is ahead of the clock, may have followed it.
         """
         message = decode_request(done.request)
         assert isinstance(message, ClearEntries | InvalidateTags), "`_begin` has encoded it"
-        count, timestamp, _ = _Result.of(done)
+        timestamp = _Result.of(done).timestamp
         ownership.removed_at = max(ownership.removed_at, timestamp)
         version = partial(ownership.replica.version, done.map)
         left = [
@@ -183,9 +185,7 @@ class Removals:
             if is_certainly_before(*version(key), timestamp)
         ]
         with self._events.invalidating() if isinstance(message, InvalidateTags) else nullcontext():
-            self._commit(
-                ownership, message, _Removal(done, count, left, []), [], needs_quorum=False
-            )
+            self._commit(ownership, message, _Removal(done, left, []), [], needs_quorum=False)
 
     def _keys(self, ownership: Ownership, message: ClearEntries | InvalidateTags) -> list[bytes]:
         """Return the live keys of a partition that `message` selects."""
@@ -240,41 +240,33 @@ class Removals:
         self, ownership: Ownership, message: ClearEntries | InvalidateTags, keys: Sequence[bytes]
     ) -> _Removal:
         """Plan the removal of `keys`, or of those that an earlier attempt has left."""
-        has_steps = isinstance(message, ClearEntries) and message.map in self._stores.through
-        timestamp = self._replication.next_timestamp()
-        number, name, replica = (
-            message.operation + ownership.partition,
-            message.map,
-            ownership.replica,
-        )
-        done = self._replication.find(ownership, number, message.finished_below)
-        if done is None:
-            ownership.removed_at = max(ownership.removed_at, timestamp)
-            # Each reload or `touch` of a key adds a millisecond, so its version may be ahead of the clock.
-            created = 0
-            if keys and name in self._replication.config.stores:
-                created = max(creation_timestamp(*replica.version(name, key)) for key in keys)
-            request = b""
-            if len(keys) > self._batch // 2 and not has_steps:
-                request = encode_message(replace(message, partitions=[]))
-            result = b"%d %d %d" % (len(keys), timestamp, created)
-            done = OperationRecord(number, name, b"", result, request=request)
-            return _Removal(done, len(keys), list(keys), [])
-        left: list[bytes] = []
-        earlier = _Result.of(done)
-        if done.resume_after:
-            left = [key for key in keys if key > done.resume_after]
-            done = _counted(done, len(left))
-        elif not has_steps:
+        number, name = message.operation + ownership.partition, message.map
+        replica, timestamp = ownership.replica, self._replication.next_timestamp()
+        if done := self._replication.find(ownership, number, message.finished_below):
+            earlier = _Result.of(done)
             left = [key for key in keys if earlier.covers(replica.version(name, key))]
-        removed = [
+            return _Removal(done, left, self._deletes_since(ownership, done))
+        ownership.removed_at = max(ownership.removed_at, timestamp)
+        # Each reload or `touch` of a key adds a millisecond, so its version may be ahead of the clock.
+        created = 0
+        if keys and name in self._replication.config.stores:
+            created = max(creation_timestamp(*replica.version(name, key)) for key in keys)
+        request = b""
+        if len(keys) > self._batch // 2:
+            request = encode_message(replace(message, partitions=[]))
+        result = _Result(len(keys), timestamp, created).pack()
+        return _Removal(OperationRecord(number, name, b"", result, request=request), list(keys), [])
+
+    def _deletes_since(self, ownership: Ownership, done: OperationRecord) -> list[Change]:
+        """Return the deletes of a map that have followed the beginning of the removal `done`."""
+        replica, timestamp = ownership.replica, _Result.of(done).timestamp
+        return [
             (*place, held)
-            for key, entry in replica.entries(name).items()
-            if entry.value is None and entry.hlc > earlier.timestamp
-            for place in self._stores.keys(name, key)
+            for key, entry in replica.entries(done.map).items()
+            if entry.value is None and entry.hlc > timestamp
+            for place in self._stores.keys(done.map, key)
             if (held := replica.entry(*place)) is not None
         ]
-        return _Removal(done, _Result.of(done).key_count, left, removed)
 
     def _remove(
         self,
@@ -292,7 +284,8 @@ class Removals:
         ):
             return 0  # Nothing to remove, and no retry.
         removal = self._begin(ownership, message, keys)
-        return self._commit(ownership, message, removal, confirmations)
+        self._commit(ownership, message, removal, confirmations)
+        return _Result.of(removal.record).key_count
 
     def _commit(
         self,
@@ -302,11 +295,12 @@ class Removals:
         confirmations: Confirmations,
         *,
         needs_quorum: bool = True,
-    ) -> int:
-        done, count, left, removed = removal
+    ) -> None:
+        done, left, removed = removal
         gone = self._replication.tombstones(message.map, left)
         if isinstance(message, ClearEntries):  # Invalidation does not delete from the store.
-            if message.map in self._stores.writing:  # Write-through may inherit such a `clear`.
+            # A write-through owner queues them, too, when it finishes a write-behind owner's `clear`.
+            if message.map in self._stores.writing:
                 gone = [change for one in gone for change in (one, queued(*one))]
         elif message.map in self._stores.through:
             gone = [self._through.below_intent(ownership, change) for change in gone]
@@ -325,9 +319,17 @@ class Removals:
                 operations = []
                 if pending is not None:
                     confirmations.append(pending)
-        return count
 
-    async def _remove_through(
+    # -- a clear in steps --------------------------------------------------------------------
+
+    def _has_steps(self, ownership: Ownership, message: ClearEntries) -> bool:
+        """Return whether the map is write-through here, or was so on the owner that began the `clear`."""
+        if message.map in self._stores.through:
+            return True
+        done = ownership.replica.operations.get(message.operation + ownership.partition)
+        return done is not None and bool(done.resume_after)
+
+    async def _remove_in_steps(
         self,
         ownership: Ownership,
         message: ClearEntries,
@@ -335,33 +337,76 @@ class Removals:
         deadline: float,
         attempt: list[int],
     ) -> int:
-        """Delete a map's keys of one partition from the store and from memory, blocking their writes.
+        """Delete a map's keys of one partition from the store and from memory; return the total count.
 
-        The removal lists the keys and waits for their locks. A write that gets its lock first precedes the
-        removal. Keys that are created during this wait stay.
+        A write that gets a key's lock before its step precedes the removal. Keys that are created during an
+        attempt stay, unless a retry finds them.
         """
-        name, partition = message.map, ownership.partition
-        starts = key_starts(message.prefix)
-        keys = [key for key in self._through.keys(ownership, name) if key.startswith(starts)]
-        async with self._through.locked(name, [(partition, key) for key in keys], deadline):
-            self._check_current(ownership, message, attempt)
-            # Idle keys are included, because the next owner would count them as just used.
-            present = sorted(frozenset(self._keys(ownership, message)).intersection(keys))
-            confirmations += _unconfirmed(ownership, name, self._clock.monotonic())
-            removal = self._begin(ownership, message, present)
-            size = self._batch // 2 if self._stores.through[name].is_atomic(deletes=True) else 1
-            for start in range(0, len(removal.left), size):
-                step = removal.left[start : start + size]
-                later = len(removal.left) - start - len(step)
-                record = _counted(removal.record, -later, step[-1] if later else b"")
-                try:
+        name, number = message.map, message.operation + ownership.partition
+        starts, store = key_starts(message.prefix), self._stores.through.get(name)
+        keys = sorted(key for key in self._through.keys(ownership, name) if key.startswith(starts))
+        if store is not None:  # An unfinished step has the latest record.
+            await self._through.finish_writes(ownership, name, starts, deadline)
+        self._check_current(ownership, message, attempt)
+        confirmations += _unconfirmed(ownership, name, self._clock.monotonic())
+        if record := self._replication.find(ownership, number, message.finished_below):
+            repeated = _Removal(record, [], self._deletes_since(ownership, record))
+            self._commit(ownership, message, repeated, confirmations)
+            keys = [key for key in keys if record.resume_after and key > record.resume_after]
+        else:
+            result = _Result(0, self._replication.next_timestamp(), 0)
+            record = OperationRecord(number, name, b"", result.pack())
+        size = self._step_keys if store is None or store.is_atomic(deletes=True) else 1
+        for start in range(0, len(keys), size):
+            step, is_last = keys[start : start + size], start + size >= len(keys)
+            try:
+                async with self._locked(ownership, name, step, deadline):
+                    present = await self._present(ownership, name, step)
                     self._check_current(ownership, message, attempt)
-                    await self._through.delete(ownership, step, record, deadline)
-                except RejectedError as error:
-                    if not start:
-                        raise
-                    raise IndeterminateError(f"some keys were removed; then: {error}") from error
-            return self._commit(ownership, message, removal._replace(left=[]), confirmations)
+                    if present:
+                        record = _advanced(record, len(present), b"" if is_last else step[-1])
+                        await self._delete(
+                            ownership, message, _Removal(record, present, []), deadline
+                        )
+            except RejectedError as error:
+                if not start:
+                    raise
+                raise IndeterminateError(
+                    f"some keys may have been removed; then: {error}"
+                ) from error
+        return _Result.of(record).key_count
+
+    def _locked(
+        self, ownership: Ownership, name: str, keys: Sequence[bytes], deadline: float
+    ) -> AbstractAsyncContextManager[None]:
+        if name not in self._stores.through:
+            return nullcontext()
+        return self._through.locked(name, [(ownership.partition, key) for key in keys], deadline)
+
+    async def _present(self, ownership: Ownership, name: str, keys: Sequence[bytes]) -> list[bytes]:
+        """Return the live ones of `keys`, once the replicas have confirmed the absence of all others.
+
+        A retry does not look at these keys again. Idle keys count as live, because the next owner would
+        treat them as just used.
+        """
+        now, entries = self._clock.monotonic(), ownership.replica.entries(name)
+        held = ((key, entries[key]) for key in keys if key in entries)
+        present = [key for key, one in held if one.value is not None and now < one.expires_at]
+        if unconfirmed := _unconfirmed(ownership, name, now):
+            await after(None, *unconfirmed)
+        return present
+
+    async def _delete(
+        self, ownership: Ownership, message: ClearEntries, step: _Removal, deadline: float
+    ) -> None:
+        """Delete the keys of one step, and wait until the replicas confirm that."""
+        if message.map in self._stores.through:
+            await self._through.delete(ownership, step.left, step.record, deadline)
+            return
+        confirmations: Confirmations = []
+        self._commit(ownership, message, step, confirmations)
+        if confirmations:
+            await after(None, *confirmations)
 
     def _check_current(
         self, ownership: Ownership, message: ClearEntries, attempt: list[int]

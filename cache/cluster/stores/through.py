@@ -306,6 +306,15 @@ class WriteThrough:
 
     # -- unfinished writes -------------------------------------------------------------------
 
+    async def finish_writes(
+        self, ownership: Ownership, map_name: str, starts: tuple[bytes, ...], deadline: float
+    ) -> None:
+        """Finish or await the writes with an intent whose keys have these prefixes. Raises like `locked`."""
+        keys = ownership.replica.keys(intents_of(map_name), self._now())
+        places = [(ownership.partition, key) for key in keys if key.startswith(starts)]
+        async with self.locked(map_name, places, deadline):
+            pass
+
     def invalidate_unfinished(self) -> None:
         """Invalidate the keys of all unfinished writes, because a dump may outlive their intents."""
         for map_name in self._stores.through:

@@ -724,6 +724,86 @@ def test_an_interrupted_clear_through_a_store_removes_each_key_once(fault: str, 
     run_cluster(scenario, size=2, partition_count=1, stores={"users": StoreConfig(store=rows)})
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "modes", list(itertools.product(["through", "behind"], repeat=2)), ids="-".join
+)
+def test_a_clear_continues_on_two_later_owners_in_any_write_mode(modes: tuple[str, str]) -> None:
+    """Each owner dies after some steps. The keys of these steps are written again, and must stay."""
+    rows, keys = RecordingStore(compares=True), [f"k{number:04}" for number in range(4 * BATCH)]
+
+    def stores_of(mode: str) -> dict[str, StoreConfig]:
+        return {"users": StoreConfig(store=rows, read=False, write=mode)}
+
+    async def scenario(cluster: TestCluster) -> None:
+        for mode in modes:
+            await cluster.add_member(stores=stores_of(mode))
+        await cluster.wait_for_convergence()
+        assert [0, 1, 2] == list(replicas_of_first(cluster))
+        users, last = (await cluster.client()).map("users"), cluster.member(2)
+        await users.set_many(dict.fromkeys(keys, 5))
+        cluster.link(1, 2, bandwidth=300_000)
+        rows.before = 0.05
+        clearing = asyncio.ensure_future(users.clear())
+        for owner, deleted in enumerate(rewritten):
+            while await last.holds("users", deleted):
+                await cluster.sleep(0.001)
+            assert await last.holds("users", keys[-1])
+            await cluster.kill(owner)
+            await last.map("users").set(deleted, 7)
+
+        total = await last.map("users").incr(keys[-1])
+        assert len(keys) == await clearing
+
+        await cluster.sleep(10.0)
+        expected = dict.fromkeys(rewritten, 7) | ({} if total == 6 else {keys[-1]: 1})
+        assert (expected, expected) == (await users.get_many(keys), rows.rows)
+
+    rewritten = [keys[1], keys[BATCH + 1]]
+    run_cluster(scenario, size=1, replica_count=3, partition_count=1, stores=stores_of("through"))
+
+
+def test_a_clear_through_a_store_locks_only_the_keys_of_one_step() -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        users = cluster.member(0).map("users")
+        for key in range(100):
+            await users.set(key, 1)
+
+        assert (100, {}) == (await users.clear(), rows.rows)
+
+    rows, limits = RecordingStore(), LimitsConfig(pending_writes_max=64)
+    stores = {"users": StoreConfig(store=rows)}
+    run_cluster(scenario, size=1, partition_count=1, limits=limits, stores=stores)
+
+
+def test_a_clear_whose_second_step_is_rejected_is_not_called_rejected() -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        await cluster.member(0).map("users").set_many(dict.fromkeys("ab", 5))
+
+        with pytest.raises(IndeterminateError, match="may have been removed"):
+            await send(cluster, clear_of(cluster))
+
+    stores = {"users": StoreConfig(store=FlakyDeletes(OSError))}
+    run_cluster(scenario, size=1, partition_count=1, stores=stores)
+
+
+def test_a_retry_of_a_clear_takes_over_from_an_attempt_that_still_runs() -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        users = cluster.member(0).map("users")
+        await users.set_many(dict.fromkeys("abcd", 5))
+        first = asyncio.ensure_future(send(cluster, clear_of(cluster)))
+        await cluster.sleep(0.15)
+
+        assert Counted(4, []) == await send(cluster, clear_of(cluster))
+
+        with pytest.raises(IndeterminateError, match="a retry has replaced this attempt"):
+            await first
+        assert 0 == await users.size()
+
+    stores = {"users": StoreConfig(store=FlakyDeletes(None))}
+    run_cluster(scenario, size=1, partition_count=1, stores=stores)
+
+
 def test_a_clear_whose_owner_dies_removes_a_sum_although_a_key_was_created_while_it_waited() -> (
     None
 ):
