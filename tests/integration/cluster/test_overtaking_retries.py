@@ -56,12 +56,12 @@ def test_the_first_attempt_of_a_clear_spares_writes_that_follow_its_retry() -> N
         first, second, during, after = (owned[partition] for partition in sorted(owned))
         await users.set_many({first: "old", second: "old"})
         cluster.link(0, 1, latency=0.1)
-        rows.before = 1.4
+        rows.before = 1.075  # The retry arrives while the backup confirms the second delete.
         clearing = asyncio.ensure_future(users.clear())
         while rows.rows:
             await cluster.sleep(0.01)
         rows.before = 0.1
-        await cluster.sleep(0.05)
+        await cluster.sleep(0.07)
         writing = asyncio.ensure_future(owner.map("users").set(during, "during"))
         assert 2 == await clearing
 
