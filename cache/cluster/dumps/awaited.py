@@ -25,7 +25,7 @@ def names_of_peers(peers: Iterable[Address]) -> list[str]:
 
 
 class AwaitedDumps:
-    """A deadline for each dump, by name. A report only moves deadlines earlier, so any order merges."""
+    """A deadline for each dump, by name. A report only moves a known deadline earlier."""
 
     def __init__(self) -> None:
         self._deadlines: dict[str, float] = {}
