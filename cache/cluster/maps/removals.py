@@ -10,7 +10,8 @@ admits a write. An `incr` or a `touch` would otherwise give an old value a times
 
 A write-through `clear` waits for the store, so no single timestamp describes it. It deletes the keys in
 ascending order, in steps. The record of each step has the count so far and the last key. A retry deletes all
-keys after that one, whatever their versions, and no others. A write-behind owner continues it that way.
+keys after that one, whatever their versions, and no others.
+A write-behind owner that inherits such a `clear` also resumes after the last key.
 """
 
 from __future__ import annotations
@@ -109,8 +110,8 @@ class Removals:
         fitting = limits.frame_bytes_max // (2 * limits.key_bytes_max + 1280)
         self._batch = min(BATCH, max(2, fitting - fitting % 2))
         """Changes per write. With the longest keys and map names, they fill approximately half a frame."""
-        self._step_keys = min(self._batch // 2, limits.pending_writes_max)
-        """Keys per step of a `clear`. With their queue entries, they fit into one write."""
+        self._step_keys = max(1, min(self._batch // 2, limits.pending_writes_max // 4))
+        """Keys per step of a `clear`. They fit into one write, and leave most key locks to other writes."""
         self._attempts: dict[int, list[int]] = {}
         """For each running operation: the list of rejected partitions that identifies its latest attempt."""
 
@@ -188,7 +189,7 @@ class Removals:
             self._commit(ownership, message, _Removal(done, left, []), [], needs_quorum=False)
 
     def _keys(self, ownership: Ownership, message: ClearEntries | InvalidateTags) -> list[bytes]:
-        """Return the live keys of a partition that `message` selects."""
+        """Return the live keys of a partition that `message` selects, sorted."""
         replica, now = ownership.replica, self._clock.monotonic()
         if isinstance(message, InvalidateTags):
             return replica.tagged(message.map, frozenset(message.tags), now)
@@ -339,16 +340,19 @@ class Removals:
     ) -> int:
         """Delete a map's keys of one partition from the store and from memory; return the total count.
 
-        A write that gets a key's lock before its step precedes the removal. Keys that are created during an
-        attempt stay, unless a retry finds them.
+        A write that gets a key's lock before its step precedes the removal. A key that expires before its
+        step loses its row, but does not count. Keys that are created during an attempt stay, unless a retry
+        finds them.
         """
         name, number = message.map, message.operation + ownership.partition
-        starts, store = key_starts(message.prefix), self._stores.through.get(name)
-        keys = sorted(key for key in self._through.keys(ownership, name) if key.startswith(starts))
-        if store is not None:  # An unfinished step has the latest record.
-            await self._through.finish_writes(ownership, name, starts, deadline)
+        keys, starts = self._keys(ownership, message), key_starts(message.prefix)
+        if (store := self._stores.through.get(name)) is not None:
+            # An intent may carry a later record than the replica has.
+            if written := await self._through.finish_writes(ownership, name, starts, deadline):
+                keys = sorted({*keys, *written}.intersection(self._keys(ownership, message)))
         self._check_current(ownership, message, attempt)
-        confirmations += _unconfirmed(ownership, name, self._clock.monotonic())
+        unconfirmed = _unconfirmed(ownership, name, self._clock.monotonic())
+        confirmations += unconfirmed
         if record := self._replication.find(ownership, number, message.finished_below):
             repeated = _Removal(record, [], self._deletes_since(ownership, record))
             self._commit(ownership, message, repeated, confirmations)
@@ -356,18 +360,19 @@ class Removals:
         else:
             result = _Result(0, self._replication.next_timestamp(), 0)
             record = OperationRecord(number, name, b"", result.pack())
+        if keys and unconfirmed:  # A retry would skip a key that only a backup still has.
+            await after(None, *unconfirmed)
         size = self._step_keys if store is None or store.is_atomic(deletes=True) else 1
         for start in range(0, len(keys), size):
             step, is_last = keys[start : start + size], start + size >= len(keys)
             try:
                 async with self._locked(ownership, name, step, deadline):
-                    present = await self._present(ownership, name, step)
                     self._check_current(ownership, message, attempt)
-                    if present:
-                        record = _advanced(record, len(present), b"" if is_last else step[-1])
-                        await self._delete(
-                            ownership, message, _Removal(record, present, []), deadline
-                        )
+                    if record.resume_after:
+                        ownership.replica.operations.keep_for_rollback(record)
+                    count = self._live_count(ownership, name, step)
+                    record = _advanced(record, count, b"" if is_last else step[-1])
+                    await self._delete(ownership, message, _Removal(record, step, []), deadline)
             except RejectedError as error:
                 if not start:
                     raise
@@ -383,18 +388,12 @@ class Removals:
             return nullcontext()
         return self._through.locked(name, [(ownership.partition, key) for key in keys], deadline)
 
-    async def _present(self, ownership: Ownership, name: str, keys: Sequence[bytes]) -> list[bytes]:
-        """Return the live ones of `keys`, once the replicas have confirmed the absence of all others.
-
-        A retry does not look at these keys again. Idle keys count as live, because the next owner would
-        treat them as just used.
-        """
-        now, entries = self._clock.monotonic(), ownership.replica.entries(name)
-        held = ((key, entries[key]) for key in keys if key in entries)
-        present = [key for key, one in held if one.value is not None and now < one.expires_at]
-        if unconfirmed := _unconfirmed(ownership, name, now):
-            await after(None, *unconfirmed)
-        return present
+    def _live_count(self, ownership: Ownership, name: str, keys: Sequence[bytes]) -> int:
+        """Return how many of `keys` are live. Idle keys count, as they would on the next owner."""
+        now, held = self._clock.monotonic(), map(ownership.replica.entries(name).get, keys)
+        return sum(
+            one is not None and one.value is not None and now < one.expires_at for one in held
+        )
 
     async def _delete(
         self, ownership: Ownership, message: ClearEntries, step: _Removal, deadline: float

@@ -46,7 +46,7 @@ class OperationRecord(WireMessage, frozen=True):
     request: bytes = b""
     """The encoded request of a removal that needs several writes. A new owner finishes that removal."""
     resume_after: bytes = b""
-    """The last key that an unfinished write-through `clear` has deleted. Each step replaces the record."""
+    """The last key of this step of a `clear`, if another step follows. That step replaces the record."""
 
 
 class OperationsFinished(WireMessage, frozen=True, tag=57):

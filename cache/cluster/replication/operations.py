@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from random import Random
-from typing import Final, Protocol
+from typing import Final, Protocol, TypeVar
 
 import msgspec
 
@@ -48,6 +48,8 @@ LARGE_RESULT_BYTES: Final = RECORD_BYTES
 
 DROPPED: Final = b"\x01"
 """Replaces a result that was dropped to free memory, or to fit into a frame. No result may equal it."""
+
+T = TypeVar("T")
 
 Completed = bytes | OperationRecord
 """The key of a plain write, or the result of another operation."""
@@ -234,13 +236,24 @@ class Operations:
         unsorted: holds further plain writes of this partition.
     """
 
-    __slots__ = ("_deadlines", "_unsorted", "_usage", "before", "recent", "size_bytes", "unsent")
+    __slots__ = (
+        "_deadlines",
+        "_steps",
+        "_unsorted",
+        "_usage",
+        "before",
+        "recent",
+        "size_bytes",
+        "unsent",
+    )
 
     def __init__(self, usage: Usage, unsorted: Unsorted | None = None) -> None:
         self._usage = usage
         self._unsorted = Unsorted(Callers(), {}) if unsorted is None else unsorted
         self._deadlines: dict[int, float] = {}
         """For the operations that came with a `ttl`: the instant after which no retry arrives."""
+        self._steps: dict[int, OperationRecord] = {}
+        """For each `clear` in steps: the record that a rollback restores."""
         self.recent: dict[int, Completed] = {}
         """Operations of this generation, oldest first. Hot paths add plain writes directly."""
         self.before: dict[int, Completed] = {}
@@ -267,6 +280,10 @@ class Operations:
         replaced = self.recent.get(operation.id)
         self._count(_size(operation) - (0 if replaced is None else _size(replaced)))
         self.recent[operation.id] = operation
+
+    def keep_for_rollback(self, step: OperationRecord) -> None:
+        """Let `discard` restore this record of a `clear`, because its next step is about to replace it."""
+        self._steps[step.id] = step
 
     def inherit(self, operation: OperationRecord, counted_from: float) -> None:
         """Record an operation that another replica has passed on with a `ttl`."""
@@ -315,6 +332,8 @@ class Operations:
             kept = generation.pop(operation, None)
             if kept is not None:
                 self._count(-_size(kept))
+        if (step := self._steps.get(operation)) is not None:
+            self.remember(step)
 
     def get(self, operation: int) -> OperationRecord | None:
         """Return the record of a completed operation, or None."""
@@ -366,7 +385,7 @@ class Operations:
         self.recent = _under_way(self.recent, callers)
         self.before = _under_way(self.before, callers)
         self._measure()
-        self._drop_deadlines()
+        self._drop_annotations()
         self._prune_unsent()
 
     def drop_results(self) -> None:
@@ -381,7 +400,7 @@ class Operations:
         """Start a generation and discard the oldest one. Call `Unsorted.sort` first."""
         self.before, self.recent = self.recent, {}
         self._measure()
-        self._drop_deadlines()
+        self._drop_annotations()
         self._prune_unsent()
 
     def close(self) -> None:
@@ -393,13 +412,15 @@ class Operations:
         for operation in self.take_unsent(list(self.unsent)):
             self._mark_unsent(operation)
 
-    def _drop_deadlines(self) -> None:
-        if self._deadlines:
-            self._deadlines = {
-                number: deadline
-                for number, deadline in self._deadlines.items()
-                if number in self.recent or number in self.before
-            }
+    def _drop_annotations(self) -> None:
+        if self._deadlines or self._steps:
+            self._deadlines, self._steps = (
+                self._of_kept(self._deadlines),
+                self._of_kept(self._steps),
+            )
+
+    def _of_kept(self, by_id: dict[int, T]) -> dict[int, T]:
+        return {id_: one for id_, one in by_id.items() if id_ in self.recent or id_ in self.before}
 
     def _measure(self) -> None:
         if self.size_bytes:

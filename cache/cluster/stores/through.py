@@ -181,12 +181,6 @@ class WriteThrough:
             self._stores.check_deadline(map_name, deadline)
             yield
 
-    def keys(self, ownership: Ownership, map_name: str) -> list[bytes]:
-        """Return the keys of a map that are present in a partition, or that a write is under way for."""
-        replica, now = ownership.replica, self._now()
-        names = (map_name, intents_of(map_name))
-        return list(dict.fromkeys(key for name in names for key in replica.keys(name, now)))
-
     async def delete(
         self, ownership: Ownership, keys: Sequence[bytes], done: OperationRecord, deadline: float
     ) -> None:
@@ -308,12 +302,16 @@ class WriteThrough:
 
     async def finish_writes(
         self, ownership: Ownership, map_name: str, starts: tuple[bytes, ...], deadline: float
-    ) -> None:
-        """Finish or await the writes with an intent whose keys have these prefixes. Raises like `locked`."""
+    ) -> list[bytes]:
+        """Finish or await the writes with an intent whose keys have these prefixes; return the keys.
+
+        Raises:
+            CacheError: one of the writes cannot be finished by `deadline`.
+        """
         keys = ownership.replica.keys(intents_of(map_name), self._now())
         places = [(ownership.partition, key) for key in keys if key.startswith(starts)]
         async with self.locked(map_name, places, deadline):
-            pass
+            return [key for _, key in places]
 
     def invalidate_unfinished(self) -> None:
         """Invalidate the keys of all unfinished writes, because a dump may outlive their intents."""

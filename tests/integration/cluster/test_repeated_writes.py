@@ -769,11 +769,31 @@ def test_a_clear_through_a_store_locks_only_the_keys_of_one_step() -> None:
         for key in range(100):
             await users.set(key, 1)
 
-        assert (100, {}) == (await users.clear(), rows.rows)
+        rows.before = 0.01
+        writing = asyncio.ensure_future(cluster.member(0).map("other").set("busy", 1))
+        await cluster.sleep(0.1)
+
+        assert (100, {}, False) == (await users.clear(), rows.rows, writing.done())
+        await writing
 
     rows, limits = RecordingStore(), LimitsConfig(pending_writes_max=64)
-    stores = {"users": StoreConfig(store=rows)}
+    slow = RecordingStore()
+    slow.before = 1.5
+    stores = {"users": StoreConfig(store=rows), "other": StoreConfig(store=slow)}
     run_cluster(scenario, size=1, partition_count=1, limits=limits, stores=stores)
+
+
+def test_a_clear_deletes_the_row_of_a_key_that_expires_before_its_step() -> None:
+    rows = FlakyDeletes(None)
+
+    async def scenario(cluster: TestCluster) -> None:
+        users = cluster.member(0).map("users")
+        await users.set_many(dict.fromkeys("abc", 5))
+        await users.set("d", 5, ttl=0.25)
+
+        assert (3, {}) == (await users.clear(), rows.rows)
+
+    run_cluster(scenario, size=1, partition_count=1, stores={"users": StoreConfig(store=rows)})
 
 
 def test_a_clear_whose_second_step_is_rejected_is_not_called_rejected() -> None:

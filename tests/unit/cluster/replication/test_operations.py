@@ -44,6 +44,18 @@ def entry_of(key: bytes, map_name: str = "m") -> EntryRecord:
 # -- what is kept ----------------------------------------------------------------------------
 
 
+def test_the_rollback_of_a_step_of_a_clear_restores_the_step_before() -> None:
+    first, last = (replace(done(7, b""), resume_after=key) for key in (b"a", b""))
+    operations = operations_of(first)
+    operations.keep_for_rollback(first)
+    operations.remember(last)
+
+    for _ in range(2):  # Each key of a step may be a write of its own.
+        operations.discard(7)
+
+    assert [first] == operations.all()
+
+
 def test_the_furthest_step_of_a_clear_stays_whatever_the_order_of_arrival() -> None:
     steps = [replace(done(7, b""), resume_after=key) for key in (b"a", b"bb", b"")]
     for arrived in (*permutations(steps[:2]), *permutations(steps)):
