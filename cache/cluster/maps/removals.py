@@ -110,8 +110,6 @@ class Removals:
         fitting = limits.frame_bytes_max // (2 * limits.key_bytes_max + 1280)
         self._batch = min(BATCH, max(2, fitting - fitting % 2))
         """Changes per write. With the longest keys and map names, they fill approximately half a frame."""
-        self._step_keys = max(1, min(self._batch // 2, limits.pending_writes_max // 4))
-        """Keys per step of a `clear`. They fit into one write, and leave most key locks to other writes."""
         self._attempts: dict[int, list[int]] = {}
         """For each running operation: the list of rejected partitions that identifies its latest attempt."""
 
@@ -324,11 +322,11 @@ class Removals:
     # -- a clear in steps --------------------------------------------------------------------
 
     def _has_steps(self, ownership: Ownership, message: ClearEntries) -> bool:
-        """Return whether the map is write-through here, or was so on the owner that began the `clear`."""
-        if message.map in self._stores.through:
-            return True
+        """Return whether a `clear` runs in steps. A retry follows the write mode of the first attempt."""
         done = ownership.replica.operations.get(message.operation + ownership.partition)
-        return done is not None and bool(done.resume_after)
+        if done is not None and (done.resume_after or done.request):
+            return not done.request
+        return message.map in self._stores.through
 
     async def _remove_in_steps(
         self,
@@ -362,7 +360,7 @@ class Removals:
             record = OperationRecord(number, name, b"", result.pack())
         if keys and unconfirmed:  # A retry would skip a key that only a backup still has.
             await after(None, *unconfirmed)
-        size = self._step_keys if store is None or store.is_atomic(deletes=True) else 1
+        size = self._batch // 2 if store is None or store.is_atomic(deletes=True) else 1
         for start in range(0, len(keys), size):
             step, is_last = keys[start : start + size], start + size >= len(keys)
             try:

@@ -473,7 +473,9 @@ class Stores:
         """
         places = [(map_name, key) for key in sorted(dict.fromkeys(keys))]
         limit = self._replication.config.limits.pending_writes_max
-        if len(self._key_locks) + len(places) > limit:
+        if (
+            len(self._key_locks) >= limit
+        ):  # A batch may exceed it, or a large one would never start.
             raise OverloadedError(f"{limit} writes wait for stores (limits.pending_writes_max)")
         held: list[asyncio.Lock] = []
         for place in places:

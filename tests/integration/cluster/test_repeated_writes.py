@@ -763,7 +763,60 @@ def test_a_clear_continues_on_two_later_owners_in_any_write_mode(modes: tuple[st
     run_cluster(scenario, size=1, replica_count=3, partition_count=1, stores=stores_of("through"))
 
 
-def test_a_clear_through_a_store_locks_only_the_keys_of_one_step() -> None:
+@pytest.mark.slow
+def test_a_write_through_owner_finishes_a_write_behind_clear_of_a_key_whose_version_is_ahead() -> (
+    None
+):
+    """Each touch moves the version of a loaded key a millisecond ahead of the clock."""
+    rows, keys = RecordingStore(), [f"k{number:04}" for number in range(BATCH)]
+
+    async def scenario(cluster: TestCluster) -> None:
+        await cluster.add_member(stores={"users": StoreConfig(store=rows)})
+        await cluster.wait_for_convergence()
+        users = (await cluster.client()).map("users")
+        await users.set_many(dict.fromkeys(keys[:-1], 5))
+        await cluster.sleep(5.0)
+        rows.rows[keys[-1]] = 5
+        await users.get(keys[-1])
+        await asyncio.gather(*(users.touch(keys[-1], 600.0) for _ in range(500)))
+        commits, calls = node_of(cluster, 0)._services.commits, itertools.count()
+        commit = commits.commit
+        with patch.object(
+            commits, "commit", lambda *a, **k: None if next(calls) else commit(*a, **k)
+        ):
+            await send(cluster, clear_of(cluster))  # The backup gets only the first write.
+            await replace_owner(cluster)
+
+        assert Counted(len(keys), []) == await send(cluster, clear_of(cluster))
+
+        await cluster.sleep(10.0)
+        assert (0, {}) == (await users.size(), rows.rows)
+
+    stores = {"users": StoreConfig(store=rows, write="behind")}
+    run_cluster(scenario, size=1, partition_count=1, stores=stores)
+
+
+def test_a_write_through_owner_stores_an_inherited_queue_above_its_limit_of_locks() -> None:
+    rows, limits = RecordingStore(), LimitsConfig(pending_writes_max=64)
+
+    async def scenario(cluster: TestCluster) -> None:
+        await cluster.add_member(stores={"users": StoreConfig(store=rows)})
+        await cluster.wait_for_convergence()
+        rows.is_down = True
+        for key in range(100):
+            await cluster.member(0).map("users").set(key, 1)
+
+        await cluster.kill(0)
+        rows.is_down = False
+        await cluster.sleep(10.0)
+
+        assert dict.fromkeys(range(100), 1) == rows.rows
+
+    stores = {"users": StoreConfig(store=rows, write="behind")}
+    run_cluster(scenario, size=1, partition_count=1, limits=limits, stores=stores)
+
+
+def test_a_clear_through_a_store_removes_more_keys_than_its_limit_of_locks() -> None:
     async def scenario(cluster: TestCluster) -> None:
         users = cluster.member(0).map("users")
         for key in range(100):
