@@ -298,7 +298,7 @@ class Removals:
         done, left, removed = removal
         gone = self._replication.tombstones(message.map, left)
         if isinstance(message, ClearEntries):  # Invalidation does not delete from the store.
-            # A write-through owner queues them, too, when it finishes a write-behind owner's `clear`.
+            # A write-through owner also queues the deletes when it finishes a write-behind owner's `clear`.
             if message.map in self._stores.writing:
                 gone = [change for one in gone for change in (one, queued(*one))]
         elif message.map in self._stores.through:
@@ -347,7 +347,7 @@ class Removals:
         if (store := self._stores.through.get(name)) is not None:
             # An intent may carry a later record than the replica has.
             if written := await self._through.finish_writes(ownership, name, starts, deadline):
-                keys = sorted({*keys, *written}.intersection(self._keys(ownership, message)))
+                keys = sorted({*keys, *set(written).intersection(self._keys(ownership, message))})
         self._check_current(ownership, message, attempt)
         unconfirmed = _unconfirmed(ownership, name, self._clock.monotonic())
         confirmations += unconfirmed

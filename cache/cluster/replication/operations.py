@@ -282,7 +282,7 @@ class Operations:
         self.recent[operation.id] = operation
 
     def keep_for_rollback(self, step: OperationRecord) -> None:
-        """Let `discard` restore this record of a `clear`, because its next step is about to replace it."""
+        """Save the record of a step of a `clear`, so that a rollback of the next step restores it."""
         self._steps[step.id] = step
 
     def inherit(self, operation: OperationRecord, counted_from: float) -> None:
@@ -385,7 +385,7 @@ class Operations:
         self.recent = _under_way(self.recent, callers)
         self.before = _under_way(self.before, callers)
         self._measure()
-        self._drop_annotations()
+        self._prune_deadlines_and_steps()
         self._prune_unsent()
 
     def drop_results(self) -> None:
@@ -400,7 +400,7 @@ class Operations:
         """Start a generation and discard the oldest one. Call `Unsorted.sort` first."""
         self.before, self.recent = self.recent, {}
         self._measure()
-        self._drop_annotations()
+        self._prune_deadlines_and_steps()
         self._prune_unsent()
 
     def close(self) -> None:
@@ -412,14 +412,14 @@ class Operations:
         for operation in self.take_unsent(list(self.unsent)):
             self._mark_unsent(operation)
 
-    def _drop_annotations(self) -> None:
+    def _prune_deadlines_and_steps(self) -> None:
         if self._deadlines or self._steps:
             self._deadlines, self._steps = (
-                self._of_kept(self._deadlines),
-                self._of_kept(self._steps),
+                self._without_discarded(self._deadlines),
+                self._without_discarded(self._steps),
             )
 
-    def _of_kept(self, by_id: dict[int, T]) -> dict[int, T]:
+    def _without_discarded(self, by_id: dict[int, T]) -> dict[int, T]:
         return {id_: one for id_, one in by_id.items() if id_ in self.recent or id_ in self.before}
 
     def _measure(self) -> None:

@@ -849,6 +849,73 @@ def test_a_clear_deletes_the_row_of_a_key_that_expires_before_its_step() -> None
     run_cluster(scenario, size=1, partition_count=1, stores={"users": StoreConfig(store=rows)})
 
 
+@pytest.mark.parametrize("event", ["expiry", "incr"])
+def test_a_clear_removes_a_key_that_leaves_memory_while_it_waits_for_another(event: str) -> None:
+    """A write with an unknown outcome removes its key from memory, too."""
+    rows = RecordingStore()
+
+    async def scenario(cluster: TestCluster) -> None:
+        users = cluster.member(0).map("users")
+        await users.set("b", 5, ttl=0.2 if event == "expiry" else 100.0)
+        rows.before = 0.3
+        calls: list[asyncio.Future[object]] = [asyncio.ensure_future(users.set("a", 9))]
+        await cluster.sleep(0.1)
+        rows.before = 0.0
+        clearing = asyncio.ensure_future(users.clear())
+        await cluster.sleep(0.01)
+        with patch.object(rows, "_begin", side_effect=TimeoutError):
+            if event == "incr":
+                calls.append(asyncio.ensure_future(users.incr("b")))
+            await cluster.sleep(0.19)
+
+        await clearing
+
+        assert {} == rows.rows
+        await asyncio.gather(*calls)
+        assert ({}, {}) == (await users.get_many(["a", "b"]), rows.rows)
+
+    run_cluster(scenario, size=1, partition_count=1, stores={"users": StoreConfig(store=rows)})
+
+
+@pytest.mark.slow
+def test_a_clear_whose_step_is_rolled_back_spares_the_keys_of_earlier_steps() -> None:
+    """A write-behind owner continues the `clear`. It has no intent that would restore the record."""
+    rows, keys = RecordingStore(compares=True), [f"k{number:04}" for number in range(4 * BATCH)]
+
+    def stores_of(mode: str) -> dict[str, StoreConfig]:
+        return {"users": StoreConfig(store=rows, read=False, write=mode)}
+
+    async def scenario(cluster: TestCluster) -> None:
+        for _ in range(2):
+            last = await cluster.add_member(stores=stores_of("behind"))
+        await cluster.wait_for_convergence()
+        users = (await cluster.client(operation_timeout=30.0)).map("users")
+        await users.set_many(dict.fromkeys(keys, 5))
+        cluster.link(1, 2, bandwidth=300_000)
+        rows.before = 0.05
+        clearing = asyncio.ensure_future(users.clear())
+        while await last.holds("users", keys[1]):
+            await cluster.sleep(0.001)
+        await cluster.kill(0)
+        await last.map("users").set(keys[1], 7)
+        while await last.holds("users", keys[BATCH + 1]):
+            await cluster.sleep(0.001)
+        services = node_of(cluster, 1)._services
+        ownership = services.replication.owned[0]
+        while not any(len(one.changes) == BATCH and not one.is_over for one in ownership.writes()):
+            await cluster.sleep(0.0002)
+
+        async def roll_back() -> None:
+            services.handover.fence(ownership, ownership.epoch + 1)
+
+        await run_on(cluster, 1, roll_back)
+        await cluster.kill(2)
+
+        assert (len(keys), {keys[1]: 7}) == (await clearing, await users.get_many(keys))
+
+    run_cluster(scenario, size=1, replica_count=3, partition_count=1, stores=stores_of("through"))
+
+
 def test_a_clear_whose_second_step_is_rejected_is_not_called_rejected() -> None:
     async def scenario(cluster: TestCluster) -> None:
         await cluster.member(0).map("users").set_many(dict.fromkeys("ab", 5))
