@@ -77,7 +77,8 @@ class LimitsConfig:
     """
 
     pending_writes_max: int = 65_536
-    """Writes of this member that wait for other replicas; one more raises `OverloadedError`."""
+    """Writes of this member that wait for other replicas; one more raises `OverloadedError`. It also limits
+    the keys that write-through calls lock. One batch may exceed that limit."""
 
     lock_waiters_max: int = 1024
     """Total waiters for the locks whose keys this member owns; one more raises `OverloadedError`. Keep it

@@ -774,7 +774,7 @@ class Dumps:
         if self._start is not None and not self._has_entries():
             self.folder.unlock()  # This member has never served, so a new dump would claim too much.
             return 0
-        # The next start continues an unfinished hold.
+        # The next start waits for the dumps that the hold still lacks.
         deadline = self._clock.monotonic() + self._config.tombstone_lifetime
         self.folder.awaited.renew(sorted(self._hold.awaited), deadline)
         history = self._history if self._history.is_known else self._early_history

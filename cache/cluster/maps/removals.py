@@ -32,6 +32,7 @@ from cache.cluster.replication.commits import Commits
 from cache.cluster.replication.messages import OperationRecord
 from cache.cluster.replication.ownership import Change, Ownership, PendingWrite, after
 from cache.cluster.replication.service import ReplicationService
+from cache.cluster.stores.intents import intents_of
 from cache.cluster.stores.stores import Stores, queued
 from cache.cluster.stores.through import WriteThrough
 from cache.cluster.transport.rpc import Peer
@@ -110,6 +111,8 @@ class Removals:
         fitting = limits.frame_bytes_max // (2 * limits.key_bytes_max + 1280)
         self._batch = min(BATCH, max(2, fitting - fitting % 2))
         """Changes per write. With the longest keys and map names, they fill approximately half a frame."""
+        self._step_keys = max(1, min(self._batch // 2, limits.pending_writes_max // 4))
+        """Keys per step of a `clear`. They fit into one write, and into a quarter of the key locks."""
         self._attempts: dict[int, list[int]] = {}
         """For each running operation: the list of rejected partitions that identifies its latest attempt."""
 
@@ -322,7 +325,7 @@ class Removals:
     # -- a clear in steps --------------------------------------------------------------------
 
     def _has_steps(self, ownership: Ownership, message: ClearEntries) -> bool:
-        """Return whether a `clear` runs in steps. A retry follows the write mode of the first attempt."""
+        """Return whether a `clear` runs in steps. An unfinished one keeps the way in which it began."""
         done = ownership.replica.operations.get(message.operation + ownership.partition)
         if done is not None and (done.resume_after or done.request):
             return not done.request
@@ -338,15 +341,17 @@ class Removals:
     ) -> int:
         """Delete a map's keys of one partition from the store and from memory; return the total count.
 
-        A write that gets a key's lock before its step precedes the removal. A key that expires before its
-        step loses its row, but does not count. Keys that are created during an attempt stay, unless a retry
-        finds them.
+        A write that gets a key's lock before its step precedes the removal. A key that expires after this
+        attempt has listed it still loses its row, and counts. Keys that are created during an attempt stay,
+        unless a retry finds them.
         """
         name, number = message.map, message.operation + ownership.partition
         keys, starts = self._keys(ownership, message), key_starts(message.prefix)
+        listed_at = self._replication.next_timestamp()
         if (store := self._stores.through.get(name)) is not None:
             # An intent may carry a later record than the replica has.
             if written := await self._through.finish_writes(ownership, name, starts, deadline):
+                # A new key counts only if its write was stored. A listed key stays even if it has expired.
                 keys = sorted({*keys, *set(written).intersection(self._keys(ownership, message))})
         self._check_current(ownership, message, attempt)
         unconfirmed = _unconfirmed(ownership, name, self._clock.monotonic())
@@ -360,7 +365,7 @@ class Removals:
             record = OperationRecord(number, name, b"", result.pack())
         if keys and unconfirmed:  # A retry would skip a key that only a backup still has.
             await after(None, *unconfirmed)
-        size = self._batch // 2 if store is None or store.is_atomic(deletes=True) else 1
+        size = self._step_keys if store is None or store.is_atomic(deletes=True) else 1
         for start in range(0, len(keys), size):
             step, is_last = keys[start : start + size], start + size >= len(keys)
             try:
@@ -368,7 +373,9 @@ class Removals:
                     self._check_current(ownership, message, attempt)
                     if record.resume_after:
                         ownership.replica.operations.keep_for_rollback(record)
-                    count = self._live_count(ownership, name, step)
+                    count = sum(
+                        not self._is_deleted(ownership, name, key, listed_at) for key in step
+                    )
                     record = _advanced(record, count, b"" if is_last else step[-1])
                     await self._delete(ownership, message, _Removal(record, step, []), deadline)
             except RejectedError as error:
@@ -386,12 +393,16 @@ class Removals:
             return nullcontext()
         return self._through.locked(name, [(ownership.partition, key) for key in keys], deadline)
 
-    def _live_count(self, ownership: Ownership, name: str, keys: Sequence[bytes]) -> int:
-        """Return how many of `keys` are live. Idle keys count, as they would on the next owner."""
-        now, held = self._clock.monotonic(), map(ownership.replica.entries(name).get, keys)
-        return sum(
-            one is not None and one.value is not None and now < one.expires_at for one in held
-        )
+    def _is_deleted(self, ownership: Ownership, name: str, key: bytes, since: int) -> bool:
+        """Return whether a write has deleted the row of a key after the timestamp `since`.
+
+        Expiry and invalidation leave a tombstone, too, but only a write-through call finishes an intent.
+        """
+        held = written = ownership.replica.entry(name, key)
+        if name in self._stores.through:
+            written = ownership.replica.entry(intents_of(name), key)
+        is_tombstone = held is not None and held.value is None
+        return is_tombstone and written is not None and written.hlc > since
 
     async def _delete(
         self, ownership: Ownership, message: ClearEntries, step: _Removal, deadline: float

@@ -473,9 +473,8 @@ class Stores:
         """
         places = [(map_name, key) for key in sorted(dict.fromkeys(keys))]
         limit = self._replication.config.limits.pending_writes_max
-        if (
-            len(self._key_locks) >= limit
-        ):  # A batch may exceed it, or a large one would never start.
+        # A batch may exceed the limit, because a large batch could otherwise never start.
+        if len(self._key_locks) >= limit:
             raise OverloadedError(f"{limit} writes wait for stores (limits.pending_writes_max)")
         held: list[asyncio.Lock] = []
         for place in places:

@@ -825,8 +825,13 @@ def test_a_clear_through_a_store_removes_more_keys_than_its_limit_of_locks() -> 
         rows.before = 0.01
         writing = asyncio.ensure_future(cluster.member(0).map("other").set("busy", 1))
         await cluster.sleep(0.1)
+        clearing = asyncio.ensure_future(users.clear())
+        await cluster.sleep(0.005)
 
-        assert (100, {}, False) == (await users.clear(), rows.rows, writing.done())
+        await users.set("new", 1)
+
+        assert not clearing.done()
+        assert (100, {"new": 1}, False) == (await clearing, rows.rows, writing.done())
         await writing
 
     rows, limits = RecordingStore(), LimitsConfig(pending_writes_max=64)
@@ -836,15 +841,20 @@ def test_a_clear_through_a_store_removes_more_keys_than_its_limit_of_locks() -> 
     run_cluster(scenario, size=1, partition_count=1, limits=limits, stores=stores)
 
 
-def test_a_clear_deletes_the_row_of_a_key_that_expires_before_its_step() -> None:
+def test_a_clear_counts_the_rows_that_it_deletes_although_their_keys_have_left_memory() -> None:
     rows = FlakyDeletes(None)
 
     async def scenario(cluster: TestCluster) -> None:
         users = cluster.member(0).map("users")
         await users.set_many(dict.fromkeys("abc", 5))
         await users.set("d", 5, ttl=0.25)
+        await users.set("e", 5, tags=["t"])
+        clearing = asyncio.ensure_future(users.clear())
+        await cluster.sleep(0.01)
 
-        assert (3, {}) == (await users.clear(), rows.rows)
+        assert 1 == await cluster.member(0).run(lambda one: one.map("users").invalidate_tags("t"))
+        assert await users.delete("c")
+        assert (4, {}) == (await clearing, rows.rows)
 
     run_cluster(scenario, size=1, partition_count=1, stores={"users": StoreConfig(store=rows)})
 
