@@ -351,7 +351,7 @@ class Removals:
         if (store := self._stores.through.get(name)) is not None:
             # An intent may carry a later record than the replica has.
             if written := await self._through.finish_writes(ownership, name, starts, deadline):
-                # A new key counts only if its write was stored. A listed key stays even if it has expired.
+                # Add the new keys whose writes were stored. The steps also delete keys that have expired.
                 keys = sorted({*keys, *set(written).intersection(self._keys(ownership, message))})
         self._check_current(ownership, message, attempt)
         unconfirmed = _unconfirmed(ownership, name, self._clock.monotonic())
