@@ -86,6 +86,8 @@ class _Removal(NamedTuple):
     """The keys that remain to be removed."""
     removed: list[Change]
     """The deletes of an earlier attempt, which some replicas may lack."""
+    key_count: int = 0
+    """The keys that the first attempt found."""
 
 
 class Removals:
@@ -148,13 +150,13 @@ class Removals:
 
     async def invalidate(self, message: InvalidateTags, peer: Peer | None) -> Reply:
         """Delete the entries of a map that have one of the tags."""
-        count, looked = 0, 0
+        count, looked, tags = 0, 0, frozenset(message.tags)
         confirmations: Confirmations = []
         with self._attempt(message.operation) as rejected:
             for ownership in self._admitted(message, rejected):
                 self._stores.queue_intents(message.map, ownership)
                 self._leases.invalidate(ownership.partition, message.map, message.tags)
-                keys = self._keys(ownership, message)
+                keys = ownership.replica.tagged(message.map, tags, self._clock.monotonic())
                 with self._events.invalidating():
                     count += self._remove(ownership, message, keys, confirmations)
                 looked += ownership.replica.entry_count
@@ -247,7 +249,7 @@ class Removals:
         if done := self._replication.find(ownership, number, message.finished_below):
             earlier = _Result.of(done)
             left = [key for key in keys if earlier.covers(replica.version(name, key))]
-            return _Removal(done, left, self._deletes_since(ownership, done))
+            return _Removal(done, left, self._deletes_since(ownership, done), earlier.key_count)
         ownership.removed_at = max(ownership.removed_at, timestamp)
         # Each reload or `touch` of a key adds a millisecond, so its version may be ahead of the clock.
         created = 0
@@ -257,7 +259,8 @@ class Removals:
         if len(keys) > self._batch // 2:
             request = encode_message(replace(message, partitions=[]))
         result = _Result(len(keys), timestamp, created).pack()
-        return _Removal(OperationRecord(number, name, b"", result, request=request), list(keys), [])
+        record = OperationRecord(number, name, b"", result, request=request)
+        return _Removal(record, list(keys), [], len(keys))
 
     def _deletes_since(self, ownership: Ownership, done: OperationRecord) -> list[Change]:
         """Return the deletes of a map that have followed the beginning of the removal `done`."""
@@ -287,7 +290,7 @@ class Removals:
             return 0  # Nothing to remove, and no retry.
         removal = self._begin(ownership, message, keys)
         self._commit(ownership, message, removal, confirmations)
-        return _Result.of(removal.record).key_count
+        return removal.key_count
 
     def _commit(
         self,
@@ -298,7 +301,7 @@ class Removals:
         *,
         needs_quorum: bool = True,
     ) -> None:
-        done, left, removed = removal
+        done, left, removed, _ = removal
         gone = self._replication.tombstones(message.map, left)
         if isinstance(message, ClearEntries):  # Invalidation does not delete from the store.
             # A write-through owner also queues the deletes when it finishes a write-behind owner's `clear`.
