@@ -127,16 +127,7 @@ class Loader:
         result: LoadResult | None = None
         needed_ttl = max(0.0, min_ttl)
         fault: CacheError | None = None
-        new_attempt = partial(
-            OwnerAttempt,
-            access,
-            self._flights,
-            key=key,
-            factory=factory,
-            ttl=ttl,
-            tags=tags,
-            min_ttl=min_ttl,
-        )
+        new_attempt = partial(OwnerAttempt, access, self._flights, key, factory, ttl, tags, min_ttl)
         for _ in range(LOADS_MAX):
             with new_attempt(until=until) as attempt:
                 try:
@@ -186,12 +177,12 @@ class OwnerAttempt(Attempt):
         self,
         access: MapAccess,
         flights: SingleFlight[Any],
-        *,
         key: Key,
         factory: Factory[Any],
         ttl: float,
         tags: tuple[str, ...],
         min_ttl: float,
+        *,
         until: float,
     ) -> None:
         super().__init__(key, factory, tags=tags, on_outdated=flights.outdate_current)
