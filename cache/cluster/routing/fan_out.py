@@ -79,8 +79,10 @@ class FanOut:
         except NOT_APPLIED as error:
             if not progress.is_any:
                 raise
-            text = f"{what}: some keys were removed, or may have been; then: {error}"
-            raise IndeterminateError(text) from error
+            raise IndeterminateError(
+                f"{what}: some keys were removed, or may have been; then: {error}. Call it again for the"
+                " remaining keys. A large map or a slow store may need a longer operation_timeout"
+            ) from error
         finally:
             operations.end(first)
 

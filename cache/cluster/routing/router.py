@@ -605,7 +605,7 @@ class Router:
         async def send(remaining: float) -> T:
             if (result := await advance(remaining / self.config.operation_timeout)) is None:
                 is_owned = all(row.replicas for row in self._tables.table.rows)
-                reason = "an owner rejected it or did not respond" if is_owned else self._no_owner()
+                reason = "an owner rejected it or did not finish" if is_owned else self._no_owner()
                 raise NotOwnerError(f"{what}: {reason}")  # The retry fetches the table.
             return result
 

@@ -937,6 +937,25 @@ def test_a_clear_whose_second_step_is_rejected_is_not_called_rejected() -> None:
     run_cluster(scenario, size=1, partition_count=1, stores=stores)
 
 
+def test_a_clear_that_outlasts_its_timeout_says_how_to_go_on() -> None:
+    rows = FlakyDeletes(None)
+
+    async def scenario(cluster: TestCluster) -> None:
+        users = cluster.member(0).map("users")
+        await users.set_many(dict.fromkeys(range(15), 5))
+
+        with pytest.raises(
+            IndeterminateError, match=r"Call it again .* slow store .* operation_timeout"
+        ):
+            await users.clear()
+
+        await users.clear()
+        assert {} == rows.rows
+
+    stores = {"users": StoreConfig(store=rows)}
+    run_cluster(scenario, size=1, partition_count=1, operation_timeout=1.0, stores=stores)
+
+
 def test_a_retry_of_a_clear_takes_over_from_an_attempt_that_still_runs() -> None:
     async def scenario(cluster: TestCluster) -> None:
         users = cluster.member(0).map("users")
