@@ -77,7 +77,7 @@ class Loader:
         self, key: Key, factory: Factory[Any], ttl: float, tags: tuple[str, ...], min_ttl: float
     ) -> object:
         """Return the value of a key. If it is absent, one caller in the cluster loads it."""
-        until = _wait_deadline(self._access, min_ttl)
+        until = _wait_deadline(self._access)
         # `cached` has just read the key. It reads again only if a store may have the row.
         if min_ttl < math.inf and (is_counted(factory) or self._access.is_loaded):
             # A row from a store gets `ttl` and `tags` only if it is loaded under this call's lease.
@@ -94,9 +94,7 @@ class Loader:
                     self._counts.hits += is_counted(factory)
                     return value
             if self._access.is_loaded:
-                until = _wait_deadline(
-                    self._access, min_ttl
-                )  # The read may have waited for the store.
+                until = _wait_deadline(self._access)  # The read may have waited for the store.
         remaining = until - self._access.now()
 
         async def load() -> object:
@@ -127,7 +125,9 @@ class Loader:
         result: LoadResult | None = None
         needed_ttl = max(0.0, min_ttl)
         fault: CacheError | None = None
-        new_attempt = partial(OwnerAttempt, access, self._flights, key, factory, ttl, tags, min_ttl)
+        new_attempt = partial(
+            OwnerAttempt, access, self._flights, key=key, factory=factory, ttl=ttl, tags=tags
+        )
         for _ in range(LOADS_MAX):
             with new_attempt(until=until) as attempt:
                 try:
@@ -159,7 +159,7 @@ class Loader:
                         f"other callers load values for a key of {access.name!r} that are unreadable here;"
                         " give all callers the same serializer"
                     )
-            until = _wait_deadline(access, min_ttl)
+            until = _wait_deadline(access)
         if result is None:
             self._counts.misses += is_counted(factory)
             loaded = await new_attempt(until=until).load_without_lease()
@@ -177,12 +177,11 @@ class OwnerAttempt(Attempt):
         self,
         access: MapAccess,
         flights: SingleFlight[Any],
+        *,
         key: Key,
         factory: Factory[Any],
         ttl: float,
         tags: tuple[str, ...],
-        min_ttl: float,
-        *,
         until: float,
     ) -> None:
         super().__init__(key, factory, tags=tags, on_outdated=flights.outdate_current)
@@ -193,7 +192,6 @@ class OwnerAttempt(Attempt):
         self._lease = (access.name, self._partition, encoded, self._token)
         self._ttl = ttl
         self._until = until
-        self._next_deadline = partial(_wait_deadline, access, min_ttl)
         self._grant = LoadTurn(LOAD_BUSY, b"")
         """The response with which the owner granted the lease, once it has."""
         self.must_reload = False
@@ -237,8 +235,7 @@ class OwnerAttempt(Attempt):
                 if loss_count >= LOSSES_MIN and self._router.clock.monotonic() > losses_end_at:
                     raise self._error_of_losses()
             current_waits().wait_for_lease(self._token, reply.value)
-            poll_ends_at = self._router.clock.monotonic() + UNRESPONSIVE_OWNER_TIMEOUT
-            until, polls = max(poll_ends_at, self._next_deadline()), True
+            until, polls = self._router.clock.monotonic() + UNRESPONSIVE_OWNER_TIMEOUT, True
 
     def _error_of_losses(self) -> CacheError:
         """Return `StoreError` on a read-through map, because the factory runs after `UnavailableError`."""
@@ -258,7 +255,8 @@ class OwnerAttempt(Attempt):
         ttl = wire_ttl(loaded.ttl, self._ttl)
         grant = (self._grant.epoch, self._grant.replaces, self._grant.granted_at)
         request = EndLoad(*self._lease, outcome, loaded.value, ttl, *grant)
-        reply = await self._router.call_owner(self._partition, request, self._next_deadline())
+        until = _wait_deadline(self._access)
+        reply = await self._router.call_owner(self._partition, request, until)
         self.must_reload = loaded.store and not isinstance(reply, Done)
         return loaded.store and not self.must_reload
 
@@ -273,11 +271,6 @@ def _limit_before_lease(access: MapAccess, factory: Factory[Any]) -> RequestLimi
     return unlimited if access.is_loaded else limit_of(factory)
 
 
-def _wait_deadline(access: MapAccess, min_ttl: float) -> float:
-    """Return the deadline for the owner's response. After it, the caller goes on without the owner.
-
-    A refresh fails unless its value is stored, so it waits as long as any other write.
-    """
-    if min_ttl == math.inf:
-        return access.router.deadline()
+def _wait_deadline(access: MapAccess) -> float:
+    """Return the deadline for the owner's response. After it, the caller goes on without the owner."""
     return min(access.router.deadline(), access.now() + UNRESPONSIVE_OWNER_TIMEOUT)

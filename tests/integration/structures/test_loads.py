@@ -14,7 +14,7 @@ from unittest.mock import patch
 
 import pytest
 
-from cache.cluster import GossipConfig, LimitsConfig, MutableEntry, NearCache
+from cache.cluster import LimitsConfig, MutableEntry, NearCache
 from cache.cluster.loads.caller import LOADS_MAX, UNRESPONSIVE_OWNER_TIMEOUT
 from cache.cluster.maps.messages import Execute
 from cache.cluster.replication.entries import Entry
@@ -357,30 +357,6 @@ async def test_a_silent_owner_holds_up_no_load_for_long(cluster: TestCluster) ->
     assert cluster.now() - began_at <= UNRESPONSIVE_OWNER_TIMEOUT + 0.01
     assert 2 == len(loads.started)
     await cluster.resume(owner)
-
-
-@pytest.mark.parametrize("moment", ["before the lease", "during the load"])
-def test_a_refresh_goes_to_the_owner_that_replaces_a_silent_one(moment: str) -> None:
-    """A refresh must store its value, so it waits as long as any other write."""
-
-    async def scenario(cluster: TestCluster) -> None:
-        _, owner, (first, second) = await _placed(cluster)
-        await cluster.member(first).map("users").set(KEY, "old")
-        loads = Loads("new", released=False)
-        if moment == "before the lease":
-            await cluster.pause(owner)
-        began_at = cluster.now()
-        refreshing = _get(cluster, first, loads, min_ttl=math.inf)
-        if moment == "during the load":
-            await _begun(cluster, loads)
-            await cluster.pause(owner)
-        loads.released.set()
-
-        assert "new" == await refreshing == await cluster.member(second).map("users").get(KEY)
-        assert cluster.now() - began_at > UNRESPONSIVE_OWNER_TIMEOUT
-        await cluster.resume(owner)
-
-    run_cluster(scenario, size=3, partition_count=8, operation_timeout=30.0, gossip=GossipConfig())
 
 
 @cluster_test("simulated", size=3, partition_count=8, limits=LimitsConfig(in_flight_max=16))
