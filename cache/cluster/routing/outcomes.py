@@ -51,15 +51,13 @@ async def each(keys: Collection[H], do: Callable[[H], Awaitable[T]]) -> dict[H, 
     return outcomes
 
 
-def gave_up(unknown: IndeterminateError | None, last: CacheError, seconds: float) -> CacheError:
-    """Return the error of a call that timed out. `unknown` is from an attempt that may have been applied."""
+def gave_up(unknown: IndeterminateError | None, last: CacheError, limit: str) -> CacheError:
+    """Return the error of a call that outlasted `limit`. `unknown` is from an attempt that may have run."""
     if unknown is not None:
-        return OperationTimeoutError(
-            f"no confirmation within operation_timeout={seconds} s: {unknown}"
-        )
+        return OperationTimeoutError(f"no confirmation within {limit}: {unknown}")
     if isinstance(last, IndeterminateError):  # A read: nothing can have been applied.
-        return UnavailableError(f"no response within operation_timeout={seconds} s: {last}")
-    return type(last)(f"gave up after operation_timeout={seconds} s: {last}")
+        return UnavailableError(f"no response within {limit}: {last}")
+    return type(last)(f"gave up after {limit}: {last}")
 
 
 def uncertain(key: Key, error: CacheError) -> CacheError:

@@ -182,9 +182,12 @@ class Router:
             self._next_table.set_result(None)
 
     async def call_owner(
-        self, partition: int, request: Any, deadline: float | None = None
+        self, partition: int, request: Any, deadline: float | None = None, *, limit: str = ""
     ) -> Reply:
-        """Run a request on the partition's owner, retrying until the operation timeout or `deadline`."""
+        """Run a request on the partition's owner, retrying until the operation timeout or `deadline`.
+
+        `limit` names the deadline in an error, if it does not come from `operation_timeout`.
+        """
         # Any: a map request.
         is_read = False  # After a given `deadline` nothing is sent, not even a read.
         if deadline is None:
@@ -196,7 +199,7 @@ class Router:
         if self.on_write is not None:
             self.on_write(request)
         try:
-            return await self._retry_until(send, deadline, is_read=is_read)
+            return await self._retry_until(send, deadline, is_read=is_read, limit=limit)
         finally:
             if self.on_write is not None:
                 self.on_write(request)
@@ -542,6 +545,7 @@ class Router:
         *,
         is_read: bool = False,
         failed: CacheError | None = None,
+        limit: str = "",
     ) -> T:
         """Retry `send` until it returns. `failed` is the error of an attempt that the caller already made."""
         unknown: IndeterminateError | None = None
@@ -573,7 +577,8 @@ class Router:
             if (remaining := deadline - self.clock.monotonic()) <= 0:
                 break
             last = None
-        raise gave_up(unknown, last, self.config.operation_timeout) from last
+        limit = limit or f"operation_timeout={self.config.operation_timeout} s"
+        raise gave_up(unknown, last, limit) from last
 
     def _no_owner(self) -> UnavailableError:
         if any(row.replicas for row in self._tables.table.rows):

@@ -14,7 +14,7 @@ from unittest.mock import patch
 
 import pytest
 
-from cache.cluster import LimitsConfig, MutableEntry, NearCache
+from cache.cluster import GossipConfig, LimitsConfig, MutableEntry, NearCache
 from cache.cluster.loads.caller import LOADS_MAX, UNRESPONSIVE_OWNER_TIMEOUT
 from cache.cluster.maps.messages import Execute
 from cache.cluster.replication.entries import Entry
@@ -356,6 +356,20 @@ async def test_a_silent_owner_holds_up_no_load_for_long(cluster: TestCluster) ->
     assert ["loaded"] * 11 == await asyncio.gather(reader, *callers)
     assert cluster.now() - began_at <= UNRESPONSIVE_OWNER_TIMEOUT + 0.01
     assert 2 == len(loads.started)
+    await cluster.resume(owner)
+
+
+@cluster_test("simulated", size=3, partition_count=8, gossip=GossipConfig())
+async def test_a_refresh_names_the_wait_that_a_silent_owner_has_outlasted(
+    cluster: TestCluster,
+) -> None:
+    """A longer `operation_timeout` would not help."""
+    _, owner, (first, _) = await _placed(cluster)
+    await cluster.pause(owner)
+
+    with pytest.raises(IndeterminateError, match=r"wait for the key's owner \(at most 2 s\)"):
+        await _get(cluster, first, Loads(), min_ttl=math.inf)
+
     await cluster.resume(owner)
 
 
