@@ -79,10 +79,13 @@ class FanOut:
         except NOT_APPLIED as error:
             if not progress.is_any:
                 raise
-            raise IndeterminateError(
-                f"{what}: some keys were removed, or may have been; then: {error}. Call it again for the"
-                " remaining keys. A large map or a slow store may need a longer operation_timeout"
-            ) from error
+            text = f"{what}: some keys were removed, or may have been; then: {error}"
+            if isinstance(error, UnavailableError):
+                text += (
+                    ". Call it again for the remaining keys."
+                    " A large map or a slow store may need a longer operation_timeout"
+                )
+            raise IndeterminateError(text) from error
         finally:
             operations.end(first)
 
