@@ -87,7 +87,7 @@ class _Removal(NamedTuple):
     removed: list[Change]
     """The deletes of an earlier attempt, which some replicas may lack."""
     key_count: int = 0
-    """The keys that the first attempt found."""
+    """The number of keys that the first attempt found."""
 
 
 class Removals:
@@ -328,7 +328,7 @@ class Removals:
     # -- a clear in steps --------------------------------------------------------------------
 
     def _has_steps(self, ownership: Ownership, message: ClearEntries) -> bool:
-        """Return whether a `clear` runs in steps. An unfinished one keeps the way in which it began."""
+        """Return whether a `clear` runs in steps. A retry uses the mode of the first attempt."""
         done = ownership.replica.operations.get(message.operation + ownership.partition)
         if done is not None and (done.resume_after or done.request):
             return not done.request
@@ -429,6 +429,9 @@ class Removals:
             )
         if self._attempts.get(message.operation) is not attempt:
             raise NotOwnerError("a retry has replaced this attempt")
+        number = message.operation + ownership.partition
+        if number < self._replication.callers.lowest(number):
+            raise NotOwnerError("the caller has stopped waiting")
 
 
 def _unconfirmed(ownership: Ownership, map_name: str, now: float) -> Confirmations:

@@ -956,6 +956,25 @@ def test_a_clear_that_outlasts_its_timeout_says_how_to_go_on() -> None:
     run_cluster(scenario, size=1, partition_count=1, operation_timeout=1.0, stores=stores)
 
 
+def test_a_clear_whose_caller_has_given_up_spares_the_callers_later_writes() -> None:
+    """The keys have expired, so the second clear does not wait behind the first."""
+    rows, keys = FlakyDeletes(None), [f"k{number:02}" for number in range(68)]
+
+    async def scenario(cluster: TestCluster) -> None:
+        users = (await cluster.client()).map("users")
+        await users.set_many(dict.fromkeys(keys, 5), ttl=4.0)
+        with pytest.raises(IndeterminateError):
+            await users.clear()
+        await users.clear()
+
+        await users.set(keys[-1], 7)
+        await cluster.sleep(5.0)
+
+        assert (7, 7) == (await users.get(keys[-1]), rows.rows.get(keys[-1]))
+
+    run_cluster(scenario, size=1, partition_count=1, stores={"users": StoreConfig(store=rows)})
+
+
 def test_a_retry_of_a_clear_takes_over_from_an_attempt_that_still_runs() -> None:
     async def scenario(cluster: TestCluster) -> None:
         users = cluster.member(0).map("users")
