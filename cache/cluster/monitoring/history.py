@@ -225,7 +225,7 @@ class History:
         because = f"Their last copies were on {listed([member_name(one) for one in holders])}."
         title = f"{many(len(lost), 'partition')} lost all copies"
         event = self._add("lost", "act", title, because)
-        event.then, event.ended_at = ["They restart empty"], event.at
+        event.then, event.ended_at = ["They restart empty, or from a dump"], event.at
         event.partitions = {partition: old.rows[partition].replicas for partition in lost}
         event.members = list(filter(None, map(self._membership.member, holders)))
 

@@ -357,8 +357,9 @@ def _problems(picture: Picture, rows: list[MemberRow], outages: list[Problem]) -
     if lost := _lost(picture):
         title = f"{many(len(lost), 'partition')} lost all copies."
         because = next(one["because"] for one in _recent(picture, "lost") if one["partitions"])
-        detail = f"{because} Their keys are gone, unless that is a split."
-        yield _problem("act", title, detail, "Load them again. A higher replica_count prevents it.")
+        detail = f"{because} Their keys are gone, or as old as a dump, unless that is a split."
+        todo = "Load them again. A higher replica_count or write_quorum makes it rarer."
+        yield _problem("act", title, detail, todo)
     if halted := _halted(picture):
         title = f"The log for locks has stopped on {listed(list(halted))}."
         todo = "Remove the cause that the member has logged, and restart it."
