@@ -32,6 +32,9 @@ logger = logging.getLogger(__name__)
 COMPARE_INTERVAL: Final = 2.0
 """Seconds between two comparisons."""
 
+VOTE_SECONDS: Final = 4 * COMPARE_INTERVAL
+"""Seconds in which new members outvote a coordinator's wrong clock: three comparisons, and a margin."""
+
 CALL_TIMEOUT: Final = 1.0
 """Timeout of one comparison in seconds. It also bounds how long the first one delays a member's start."""
 
@@ -108,6 +111,16 @@ class Timekeeping:
                 f"most hosts do not confirm the cluster's time within {CLOCK_TOLERANCE:g} s; set the wrong"
                 " clock, or start a further host to outvote it"
             )
+
+    async def is_confirmed_by_other_hosts(self) -> bool:
+        """Return whether several hosts are members, and most of them have the agreed time on their clocks."""
+        if len({parse_address(one.address)[0] for one in self._membership.members()}) < 2:
+            return False
+        try:
+            await self.confirm(needs_majority=True)
+        except NoQuorumError:
+            return False
+        return True
 
     async def _keep_comparing(self) -> None:
         await self._repeat_first_comparison()

@@ -135,14 +135,16 @@ class Siblings(Discovery):
         return root / f"{self.app}.v{PROTOCOL_VERSION}{network_namespace()}"
 
     def remove_old_dumps(self, lifetime: float) -> None:
-        """Remove dumps older than `lifetime` seconds, unless they are being written or read.
+        """Remove the dumps of other versions and network namespaces that are older than `lifetime` seconds.
 
-        This includes the folders of other versions and network namespaces, which may never be used again.
-        Each restart of a container creates such a folder.
+        Their folders may never be used again. Each restart of a container creates such a folder.
+        A dump stays while it is written or read.
         """
         ours = re.compile(rf"{re.escape(self.app)}\.v\d+(\.\d+)?")
         for path in self.folder().parent.glob("*/*.dump*"):
-            if not ours.fullmatch(path.parent.name) or not is_dump(path):
+            if path.parent == self.folder() or not (
+                ours.fullmatch(path.parent.name) and is_dump(path)
+            ):
                 continue
             with suppress(OSError), path.open("rb") as file:
                 age = age_of(file, next(records(file), None), clock_origin(), SystemClock())

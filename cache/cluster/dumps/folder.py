@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import enum
 import logging
 import os
 import tempfile
@@ -34,6 +35,7 @@ from cache.cluster.dumps.file import (
 from cache.cluster.dumps.messages import Share, StartProgress
 from cache.cluster.dumps.rules import DeleteHistory, Runs, reach_at_start
 from cache.cluster.environment import Environment
+from cache.cluster.raft.founding import CLOCK_TOLERANCE
 from cache.cluster.replication.comparing import CALL_TIMEOUT
 from cache.cluster.replication.service import ReplicationService
 from cache.errors import ConfigError
@@ -46,6 +48,13 @@ logger = logging.getLogger(__name__)
 NO_DUMP: Final = (
     f"it does not begin with {FIRST_LINE!r}; it is damaged, or another version or program wrote it"
 )
+
+
+class Dating(enum.Enum):
+    """The clock that gives the age of a dump of another boot."""
+
+    MACHINE = enum.auto()
+    CLUSTER = enum.auto()
 
 
 @dataclass(slots=True)
@@ -153,6 +162,9 @@ class DumpFolder:
         """Names of the other dumps that the found ones mention."""
         self.uptime = 0.0
         """The longest `StartProgress.uptime` of this member and of those that it queried last."""
+        self.needs_cluster_time = False
+        """Whether `find` has skipped a dump whose age may come from a wrong clock. See `date_by`."""
+        self._dating: Dating | None = Dating.MACHINE if is_only_host else None
         self._loaded_at: dict[str, float] = {}
         self._ignored: set[Path] = set()
         """Files that this member cannot load. It examines each of them once."""
@@ -206,9 +218,12 @@ class DumpFolder:
 
     def _open_dump(self, path: Path, file: BinaryIO) -> None:
         """Queue a locked file for loading if it is a usable dump; otherwise remove or ignore it."""
-        self.awaited.mark_found([path.stem])
         header = next(_read(path, file), None)
-        age = age_of(file, header, self.boot, self.clock)
+        if (age := self._age(file, header)) is None:
+            self.needs_cluster_time = True
+            file.close()
+            return
+        self.awaited.mark_found([path.stem])
         expected = (self._config.cluster_name, self._config.partition_count)
         if age > self._lifetime and is_dump(path):
             logger.warning(TOO_OLD, path, age, self._lifetime)
@@ -238,6 +253,23 @@ class DumpFolder:
             self.found.append(Dump(path, file, header, self.clock.monotonic() - age, shares))
             return
         file.close()
+
+    def _age(self, file: BinaryIO, header: Record | None) -> float | None:
+        """Return the seconds since a dump was written, or None if that must wait for `date_by`."""
+        age = age_of(file, header, self.boot, self.clock)
+        if not isinstance(header, Header) or header.is_of_boot(self.boot):
+            return age
+        if self._dating is Dating.CLUSTER:
+            return max(self._replication.clock.wall() - header.agreed, 0.0)
+        is_doubtful = age > self._lifetime or abs(header.wall - header.agreed) > CLOCK_TOLERANCE
+        return None if is_doubtful and self._dating is None else age
+
+    def date_by(self, dating: Dating) -> None:
+        """Choose the clock for the dumps of other boots, and lock or remove those that were skipped."""
+        self._dating = dating
+        if self.needs_cluster_time:
+            self.needs_cluster_time = False
+            self.find()
 
     def _ignore(self, path: Path, reason: object) -> None:
         """Ignore a file from now on, and log the reason."""

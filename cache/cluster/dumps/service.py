@@ -3,6 +3,7 @@
 The steps, from start to shutdown:
 
 1. `prepare` locks the dumps in the folder before the node joins, so that others see at once that it has some.
+   After a reboot, `date` asks the other hosts for the time if this machine's clock may be wrong.
 2. `load`: a node that forms the cluster fills its replicas before it owns anything, so that nobody reads a
    partition that is not loaded.
 3. `open`: every other node sends the entries of its dumps to their owners. All nodes then wait as `start.py`
@@ -23,13 +24,13 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import Final
 
 from cache.cluster.discovery.finder import Finder
 from cache.cluster.dumps.awaited import names_of_peers
-from cache.cluster.dumps.folder import Dump, DumpFolder
+from cache.cluster.dumps.folder import Dating, Dump, DumpFolder
 from cache.cluster.dumps.hold import CallHold
 from cache.cluster.dumps.loading import DumpLoader
 from cache.cluster.dumps.messages import UNSETTLED, FetchProgress, Stage, StartProgress
@@ -45,11 +46,12 @@ from cache.cluster.partitions.table import Table, epoch_of
 from cache.cluster.replication.repair import Repair
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.service import ReplicationService
+from cache.cluster.timekeeping import VOTE_SECONDS
 from cache.cluster.transport.rpc import Peer
 from cache.cluster.waiters import wait_for_event
 from cache.cluster.wire.registry import Reply
 from cache.coroutines import run_at_once
-from cache.errors import CacheError, ClosedError
+from cache.errors import CacheError, ClosedError, UnavailableError
 
 logger = logging.getLogger(__name__)
 
@@ -179,6 +181,25 @@ class Dumps:
                 self._early_history = history
                 return
             await asyncio.sleep(PROGRESS_INTERVAL)
+
+    async def date(self, is_time_confirmed: Callable[[], Awaitable[bool]]) -> None:
+        """Wait for other hosts to join and to confirm the time, if the age of a dump is in doubt.
+
+        A wrong clock could otherwise remove the only dump of a cluster, or expire its entries.
+        """
+        deadline = self._clock.monotonic() + self._config.join_timeout
+        dating = Dating.MACHINE
+        while self.folder.needs_cluster_time:
+            if await is_time_confirmed():
+                dating = Dating.CLUSTER
+                break
+            if self._membership.other_addresses():
+                if self._clock.monotonic() >= deadline + VOTE_SECONDS:
+                    break
+            elif self._clock.monotonic() >= deadline or not self._membership.peers():
+                break
+            await asyncio.sleep(PROGRESS_INTERVAL)
+        self.folder.date_by(dating)
 
     async def load(self) -> int:
         """Load all dumps into the replicas of this member, which forms the cluster and owns nothing yet.
@@ -542,6 +563,8 @@ class Dumps:
         )
 
     def _on_fetch_progress(self, message: FetchProgress, peer: Peer) -> Reply:
+        if self.folder.needs_cluster_time:  # Other starts wait for a member that does not respond.
+            raise UnavailableError("this member does not know the age of its dumps yet")
         is_known = peer.member is not None and self._membership.member(peer.member) is not None
         return self._progress(knows_requester=is_known)
 

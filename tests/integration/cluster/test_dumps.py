@@ -614,7 +614,7 @@ async def test_old_dumps_go_from_folders_that_nobody_uses_any_more(folder: Path)
 def test_dumps_that_are_written_or_read_are_not_removed_for_their_age(folder: Path) -> None:
     """A large cache may take longer than `dump_lifetime` to be written."""
     siblings = Siblings("shop", folder)
-    path = siblings.folder() / "one.dump"
+    path = folder / "shop.v1.7" / "one.dump"
     write_old_dump(path, 2 * HOUR)
 
     with file.open_locked(path) or pytest.fail("nobody has it"):

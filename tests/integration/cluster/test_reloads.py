@@ -1210,6 +1210,73 @@ def test_a_host_that_leaves_as_soon_as_it_serves_delays_no_start(
     assert "dumps.incomplete" not in caplog.text
 
 
+def set_clock_at_boot(cluster: TestCluster, index: int, skew: float) -> None:
+    """Make the next process of a member start with a wrong clock."""
+    world = cluster._world.world  # type: ignore[attr-defined]  # The world is the simulated one.
+    create = world.process
+
+    def create_with_skew(name: str, *arguments: object) -> object:
+        process = create(name, *arguments)
+        if name.startswith(f"m{index}."):
+            process.clock.skew = skew
+        return process
+
+    world.process = create_with_skew
+
+
+@pytest.mark.parametrize("delay", [-2.0, 0.0, 2.0], ids=["last", "together", "first"])
+@pytest.mark.parametrize("stop", ["in turn", "together"])
+@pytest.mark.parametrize(
+    ("at_stop", "at_boot"), [(0.0, 864_000.0), (-864_000.0, 0.0), (-7200.0, 0.0), (7200.0, 0.0)]
+)
+def test_other_hosts_date_the_dump_of_a_host_with_a_wrong_clock(
+    tmp_path: Path, at_stop: float, at_boot: float, stop: str, delay: float
+) -> None:
+    """In turn, that host stops last and has the only entries. `delay` says how much later the others boot."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await add_hosts(cluster, tmp_path, 3)
+        cluster.clock(2, skew=at_stop)
+        await cluster.sleep(10.0)
+        await cluster.member(0).map("shop").set_many(COUNTERS, ttl=3600.0)
+        await cluster.member(0).map("shop").set("short", 1, ttl=200.0)
+        peers = tuple(member.address for member in cluster.members)
+        for leavers in [[0], [1], [2]] if stop == "in turn" else [[0, 1, 2]]:
+            await asyncio.gather(*map(cluster.remove_member, leavers))
+        await cluster.sleep(300.0)
+        set_clock_at_boot(cluster, 2, at_boot)
+
+        async def boot(index: int) -> object:
+            await cluster.sleep(max(0.0, -delay if index == 2 else delay))
+            member = await cluster.restart(index, peers=peers)
+            return await member.map("shop").get_many([*COUNTERS, "short"])
+
+        assert [COUNTERS] * 3 == await asyncio.gather(*map(boot, range(3)))
+
+    run_cluster(scenario, size=0, partition_count=16)
+
+
+@pytest.mark.parametrize("count", [1, 3])
+def test_dumps_that_are_too_old_by_every_clock_are_removed(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, count: int
+) -> None:
+    """A host that starts alone uses its own clock after `join_timeout`."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        peers = await fill_and_stop(cluster, tmp_path, 3, COUNTERS)
+        await cluster.sleep(200.0)
+
+        await asyncio.gather(
+            *(cluster.restart(index, peers=peers, dump_lifetime=100.0) for index in range(count))
+        )
+
+        assert {} == await cluster.member(0).map("shop").get_many(COUNTERS)
+
+    run_cluster(scenario, size=0, partition_count=16)
+
+    assert count == caplog.text.count("dumps.too_old")
+
+
 def test_entries_expire_during_a_reboot_that_corrects_a_fast_clock(tmp_path: Path) -> None:
     """By the clock that wrote it, the dump lies in the future. A simulated restart is such a reboot."""
 
