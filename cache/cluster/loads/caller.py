@@ -51,8 +51,10 @@ from cache.waits import current_waits
 UNRESPONSIVE_OWNER_TIMEOUT: Final = WAIT_SECONDS + READ_TIMEOUT
 """Seconds that an owner has to respond, including its long poll while another caller loads."""
 
-OWNER_LIMIT: Final = f"a load's wait for the key's owner (at most {UNRESPONSIVE_OWNER_TIMEOUT:g} s)"
-"""The name of that timeout in errors."""
+OWNER_TIMEOUT_NAME: Final = (
+    f"a load's wait for the key's owner (at most {UNRESPONSIVE_OWNER_TIMEOUT:g} s)"
+)
+"""Describes `UNRESPONSIVE_OWNER_TIMEOUT` in error messages."""
 
 POLL_TIMEOUT_MIN: Final = WAIT_SECONDS + READ_TIMEOUT / 2
 """The first request is a long poll only if this many seconds remain after the read."""
@@ -221,7 +223,9 @@ class OwnerAttempt(Attempt):
         loss_count, losses_end_at = 0, math.inf
         while True:
             request = BeginLoad(*self._lease, min_ttl, list(self._tags), self._ttl, polls)
-            call = self._router.call_owner(self._partition, request, until, limit=OWNER_LIMIT)
+            call = self._router.call_owner(
+                self._partition, request, until, timeout_name=OWNER_TIMEOUT_NAME
+            )
             reply = await limit(call, WAIT_SECONDS if polls else 0.0)
             assert isinstance(reply, LoadTurn)
             if reply.turn == LOAD_FAILED:
@@ -259,7 +263,9 @@ class OwnerAttempt(Attempt):
         grant = (self._grant.epoch, self._grant.replaces, self._grant.granted_at)
         request = EndLoad(*self._lease, outcome, loaded.value, ttl, *grant)
         until = _wait_deadline(self._access)
-        reply = await self._router.call_owner(self._partition, request, until, limit=OWNER_LIMIT)
+        reply = await self._router.call_owner(
+            self._partition, request, until, timeout_name=OWNER_TIMEOUT_NAME
+        )
         self.must_reload = loaded.store and not isinstance(reply, Done)
         return loaded.store and not self.must_reload
 

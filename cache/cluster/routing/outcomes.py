@@ -51,13 +51,13 @@ async def each(keys: Collection[H], do: Callable[[H], Awaitable[T]]) -> dict[H, 
     return outcomes
 
 
-def gave_up(unknown: IndeterminateError | None, last: CacheError, limit: str) -> CacheError:
-    """Return the error of a call that outlasted `limit`. `unknown` is from an attempt that may have run."""
+def gave_up(unknown: IndeterminateError | None, last: CacheError, timeout_name: str) -> CacheError:
+    """Return the error of a call that timed out. `unknown` is from an attempt that may have been applied."""
     if unknown is not None:
-        return OperationTimeoutError(f"no confirmation within {limit}: {unknown}")
+        return OperationTimeoutError(f"no confirmation within {timeout_name}: {unknown}")
     if isinstance(last, IndeterminateError):  # A read: nothing can have been applied.
-        return UnavailableError(f"no response within {limit}: {last}")
-    return type(last)(f"gave up after {limit}: {last}")
+        return UnavailableError(f"no response within {timeout_name}: {last}")
+    return type(last)(f"gave up after {timeout_name}: {last}")
 
 
 def uncertain(key: Key, error: CacheError) -> CacheError:

@@ -182,11 +182,11 @@ class Router:
             self._next_table.set_result(None)
 
     async def call_owner(
-        self, partition: int, request: Any, deadline: float | None = None, *, limit: str = ""
+        self, partition: int, request: Any, deadline: float | None = None, *, timeout_name: str = ""
     ) -> Reply:
         """Run a request on the partition's owner, retrying until the operation timeout or `deadline`.
 
-        `limit` names the deadline in an error, if it does not come from `operation_timeout`.
+        `timeout_name` names the deadline in an error, if it does not come from `operation_timeout`.
         """
         # Any: a map request.
         is_read = False  # After a given `deadline` nothing is sent, not even a read.
@@ -199,7 +199,9 @@ class Router:
         if self.on_write is not None:
             self.on_write(request)
         try:
-            return await self._retry_until(send, deadline, is_read=is_read, limit=limit)
+            return await self._retry_until(
+                send, deadline, is_read=is_read, timeout_name=timeout_name
+            )
         finally:
             if self.on_write is not None:
                 self.on_write(request)
@@ -545,7 +547,7 @@ class Router:
         *,
         is_read: bool = False,
         failed: CacheError | None = None,
-        limit: str = "",
+        timeout_name: str = "",
     ) -> T:
         """Retry `send` until it returns. `failed` is the error of an attempt that the caller already made."""
         unknown: IndeterminateError | None = None
@@ -577,8 +579,8 @@ class Router:
             if (remaining := deadline - self.clock.monotonic()) <= 0:
                 break
             last = None
-        limit = limit or f"operation_timeout={self.config.operation_timeout} s"
-        raise gave_up(unknown, last, limit) from last
+        timeout_name = timeout_name or f"operation_timeout={self.config.operation_timeout} s"
+        raise gave_up(unknown, last, timeout_name) from last
 
     def _no_owner(self) -> UnavailableError:
         if any(row.replicas for row in self._tables.table.rows):
