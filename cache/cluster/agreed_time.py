@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from fractions import Fraction
 from itertools import accumulate
 from typing import Final
@@ -93,6 +93,13 @@ class Readings:
         """Return the members whose clocks are wrong, and by how many seconds each is ahead."""
         differences = {member: ahead - agreed for member, ahead in self._ahead.items()}
         return {member: ahead for member, ahead in differences.items() if abs(ahead) > TOLERANCE}
+
+
+def is_majority(hosts: Mapping[MemberId, str], wrong: Collection[str]) -> bool:
+    """Return whether most of the members' hosts, and at least two, have no member that is `wrong`."""
+    every = set(hosts.values())
+    right = every - {host for member, host in hosts.items() if member in wrong}
+    return len(right) > 1 and 2 * len(right) > len(every)
 
 
 def distance(ahead: float) -> str:

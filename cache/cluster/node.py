@@ -324,7 +324,6 @@ class Node:
         await services.timekeeping.start()
         if services.gate is not None:
             services.gate.approvals.start(self._scope)
-        await services.dumps.date(services.timekeeping.is_confirmed_by_other_hosts)
         if self._is_founder and await services.dumps.load():
             services.partitions.found()
         services.partitions.start()

@@ -316,7 +316,7 @@ def _build_upper_layers(
     replication, commits, handover, upkeep, repair = replicating
     agreed = replace(context.environment, clock=replication.clock)
     map_owner = _build_map_owner(context, membership, replicating)
-    dumps = _dumps(context, membership, replication, repair)
+    dumps = _dumps(context, membership, replication, repair, timekeeping)
     leaving = Leaving(membership, replication, repair, context.finder, map_owner, consensus, dumps)
     memory, rng = context.environment.shared_memory, context.environment.seed("inboxes")
     shared_reader = SharedReader(replication, membership, memory, rng, metrics)
@@ -433,6 +433,7 @@ def _dumps(
     membership: MembershipService,
     replication: ReplicationService,
     repair: Repair,
+    timekeeping: Timekeeping,
 ) -> Dumps:
     folder = DumpFolder(
         config=context.config,
@@ -445,7 +446,12 @@ def _dumps(
     )
     loader = DumpLoader(folder, replication, repair)
     writer = DumpWriter(
-        folder, membership, replication, context.metrics, announce=context.finder.announce_dump
+        folder,
+        membership,
+        replication,
+        context.metrics,
+        announce=context.finder.announce_dump,
+        timekeeping=timekeeping,
     )
     return Dumps(
         folder,

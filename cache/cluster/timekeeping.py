@@ -12,7 +12,7 @@ import logging
 from collections.abc import Mapping
 from typing import Final
 
-from cache.cluster.agreed_time import AgreedClock, Readings, distance
+from cache.cluster.agreed_time import AgreedClock, Readings, distance, is_majority
 from cache.cluster.hlc import HybridClock
 from cache.cluster.ids import MemberId, parse_address
 from cache.cluster.membership.members import Member
@@ -31,9 +31,6 @@ logger = logging.getLogger(__name__)
 
 COMPARE_INTERVAL: Final = 2.0
 """Seconds between two comparisons."""
-
-VOTE_SECONDS: Final = 4 * COMPARE_INTERVAL
-"""Seconds in which new members outvote a coordinator's wrong clock: three comparisons, and a margin."""
 
 CALL_TIMEOUT: Final = 1.0
 """Timeout of one comparison in seconds. It also bounds how long the first one delays a member's start."""
@@ -54,6 +51,8 @@ class Timekeeping:
         metrics: Metrics,
         scope: Scope,
     ) -> None:
+        self.has_majority = False
+        """Whether most hosts, and at least two, have had the agreed time. It stays set when they leave."""
         self._me = member
         self._clock = clock
         self._hlc = hlc
@@ -112,16 +111,6 @@ class Timekeeping:
                 " clock, or start a further host to outvote it"
             )
 
-    async def is_confirmed_by_other_hosts(self) -> bool:
-        """Return whether several hosts are members, and most of them have the agreed time on their clocks."""
-        if len({parse_address(one.address)[0] for one in self._membership.members()}) < 2:
-            return False
-        try:
-            await self.confirm(needs_majority=True)
-        except NoQuorumError:
-            return False
-        return True
-
     async def _keep_comparing(self) -> None:
         await self._repeat_first_comparison()
         while True:
@@ -141,8 +130,11 @@ class Timekeeping:
             if member is not None and not self._has_met_other_member:
                 await self._compare_with(member)
 
+    def _hosts(self) -> dict[MemberId, str]:
+        return {one.id: parse_address(one.address)[0] for one in self._membership.members()}
+
     async def _compare(self) -> None:
-        hosts = {one.id: parse_address(one.address)[0] for one in self._membership.members()}
+        hosts = self._hosts()
         self._has_met_other_host |= len(set(hosts.values())) > 1
         coordinator = self._membership.member(self._partitions.coordinator_id())
         if coordinator is None or coordinator.id == self._me:
@@ -168,6 +160,7 @@ class Timekeeping:
         # After a merge, the new coordinator may still use its own wrong clock.
         if response.has_voted or not self._has_met_other_member:
             self._wrong_by = self._clock.follow(ahead - response.agreed, uncertainty=halfway)
+        self.has_majority |= response.has_voted and is_majority(self._hosts(), response.wrong)
         self._found, self._has_met_other_member = (coordinator.id, ahead), True
         self._hlc.observe(response.hlc, self._clock.wall())
         self._complain(response.wrong)
@@ -185,7 +178,9 @@ class Timekeeping:
             agreed = voted
         self._has_met_other_member |= len(hosts) > 1
         self._wrong_by = self._clock.follow(ahead - agreed)
-        self._complain(self._readings.wrong(agreed))
+        wrong = self._readings.wrong(agreed)
+        self.has_majority |= bool(self._readings.voters) and is_majority(hosts, wrong)
+        self._complain(wrong)
 
     def _agreed(self) -> float:
         return self._clock.wall() - self._clock.steady()

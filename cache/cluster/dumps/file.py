@@ -87,6 +87,8 @@ class Header(_Record, frozen=True, tag=1):
     """The cluster's agreed time at the writing."""
     may_be_outlived: bool = False
     """Whether the writer had stalled for `tombstone_lifetime`, and not checked its table since."""
+    has_majority: bool = False
+    """Whether most hosts had confirmed `agreed`. Otherwise it may be the time of one wrong clock."""
 
     def is_of_boot(self, boot: str) -> bool:
         """Return whether `monotonic` is known to count from the given boot."""

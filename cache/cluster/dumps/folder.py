@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import enum
 import logging
 import os
 import tempfile
@@ -35,7 +34,6 @@ from cache.cluster.dumps.file import (
 from cache.cluster.dumps.messages import Share, StartProgress
 from cache.cluster.dumps.rules import DeleteHistory, Runs, reach_at_start
 from cache.cluster.environment import Environment
-from cache.cluster.raft.founding import CLOCK_TOLERANCE
 from cache.cluster.replication.comparing import CALL_TIMEOUT
 from cache.cluster.replication.service import ReplicationService
 from cache.errors import ConfigError
@@ -48,13 +46,6 @@ logger = logging.getLogger(__name__)
 NO_DUMP: Final = (
     f"it does not begin with {FIRST_LINE!r}; it is damaged, or another version or program wrote it"
 )
-
-
-class Dating(enum.Enum):
-    """The clock that gives the age of a dump of another boot."""
-
-    MACHINE = enum.auto()
-    CLUSTER = enum.auto()
 
 
 @dataclass(slots=True)
@@ -162,9 +153,13 @@ class DumpFolder:
         """Names of the other dumps that the found ones mention."""
         self.uptime = 0.0
         """The longest `StartProgress.uptime` of this member and of those that it queried last."""
-        self.needs_cluster_time = False
-        """Whether `find` has skipped a dump whose age may come from a wrong clock. See `date_by`."""
-        self._dating: Dating | None = Dating.MACHINE if is_only_host else None
+        self.awaits_time = False
+        """Whether the age of a dump depends on the wall clock, which other hosts may yet correct.
+
+        Until `settle_time`, no dump is loaded, and one that seems too old stays in the folder.
+        """
+        self._is_time_settled = is_only_host
+        self._clock_error: float | None = None
         self._loaded_at: dict[str, float] = {}
         self._ignored: set[Path] = set()
         """Files that this member cannot load. It examines each of them once."""
@@ -219,15 +214,15 @@ class DumpFolder:
     def _open_dump(self, path: Path, file: BinaryIO) -> None:
         """Queue a locked file for loading if it is a usable dump; otherwise remove or ignore it."""
         header = next(_read(path, file), None)
-        if (age := self._age(file, header)) is None:
-            self.needs_cluster_time = True
-            file.close()
-            return
+        age = self._age(file, header)
+        if isinstance(header, Header) and self._needs_time(header) and not self._is_time_settled:
+            self.awaits_time = True
+            if age > self._lifetime:
+                file.close()
+                return
         self.awaited.mark_found([path.stem])
         expected = (self._config.cluster_name, self._config.partition_count)
-        if age > self._lifetime and is_dump(path):
-            logger.warning(TOO_OLD, path, age, self._lifetime)
-            self._remove(path, file)
+        if self._remove_if_too_old(path, file, age):
             return
         if not isinstance(header, Header):
             if is_dump(path, FIRST_LINE):
@@ -254,22 +249,34 @@ class DumpFolder:
             return
         file.close()
 
-    def _age(self, file: BinaryIO, header: Record | None) -> float | None:
-        """Return the seconds since a dump was written, or None if that must wait for `date_by`."""
-        age = age_of(file, header, self.boot, self.clock)
-        if not isinstance(header, Header) or header.is_of_boot(self.boot):
-            return age
-        if self._dating is Dating.CLUSTER:
-            return max(self._replication.clock.wall() - header.agreed, 0.0)
-        is_doubtful = age > self._lifetime or abs(header.wall - header.agreed) > CLOCK_TOLERANCE
-        return None if is_doubtful and self._dating is None else age
+    def _needs_time(self, header: Header) -> bool:
+        """Return whether the time of most hosts gives a better age of a dump than this machine's clocks."""
+        return header.has_majority and not header.is_of_boot(self.boot)
 
-    def date_by(self, dating: Dating) -> None:
-        """Choose the clock for the dumps of other boots, and lock or remove those that were skipped."""
-        self._dating = dating
-        if self.needs_cluster_time:
-            self.needs_cluster_time = False
-            self.find()
+    def _age(self, file: BinaryIO, header: Record | None) -> float:
+        if (
+            self._clock_error is not None
+            and isinstance(header, Header)
+            and self._needs_time(header)
+        ):
+            return max(self.clock.wall() - self._clock_error - header.agreed, 0.0)
+        return age_of(file, header, self.boot, self.clock)
+
+    def _remove_if_too_old(self, path: Path, file: BinaryIO, age: float) -> bool:
+        if is_too_old := age > self._lifetime and is_dump(path):
+            logger.warning(TOO_OLD, path, age, self._lifetime)
+            self._remove(path, file)
+        return is_too_old
+
+    def settle_time(self, clock_error: float | None) -> None:
+        """Correct the ages of the dumps by a result of `rules.clock_error`, and remove the expired ones."""
+        self.awaits_time, self._is_time_settled, self._clock_error = False, True, clock_error
+        for dump in [one for one in self.found if self._needs_time(one.header)]:
+            age = self._age(dump.file, dump.header)
+            dump.written_at = self.clock.monotonic() - age
+            if self._remove_if_too_old(dump.path, dump.file, age):
+                self.found.remove(dump)
+        self.find()
 
     def _ignore(self, path: Path, reason: object) -> None:
         """Ignore a file from now on, and log the reason."""
@@ -375,3 +382,4 @@ class DumpFolder:
             dump.file.close()
         self.found.clear()
         self.kept.clear()
+        self.awaits_time = False

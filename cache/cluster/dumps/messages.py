@@ -88,3 +88,7 @@ class StartProgress(WireMessage, frozen=True, tag=56):
     """Names of the dumps that the member has recently loaded, even if it has removed them."""
     hold_dumps: tuple[str, ...] = ()
     """Names of the dumps on any host that the member's hold waits for."""
+    wall: float = 0.0
+    """The wall clock of the member's machine."""
+    awaits_time: bool = False
+    """Whether the ages of the member's dumps, and so `downtime` and `before`, may still be corrected."""

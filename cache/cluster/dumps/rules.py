@@ -12,9 +12,12 @@ them without end, so the history is cut whenever their running times add up to `
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import Final, NamedTuple
+
+BOOT_TOLERANCE: Final = 60.0
+"""Seconds by which the wall clocks of hosts may differ after a reboot, and still confirm each other."""
 
 
 class Runs(NamedTuple):
@@ -81,3 +84,16 @@ def reach_at_start(found: Iterable[tuple[float, float]]) -> float:
     cluster kept running after a much older one was written.
     """
     return sum(min(found, default=(0.0, math.inf)))
+
+
+def clock_error(others: Collection[float]) -> float | None:
+    """Return the seconds by which this host's clock is ahead of the majority; None without a majority.
+
+    `others` has the seconds by which it is ahead of each other host. A majority needs at least two hosts.
+    """
+    votes = sorted([0.0, *others])
+    for error in (0.0, votes[len(votes) // 2]):
+        count = sum(abs(vote - error) <= BOOT_TOLERANCE for vote in votes)
+        if count > 1 and 2 * count > len(votes):
+            return error
+    return None

@@ -3,11 +3,11 @@
 The steps, from start to shutdown:
 
 1. `prepare` locks the dumps in the folder before the node joins, so that others see at once that it has some.
-   After a reboot, `date` asks the other hosts for the time if this machine's clock may be wrong.
 2. `load`: a node that forms the cluster fills its replicas before it owns anything, so that nobody reads a
    partition that is not loaded.
 3. `open`: every other node sends the entries of its dumps to their owners. All nodes then wait as `start.py`
    decides. Until some member serves, the partitions also reject clients and other members.
+   After a reboot, the hosts first compare their clocks, because the age of a dump depends on them.
    A start pauses below the member quorum, see `_is_paused`. No other step depends on the quorum.
 4. A loaded dump is kept until this member serves and other members, if any, have replicas, or for
    `LOADED_LIFETIME`. It is loaded again if a partition is lost before. Serving members look for dumps whose
@@ -24,21 +24,21 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Final
 
 from cache.cluster.discovery.finder import Finder
 from cache.cluster.dumps.awaited import names_of_peers
-from cache.cluster.dumps.folder import Dating, Dump, DumpFolder
+from cache.cluster.dumps.folder import Dump, DumpFolder
 from cache.cluster.dumps.hold import CallHold
 from cache.cluster.dumps.loading import DumpLoader
 from cache.cluster.dumps.messages import UNSETTLED, FetchProgress, Stage, StartProgress
-from cache.cluster.dumps.rules import DeleteHistory
+from cache.cluster.dumps.rules import DeleteHistory, clock_error
 from cache.cluster.dumps.start import Phase, Start, knows_last_run
 from cache.cluster.dumps.writing import DumpWriter, dump_name, other_data_members
 from cache.cluster.hlc import wall_of
-from cache.cluster.ids import Address, MemberId
+from cache.cluster.ids import Address, MemberId, parse_address
 from cache.cluster.membership.members import Member, MemberState
 from cache.cluster.membership.service import JOIN_SECONDS, MembershipService
 from cache.cluster.partitions.service import QUORUM_WARNING_INTERVAL
@@ -46,12 +46,11 @@ from cache.cluster.partitions.table import Table, epoch_of
 from cache.cluster.replication.repair import Repair
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.service import ReplicationService
-from cache.cluster.timekeeping import VOTE_SECONDS
 from cache.cluster.transport.rpc import Peer
 from cache.cluster.waiters import wait_for_event
 from cache.cluster.wire.registry import Reply
 from cache.coroutines import run_at_once
-from cache.errors import CacheError, ClosedError, UnavailableError
+from cache.errors import CacheError, ClosedError
 
 logger = logging.getLogger(__name__)
 
@@ -182,31 +181,12 @@ class Dumps:
                 return
             await asyncio.sleep(PROGRESS_INTERVAL)
 
-    async def date(self, is_time_confirmed: Callable[[], Awaitable[bool]]) -> None:
-        """Wait for other hosts to join and to confirm the time, if the age of a dump is in doubt.
-
-        A wrong clock could otherwise remove the only dump of a cluster, or expire its entries.
-        """
-        deadline = self._clock.monotonic() + self._config.join_timeout
-        dating = Dating.MACHINE
-        while self.folder.needs_cluster_time:
-            if await is_time_confirmed():
-                dating = Dating.CLUSTER
-                break
-            if self._membership.other_addresses():
-                if self._clock.monotonic() >= deadline + VOTE_SECONDS:
-                    break
-            elif self._clock.monotonic() >= deadline or not self._membership.peers():
-                break
-            await asyncio.sleep(PROGRESS_INTERVAL)
-        self.folder.date_by(dating)
-
     async def load(self) -> int:
         """Load all dumps into the replicas of this member, which forms the cluster and owns nothing yet.
 
         Returns:
-            The number of entries loaded; 0 if only another host can tell whether the dumps are valid, or
-            if they need the memory of several members.
+            The number of entries loaded; 0 if only other hosts can tell the age of the dumps or whether
+            they are valid, or if they need the memory of several members.
         """
         if not knows_last_run([self._progress()]) or self.folder.members_needed() > 1:
             return 0
@@ -407,7 +387,9 @@ class Dumps:
     def _warn_of_absent_host(self, start: Start) -> None:
         """Log once if the start waits for another host, because the application does not serve meanwhile."""
         # A host that did not stop last loads its dumps only after another one has said which are valid.
-        awaits_history = bool(self.folder.found) and not self._history.is_known
+        awaits_history = self.folder.awaits_time or (
+            bool(self.folder.found) and not self._history.is_known
+        )
         if self.folder.is_only_host or not (awaits_history or start.phase is Phase.AWAITING_HOST):
             return
         if self._elapsed(start) >= HOST_WARNING_DELAY and not self._has_warned_of_host:
@@ -473,7 +455,7 @@ class Dumps:
 
     async def _send_found(self) -> None:
         """Send the entries of the found dumps to their owners, as far as the owners respond."""
-        if not self._history.is_known:
+        if self.folder.awaits_time or not self._history.is_known:
             return  # Valid dumps could be removed as outdated.
         for dump in self.folder.valid_dumps(self._history):
             try:
@@ -560,11 +542,11 @@ class Dumps:
             worker=self._worker,
             loaded=self.folder.loaded_since(self._clock.monotonic() - LOADED_LIFETIME),
             hold_dumps=tuple(sorted(self._hold.awaited)),
+            wall=self._clock.wall(),
+            awaits_time=self.folder.awaits_time,
         )
 
     def _on_fetch_progress(self, message: FetchProgress, peer: Peer) -> Reply:
-        if self.folder.needs_cluster_time:  # Other starts wait for a member that does not respond.
-            raise UnavailableError("this member does not know the age of its dumps yet")
         is_known = peer.member is not None and self._membership.member(peer.member) is not None
         return self._progress(knows_requester=is_known)
 
@@ -594,6 +576,9 @@ class Dumps:
         self.folder.uptime = max(
             [self._replication.partitions.stalls.uptime, *(one.uptime for one in responses)]
         )
+        if self.folder.awaits_time:
+            addresses = {one.address: by_member[one.id] for one in others if one.id in by_member}
+            self._compare_clocks(addresses, is_late=is_late)
         if not self._history.is_known:
             if history := _known_history(responses, self._clock.monotonic()):
                 self._history = history
@@ -604,6 +589,16 @@ class Dumps:
                     [one for one in responses if one.is_loading]
                 )
         return by_member
+
+    def _compare_clocks(self, responses: Mapping[Address, StartProgress], *, is_late: bool) -> None:
+        """Settle the time if most hosts agree on it, if a member has served, or if the wait is over."""
+        now = self._clock.wall()
+        ahead = {parse_address(address)[0]: now - one.wall for address, one in responses.items()}
+        ahead.pop(parse_address(self._membership.local().address)[0], None)
+        error = clock_error(ahead.values())
+        has_served = any(one.stage is not Stage.STARTING for one in responses.values())
+        if error is not None or has_served or is_late:
+            self.folder.settle_time(error)
 
     async def _fetch_progress(self, member: Member) -> StartProgress | None:
         return await self._fetch_from(member.address, anybody=False)
@@ -651,7 +646,8 @@ class Dumps:
                 self._readers.clear()
             if self._stage is Stage.SERVING:
                 self.folder.find()
-                if self.folder.found or self.folder.awaited.is_waiting(self._clock.monotonic()):
+                is_waiting = self.folder.awaited.is_waiting(self._clock.monotonic())
+                if self.folder.found or self.folder.awaits_time or is_waiting:
                     await self._query_others(is_late=True)
                     await self._send_found()
                     await self._find_peers(())

@@ -193,7 +193,7 @@ class Start:
         is_restart = self.saw_dumping or any(one.expects_dumps for one in members.values())
         is_moving = len(versions) > 1 or UNSETTLED in versions
         rules = (
-            (any(one.is_loading for one in members.values()), Phase.LOADING),
+            (any(one.is_loading or one.awaits_time for one in members.values()), Phase.LOADING),
             (Stage.SERVING in stages, Phase.COMPLETE),
             (lacks_response, Phase.LOADING),
             (Stage.MIGRATING in stages and not self.saw_dumping, Phase.COMPLETE),
@@ -223,7 +223,10 @@ def recovered(members: Mapping[MemberId, StartProgress]) -> set[int]:
 def knows_last_run(members: Sequence[StartProgress]) -> bool:
     """Return whether these members may decide which dumps are valid without waiting for another host.
 
-    A host that did not stop last cannot know whether another one has run since.
+    A host that did not stop last cannot know whether another one has run since. Dumps can be compared
+    only once their ages are final.
     """
+    if any(one.awaits_time for one in members):
+        return False
     found = [one for one in members if one.is_loading or one.expects_dumps]
     return len(found) != 1 or found[0].was_last

@@ -24,6 +24,7 @@ from cache.cluster.replication.evictions import evictions_of
 from cache.cluster.replication.operations import with_keys
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.service import ReplicationService
+from cache.cluster.timekeeping import Timekeeping
 from cache.metrics import Metrics
 
 logger = logging.getLogger(__name__)
@@ -47,6 +48,7 @@ class DumpWriter:
         metrics: Metrics,
         *,
         announce: Callable[[], None],
+        timekeeping: Timekeeping,
     ) -> None:
         self.is_urgent = False
         """Whether a dump must be written without suspending, for example because the event loop ends."""
@@ -57,6 +59,7 @@ class DumpWriter:
         self._config = replication.config
         self._folder = folder
         self._announce = announce
+        self._timekeeping = timekeeping
         self._membership = membership
         self._replication = replication
         self._footprint = Footprint()
@@ -171,6 +174,7 @@ class DumpWriter:
             runs=runs,
             agreed=self._replication.clock.wall(),
             may_be_outlived=self._replication.partitions.stalls.may_be_outlived,
+            has_majority=self._timekeeping.has_majority,
         )
         try:
             with create(folder, name) as file:

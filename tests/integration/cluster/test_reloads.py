@@ -1210,6 +1210,17 @@ def test_a_host_that_leaves_as_soon_as_it_serves_delays_no_start(
     assert "dumps.incomplete" not in caplog.text
 
 
+async def stop_in_turn(cluster: TestCluster, folder: Path, count: int) -> tuple[str, ...]:
+    """Start hosts, let them compare their clocks, store `COUNTERS`, and stop them. Return their addresses."""
+    await add_hosts(cluster, folder, count)
+    await cluster.sleep(10.0)
+    await cluster.member(0).map("shop").set_many(COUNTERS)
+    peers = tuple(member.address for member in cluster.members)
+    for index in range(count):
+        await cluster.remove_member(index)
+    return peers
+
+
 def set_clock_at_boot(cluster: TestCluster, index: int, skew: float) -> None:
     """Make the next process of a member start with a wrong clock."""
     world = cluster._world.world  # type: ignore[attr-defined]  # The world is the simulated one.
@@ -1217,7 +1228,7 @@ def set_clock_at_boot(cluster: TestCluster, index: int, skew: float) -> None:
 
     def create_with_skew(name: str, *arguments: object) -> object:
         process = create(name, *arguments)
-        if name.startswith(f"m{index}."):
+        if name.partition(".")[0] == f"m{index}":
             process.clock.skew = skew
         return process
 
@@ -1227,7 +1238,8 @@ def set_clock_at_boot(cluster: TestCluster, index: int, skew: float) -> None:
 @pytest.mark.parametrize("delay", [-2.0, 0.0, 2.0], ids=["last", "together", "first"])
 @pytest.mark.parametrize("stop", ["in turn", "together"])
 @pytest.mark.parametrize(
-    ("at_stop", "at_boot"), [(0.0, 864_000.0), (-864_000.0, 0.0), (-7200.0, 0.0), (7200.0, 0.0)]
+    ("at_stop", "at_boot"),
+    [(0.0, 864_000.0), (0.0, 7200.0), (0.0, -864_000.0), (-864_000.0, 0.0), (7200.0, 0.0)],
 )
 def test_other_hosts_date_the_dump_of_a_host_with_a_wrong_clock(
     tmp_path: Path, at_stop: float, at_boot: float, stop: str, delay: float
@@ -1253,6 +1265,56 @@ def test_other_hosts_date_the_dump_of_a_host_with_a_wrong_clock(
 
         assert [COUNTERS] * 3 == await asyncio.gather(*map(boot, range(3)))
 
+    run_cluster(scenario, size=0, partition_count=16, tombstone_lifetime=5.0)
+
+
+def test_a_host_with_a_wrong_clock_keeps_its_dump_while_it_waits_for_the_quorum(
+    tmp_path: Path,
+) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        peers = await stop_in_turn(cluster, tmp_path, 3)
+        set_clock_at_boot(cluster, 2, 864_000.0)
+        first = asyncio.ensure_future(cluster.restart(2, peers=peers, member_quorum=2))
+        await cluster.sleep(60.0)
+
+        await asyncio.gather(
+            first, *(cluster.restart(i, peers=peers, member_quorum=2) for i in (0, 1))
+        )
+
+        assert COUNTERS == await cluster.member(0).map("shop").get_many(COUNTERS)
+
+    run_cluster(scenario, size=0, partition_count=16)
+
+
+def test_a_host_with_a_wrong_clock_joins_a_single_host_without_waiting(tmp_path: Path) -> None:
+    """Two hosts that disagree have no majority."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        peers = await stop_in_turn(cluster, tmp_path, 2)
+        await cluster.restart(1, peers=peers)
+        set_clock_at_boot(cluster, 0, 864_000.0)
+        began_at = cluster.now()
+
+        await cluster.restart(0, peers=peers)
+
+        assert cluster.now() - began_at < 1.0
+        assert COUNTERS == await cluster.member(0).map("shop").get_many(COUNTERS)
+
+    run_cluster(scenario, size=0, partition_count=16)
+
+
+def test_two_hosts_keep_their_entries_if_they_had_agreed_on_a_wrong_time(tmp_path: Path) -> None:
+    """The first host's clock had set that time, and the reboot corrects it."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        set_clock_at_boot(cluster, 0, -864_000.0)
+        peers = await stop_in_turn(cluster, tmp_path, 2)
+        set_clock_at_boot(cluster, 0, 0.0)
+
+        await asyncio.gather(*(cluster.restart(index, peers=peers) for index in range(2)))
+
+        assert COUNTERS == await cluster.member(0).map("shop").get_many(COUNTERS)
+
     run_cluster(scenario, size=0, partition_count=16)
 
 
@@ -1263,7 +1325,7 @@ def test_dumps_that_are_too_old_by_every_clock_are_removed(
     """A host that starts alone uses its own clock after `join_timeout`."""
 
     async def scenario(cluster: TestCluster) -> None:
-        peers = await fill_and_stop(cluster, tmp_path, 3, COUNTERS)
+        peers = await stop_in_turn(cluster, tmp_path, 3)
         await cluster.sleep(200.0)
 
         await asyncio.gather(

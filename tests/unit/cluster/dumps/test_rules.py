@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import math
 
-from cache.cluster.dumps.rules import DeleteHistory, Runs, reach_at_start
+import pytest
+
+from cache.cluster.dumps.rules import DeleteHistory, Runs, clock_error, reach_at_start
 
 HOUR = 3600.0
 LIFETIME = 600.0
@@ -54,3 +56,22 @@ def test_the_history_is_cut_when_short_runs_add_up_to_the_lifetime() -> None:
     assert (9 * HOUR + 9, longer) == history.to_pass_on(9.0, LIFETIME, 30)
     cut = Runs(cut_timestamp=30, history_timestamp=20)
     assert (3 * HOUR + 10, cut) == history.to_pass_on(10.0, LIFETIME, 30)
+
+
+@pytest.mark.parametrize(
+    ("others", "expected"),
+    [
+        ([], None),
+        ([5.0], 0.0),
+        ([HOUR], None),
+        ([HOUR, 5.0], 0.0),
+        ([HOUR, HOUR], HOUR),
+        ([-HOUR, -HOUR], -HOUR),
+        ([HOUR, -HOUR], None),
+        ([0.0, HOUR, HOUR], None),
+    ],
+)
+def test_only_most_of_several_hosts_confirm_or_correct_a_clock(
+    others: list[float], expected: float | None
+) -> None:
+    assert expected == clock_error(others)
