@@ -52,7 +52,7 @@ class Timekeeping:
         scope: Scope,
     ) -> None:
         self.has_majority = False
-        """Whether most hosts, and at least two, have had the agreed time. It stays set when they leave."""
+        """Whether most hosts, and at least two, have had the agreed time. The flag is never reset."""
         self._me = member
         self._clock = clock
         self._hlc = hlc

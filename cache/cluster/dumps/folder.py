@@ -31,8 +31,8 @@ from cache.cluster.dumps.file import (
     open_locked,
     records,
 )
-from cache.cluster.dumps.messages import Share, StartProgress
-from cache.cluster.dumps.rules import DeleteHistory, Runs, reach_at_start
+from cache.cluster.dumps.messages import Share
+from cache.cluster.dumps.rules import DeleteHistory, history_at_start
 from cache.cluster.environment import Environment
 from cache.cluster.replication.comparing import CALL_TIMEOUT
 from cache.cluster.replication.service import ReplicationService
@@ -254,13 +254,14 @@ class DumpFolder:
         return header.has_majority and not header.is_of_boot(self.boot)
 
     def _age(self, file: BinaryIO, header: Record | None) -> float:
-        if (
-            self._clock_error is not None
-            and isinstance(header, Header)
-            and self._needs_time(header)
-        ):
-            return max(self.clock.wall() - self._clock_error - header.agreed, 0.0)
+        is_corrected = self._clock_error is not None
+        if is_corrected and isinstance(header, Header) and self._needs_time(header):
+            return max(self.wall() - header.agreed, 0.0)
         return age_of(file, header, self.boot, self.clock)
+
+    def wall(self) -> float:
+        """Return the machine's wall clock, with the correction of `settle_time`."""
+        return self.clock.wall() - (self._clock_error or 0.0)
 
     def _remove_if_too_old(self, path: Path, file: BinaryIO, age: float) -> bool:
         if is_too_old := age > self._lifetime and is_dump(path):
@@ -269,7 +270,10 @@ class DumpFolder:
         return is_too_old
 
     def settle_time(self, clock_error: float | None) -> None:
-        """Correct the ages of the dumps by a result of `rules.clock_error`, and remove the expired ones."""
+        """Correct the ages of the dumps, and remove those that are too old.
+
+        `clock_error` is the seconds by which this machine's clock is ahead, or None without a majority.
+        """
         self.awaits_time, self._is_time_settled, self._clock_error = False, True, clock_error
         for dump in [one for one in self.found if self._needs_time(one.header)]:
             age = self._age(dump.file, dump.header)
@@ -300,15 +304,13 @@ class DumpFolder:
         needs = [one.members_needed(self._config, replaced=one.member_count) for one in sizes]
         return max(needs, default=1)
 
-    def delete_history(self, others: Sequence[StartProgress] = ()) -> DeleteHistory:
-        """Return the delete history of a cluster that starts now with the dumps here and of `others`."""
+    def delete_history(self) -> DeleteHistory:
+        """Return the delete history of a cluster that starts now with the dumps here."""
         now = self.clock.monotonic()
         found = [
             (now - one.written_at, one.header.remembered, one.header.runs) for one in self.found
         ]
-        found += [(one.downtime, one.before - one.downtime, one.runs) for one in others]
-        downtime, _, runs = min(found, default=(0.0, 0.0, Runs()))
-        return DeleteHistory(now, reach_at_start(one[:2] for one in found), downtime, runs)
+        return history_at_start(now, found)
 
     def is_outlived(self, dump: Dump, history: DeleteHistory) -> bool:
         """Return whether a key of the dump may have lost its tombstone when an offer sent now arrives.

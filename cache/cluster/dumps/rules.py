@@ -19,6 +19,9 @@ from typing import Final, NamedTuple
 BOOT_TOLERANCE: Final = 60.0
 """Seconds by which the wall clocks of hosts may differ after a reboot, and still confirm each other."""
 
+PAIR_TOLERANCE: Final = 2.0
+"""Seconds by which the clocks of only two hosts may differ, because no third one says which is better."""
+
 
 class Runs(NamedTuple):
     """The runs of a cluster since its delete history was last cut."""
@@ -86,14 +89,20 @@ def reach_at_start(found: Iterable[tuple[float, float]]) -> float:
     return sum(min(found, default=(0.0, math.inf)))
 
 
+def history_at_start(now: float, found: Collection[tuple[float, float, Runs]]) -> DeleteHistory:
+    """Return the history of a cluster that starts `now`. `found` has each dump's age, history and runs."""
+    downtime, _, runs = min(found, default=(0.0, 0.0, Runs()))
+    return DeleteHistory(now, reach_at_start(one[:2] for one in found), downtime, runs)
+
+
 def clock_error(others: Collection[float]) -> float | None:
     """Return the seconds by which this host's clock is ahead of the majority; None without a majority.
 
     `others` has the seconds by which it is ahead of each other host. A majority needs at least two hosts.
     """
+    if len(others) < 2:
+        return 0.0 if any(abs(ahead) <= PAIR_TOLERANCE for ahead in others) else None
     votes = sorted([0.0, *others])
-    for error in (0.0, votes[len(votes) // 2]):
-        count = sum(abs(vote - error) <= BOOT_TOLERANCE for vote in votes)
-        if count > 1 and 2 * count > len(votes):
-            return error
-    return None
+    median = votes[len(votes) // 2]
+    count = sum(abs(vote - median) <= BOOT_TOLERANCE for vote in votes)
+    return median if 2 * count > len(votes) else None

@@ -35,7 +35,7 @@ from cache.cluster.dumps.hold import CallHold
 from cache.cluster.dumps.loading import DumpLoader
 from cache.cluster.dumps.messages import UNSETTLED, FetchProgress, Stage, StartProgress
 from cache.cluster.dumps.rules import DeleteHistory, clock_error
-from cache.cluster.dumps.start import Phase, Start, knows_last_run
+from cache.cluster.dumps.start import Phase, Start, common_history, knows_last_run
 from cache.cluster.dumps.writing import DumpWriter, dump_name, other_data_members
 from cache.cluster.hlc import wall_of
 from cache.cluster.ids import Address, MemberId, parse_address
@@ -395,7 +395,8 @@ class Dumps:
         if self._elapsed(start) >= HOST_WARNING_DELAY and not self._has_warned_of_host:
             self._has_warned_of_host = True
             logger.warning(
-                "dumps.awaits_host join_timeout=%g s: another host may have entries of the last run."
+                "dumps.awaits_host join_timeout=%g s: another host may have entries of the last run,"
+                " or must confirm the time after a reboot."
                 " Start the other hosts now; after the timeout, this member serves without their entries",
                 self._config.join_timeout,
             )
@@ -542,7 +543,7 @@ class Dumps:
             worker=self._worker,
             loaded=self.folder.loaded_since(self._clock.monotonic() - LOADED_LIFETIME),
             hold_dumps=tuple(sorted(self._hold.awaited)),
-            wall=self._clock.wall(),
+            wall=self.folder.wall(),
             awaits_time=self.folder.awaits_time,
         )
 
@@ -567,8 +568,10 @@ class Dumps:
     async def _query_others(self, *, is_late: bool) -> dict[MemberId, StartProgress]:
         """Return the progress of the other data members that respond, and learn the cluster's delete history.
 
-        `is_late` means that absent hosts are no longer awaited.
+        It first settles the time, which can remove dumps. If `is_late`, absent hosts are no longer awaited.
         """
+        if self.folder.awaits_time:
+            await self._compare_clocks(is_late=is_late)
         others = self._others()
         pairs = zip(others, await asyncio.gather(*map(self._query, others)), strict=True)
         by_member = {member.id: one for member, one in pairs if one is not None}
@@ -576,28 +579,36 @@ class Dumps:
         self.folder.uptime = max(
             [self._replication.partitions.stalls.uptime, *(one.uptime for one in responses)]
         )
-        if self.folder.awaits_time:
-            addresses = {one.address: by_member[one.id] for one in others if one.id in by_member}
-            self._compare_clocks(addresses, is_late=is_late)
         if not self._history.is_known:
-            if history := _known_history(responses, self._clock.monotonic()):
+            members, now = [self._progress(), *responses], self._clock.monotonic()
+            if history := _known_history(responses, now):
                 self._history = history
-            elif len(responses) == len(others) and (
-                is_late or knows_last_run([self._progress(), *responses])
-            ):
-                self._history = self.folder.delete_history(
-                    [one for one in responses if one.is_loading]
-                )
+            elif len(responses) == len(others) and (is_late or knows_last_run(members)):
+                self._history = common_history(members, now)
         return by_member
 
-    def _compare_clocks(self, responses: Mapping[Address, StartProgress], *, is_late: bool) -> None:
-        """Settle the time if most hosts agree on it, if a member has served, or if the wait is over."""
-        now = self._clock.wall()
-        ahead = {parse_address(address)[0]: now - one.wall for address, one in responses.items()}
-        ahead.pop(parse_address(self._membership.local().address)[0], None)
+    async def _compare_clocks(self, *, is_late: bool) -> None:
+        """Settle the time if most hosts agree on it, if the wait is over, or if others have begun to serve.
+
+        Lite members have a vote, as in `Timekeeping`.
+        """
+        host = parse_address(self._membership.local().address)[0]
+        ahead: dict[str, float] = {}
+
+        async def compare(member: Member) -> StartProgress | None:
+            response = await self._fetch_progress(member)
+            if response is not None and (theirs := parse_address(member.address)[0]) != host:
+                ahead[theirs] = self._clock.wall() - response.wall
+            return response
+
+        others = [one for one in self._membership.members() if one.id != self._replication.member]
+        responses = await asyncio.gather(*map(compare, others))
+        has_served = None not in responses and any(
+            member.holds_data and one is not None and one.stage is not Stage.STARTING
+            for member, one in zip(others, responses, strict=True)
+        )
         error = clock_error(ahead.values())
-        has_served = any(one.stage is not Stage.STARTING for one in responses.values())
-        if error is not None or has_served or is_late:
+        if self.folder.awaits_time and (error is not None or has_served or is_late):
             self.folder.settle_time(error)
 
     async def _fetch_progress(self, member: Member) -> StartProgress | None:

@@ -14,6 +14,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from msgspec.structs import replace
 
 from cache.cluster.dumps.messages import UNSETTLED, Stage, StartProgress
+from cache.cluster.dumps.rules import BOOT_TOLERANCE, DeleteHistory, history_at_start
 from cache.cluster.ids import Address, MemberId
 
 
@@ -230,3 +231,17 @@ def knows_last_run(members: Sequence[StartProgress]) -> bool:
         return False
     found = [one for one in members if one.is_loading or one.expects_dumps]
     return len(found) != 1 or found[0].was_last
+
+
+def common_history(members: Sequence[StartProgress], now: float) -> DeleteHistory:
+    """Return the delete history of a cluster that starts `now` with the dumps of these members.
+
+    Ages cannot be compared if the clocks disagree. A clock that is behind would make an old dump seem the
+    latest, and the latest one outlived. The members that stopped last then decide alone.
+    """
+    loading = [one for one in members if one.is_loading]
+    walls = [one.wall for one in loading]
+    if walls and max(walls) - min(walls) > BOOT_TOLERANCE:
+        loading = [one for one in loading if one.was_last] or loading
+    found = [(one.downtime, one.before - one.downtime, one.runs) for one in loading]
+    return history_at_start(now, found)

@@ -1303,6 +1303,92 @@ def test_a_host_with_a_wrong_clock_joins_a_single_host_without_waiting(tmp_path:
     run_cluster(scenario, size=0, partition_count=16)
 
 
+@pytest.mark.parametrize("first", [0, 1])
+def test_a_slow_clock_on_another_host_costs_the_last_host_no_dump(
+    tmp_path: Path, first: int
+) -> None:
+    """The empty dump of that host seems to be the latest one."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        peers = await stop_in_turn(cluster, tmp_path, 2)
+        await cluster.sleep(900.0)
+        set_clock_at_boot(cluster, 0, -900.0)
+        starting = asyncio.ensure_future(cluster.restart(first, peers=peers))
+        await cluster.sleep(1.5)
+
+        await asyncio.gather(starting, cluster.restart(1 - first, peers=peers))
+
+        assert COUNTERS == await cluster.member(0).map("shop").get_many(COUNTERS)
+
+    run_cluster(scenario, size=0, partition_count=16, tombstone_lifetime=8.0)
+
+
+@pytest.mark.parametrize("skew", [-70.0, -50.0, 0.0, 50.0, 70.0])
+def test_a_steady_clock_error_shifts_no_expiry_at_a_reboot(tmp_path: Path, skew: float) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        set_clock_at_boot(cluster, 2, skew)
+        await add_hosts(cluster, tmp_path, 3)
+        await cluster.sleep(10.0)
+        await cluster.member(0).map("shop").set("key", 1, ttl=300.0)
+        expires_at, peers = cluster.now() + 300.0, tuple(one.address for one in cluster.members)
+        for index in range(3):
+            await cluster.remove_member(index)
+        await cluster.sleep(100.0)
+
+        await asyncio.gather(*(cluster.restart(index, peers=peers) for index in range(3)))
+
+        ttl = await cluster.member(0).map("shop").ttl("key")
+        assert pytest.approx(expires_at - cluster.now(), abs=1.0) == ttl
+
+    run_cluster(scenario, size=0, partition_count=16)
+
+
+def test_a_lite_member_confirms_the_time_after_a_reboot(tmp_path: Path) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        await cluster.add_member(data=False)
+        for index in (1, 2):
+            await cluster.add_member(dump_dir=str(tmp_path / str(index)))
+        await cluster.sleep(10.0)
+        await cluster.member(0).map("shop").set_many(COUNTERS)
+        peers = tuple(member.address for member in cluster.members)
+        for index in range(3):
+            await cluster.remove_member(index)
+        set_clock_at_boot(cluster, 2, 864_000.0)
+
+        await asyncio.gather(*(cluster.restart(index, peers=peers) for index in range(3)))
+
+        assert COUNTERS == await cluster.member(1).map("shop").get_many(COUNTERS)
+
+    run_cluster(scenario, size=0, partition_count=16)
+
+
+@pytest.mark.parametrize("pause_after", [0.004, 0.006, 0.01])
+def test_a_host_with_a_slow_clock_restores_no_deleted_key_while_a_voter_stalls(
+    tmp_path: Path, pause_after: float
+) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        await add_hosts(cluster, tmp_path, 3)
+        await cluster.sleep(10.0)
+        await cluster.member(0).map("shop").set_many(COUNTERS)
+        peers = tuple(member.address for member in cluster.members)
+        await asyncio.gather(*map(cluster.remove_member, range(3)))
+        await asyncio.gather(*(cluster.restart(index, peers=peers) for index in range(2)))
+        await cluster.member(0).map("shop").delete_many(list(COUNTERS))
+        await cluster.sleep(100.0)
+        set_clock_at_boot(cluster, 2, -864_000.0)
+
+        starting = asyncio.ensure_future(cluster.restart(2, peers=peers))
+        await cluster.sleep(pause_after)
+        await cluster.pause(1)
+        await cluster.sleep(1.3)
+        await cluster.resume(1)
+        await starting
+
+        assert {} == await cluster.member(0).map("shop").get_many(COUNTERS)
+
+    run_cluster(scenario, size=0, partition_count=16, tombstone_lifetime=30.0)
+
+
 def test_two_hosts_keep_their_entries_if_they_had_agreed_on_a_wrong_time(tmp_path: Path) -> None:
     """The first host's clock had set that time, and the reboot corrects it."""
 

@@ -62,9 +62,11 @@ def test_the_history_is_cut_when_short_runs_add_up_to_the_lifetime() -> None:
     ("others", "expected"),
     [
         ([], None),
-        ([5.0], 0.0),
+        ([1.0], 0.0),
+        ([5.0], None),
+        ([50.0, 50.0], 50.0),
         ([HOUR], None),
-        ([HOUR, 5.0], 0.0),
+        ([HOUR, 5.0], 5.0),
         ([HOUR, HOUR], HOUR),
         ([-HOUR, -HOUR], -HOUR),
         ([HOUR, -HOUR], None),
