@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import os
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
@@ -154,11 +155,10 @@ class DumpFolder:
         self.uptime = 0.0
         """The longest `StartProgress.uptime` of this member and of those that it queried last."""
         self.awaits_time = False
-        """Whether the age of a dump depends on the wall clock, which other hosts may yet correct.
-
-        Until `settle_time`, no dump is loaded, and one that seems too old stays in the folder.
-        """
-        self._is_time_settled = is_only_host
+        """Whether no dump is loaded before `settle_time`, because other hosts may correct the age of one."""
+        self._doubted: set[Path] = set()
+        """Unlocked dumps that are too old only by this machine's clock. A majority may yet correct it."""
+        self._time_settled_at = math.inf
         self._clock_error: float | None = None
         self._loaded_at: dict[str, float] = {}
         self._ignored: set[Path] = set()
@@ -190,6 +190,7 @@ class DumpFolder:
 
     def find(self) -> None:
         """Lock the dumps that wait in the folders; remove those that are too old."""
+        self._doubted.clear()
         for folder in self._locate():
             self._find_in(folder)
 
@@ -215,9 +216,11 @@ class DumpFolder:
         """Queue a locked file for loading if it is a usable dump; otherwise remove or ignore it."""
         header = next(_read(path, file), None)
         age = self._age(file, header)
-        if isinstance(header, Header) and self._needs_time(header) and not self._is_time_settled:
-            self.awaits_time = True
-            if age > self._lifetime:
+        if isinstance(header, Header) and self._needs_time(header) and self._clock_error is None:
+            self.awaits_time = self._time_settled_at == math.inf
+            doubts_until = self._time_settled_at + self._config.tombstone_lifetime
+            if age > self._lifetime and self.clock.monotonic() < doubts_until:
+                self._doubted.add(path)
                 file.close()
                 return
         self.awaited.mark_found([path.stem])
@@ -251,13 +254,18 @@ class DumpFolder:
 
     def _needs_time(self, header: Header) -> bool:
         """Return whether the time of most hosts gives a better age of a dump than this machine's clocks."""
-        return header.has_majority and not header.is_of_boot(self.boot)
+        return header.has_majority and not (self.is_only_host or header.is_of_boot(self.boot))
 
     def _age(self, file: BinaryIO, header: Record | None) -> float:
         is_corrected = self._clock_error is not None
         if is_corrected and isinstance(header, Header) and self._needs_time(header):
             return max(self.wall() - header.agreed, 0.0)
         return age_of(file, header, self.boot, self.clock)
+
+    @property
+    def needs_vote(self) -> bool:
+        """Whether the time of a majority could still change the fate of a dump."""
+        return self.awaits_time or bool(self._doubted)
 
     def wall(self) -> float:
         """Return the machine's wall clock, with the correction of `settle_time`."""
@@ -274,13 +282,20 @@ class DumpFolder:
 
         `clock_error` is the seconds by which this machine's clock is ahead, or None without a majority.
         """
-        self.awaits_time, self._is_time_settled, self._clock_error = False, True, clock_error
+        self.awaits_time, self._clock_error = False, clock_error
+        self._time_settled_at = self.clock.monotonic()
         for dump in [one for one in self.found if self._needs_time(one.header)]:
             age = self._age(dump.file, dump.header)
             dump.written_at = self.clock.monotonic() - age
             if self._remove_if_too_old(dump.path, dump.file, age):
                 self.found.remove(dump)
         self.find()
+        for path in sorted(self._doubted):
+            logger.warning(
+                "dumps.age_unconfirmed path=%s: not loaded, because it is older than dump_lifetime by this"
+                " machine's clock. If that clock is wrong, start two other hosts within %g s to outvote it",
+                *(path, self._config.tombstone_lifetime),
+            )
 
     def _ignore(self, path: Path, reason: object) -> None:
         """Ignore a file from now on, and log the reason."""
@@ -292,8 +307,8 @@ class DumpFolder:
         return bool(self.other_names())
 
     def other_names(self) -> set[str]:
-        """Return the names of the dumps in these folders, except those that are `found` or ignored."""
-        mine = {*self._ignored, *(dump.path for dump in self.found)}
+        """Return the names of the dumps in these folders, except found, doubted and ignored ones."""
+        mine = {*self._ignored, *self._doubted, *(dump.path for dump in self.found)}
         return {
             one.stem for folder in self._locate() for one in dumps_in(folder) if one not in mine
         }

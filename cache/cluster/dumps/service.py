@@ -570,7 +570,7 @@ class Dumps:
 
         It first settles the time, which can remove dumps. If `is_late`, absent hosts are no longer awaited.
         """
-        if self.folder.awaits_time:
+        if self.folder.needs_vote:
             await self._compare_clocks(is_late=is_late)
         others = self._others()
         pairs = zip(others, await asyncio.gather(*map(self._query, others)), strict=True)
@@ -608,7 +608,7 @@ class Dumps:
             for member, one in zip(others, responses, strict=True)
         )
         error = clock_error(ahead.values())
-        if self.folder.awaits_time and (error is not None or has_served or is_late):
+        if error is not None or (self.folder.awaits_time and (has_served or is_late)):
             self.folder.settle_time(error)
 
     async def _fetch_progress(self, member: Member) -> StartProgress | None:
@@ -658,7 +658,7 @@ class Dumps:
             if self._stage is Stage.SERVING:
                 self.folder.find()
                 is_waiting = self.folder.awaited.is_waiting(self._clock.monotonic())
-                if self.folder.found or self.folder.awaits_time or is_waiting:
+                if self.folder.found or self.folder.needs_vote or is_waiting:
                     await self._query_others(is_late=True)
                     await self._send_found()
                     await self._find_peers(())

@@ -1343,6 +1343,25 @@ def test_a_steady_clock_error_shifts_no_expiry_at_a_reboot(tmp_path: Path, skew:
     run_cluster(scenario, size=0, partition_count=16)
 
 
+def test_late_hosts_outvote_a_clock_by_which_the_only_dump_is_too_old(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        peers = await stop_in_turn(cluster, tmp_path, 3)
+        set_clock_at_boot(cluster, 2, 864_000.0)
+        await cluster.restart(2, peers=peers)
+        await cluster.sleep(60.0)
+
+        await asyncio.gather(*(cluster.restart(index, peers=peers) for index in range(2)))
+        await cluster.sleep(5.0)
+
+        assert COUNTERS == await cluster.member(0).map("shop").get_many(COUNTERS)
+
+    run_cluster(scenario, size=0, partition_count=16)
+
+    assert 1 == caplog.text.count("dumps.age_unconfirmed")
+
+
 def test_a_lite_member_confirms_the_time_after_a_reboot(tmp_path: Path) -> None:
     async def scenario(cluster: TestCluster) -> None:
         await cluster.add_member(data=False)
@@ -1408,7 +1427,7 @@ def test_two_hosts_keep_their_entries_if_they_had_agreed_on_a_wrong_time(tmp_pat
 def test_dumps_that_are_too_old_by_every_clock_are_removed(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, count: int
 ) -> None:
-    """A host that starts alone uses its own clock after `join_timeout`."""
+    """A host that starts alone trusts its own clock after `tombstone_lifetime`."""
 
     async def scenario(cluster: TestCluster) -> None:
         peers = await stop_in_turn(cluster, tmp_path, 3)
@@ -1419,8 +1438,9 @@ def test_dumps_that_are_too_old_by_every_clock_are_removed(
         )
 
         assert {} == await cluster.member(0).map("shop").get_many(COUNTERS)
+        await cluster.sleep(35.0)
 
-    run_cluster(scenario, size=0, partition_count=16)
+    run_cluster(scenario, size=0, partition_count=16, tombstone_lifetime=30.0)
 
     assert count == caplog.text.count("dumps.too_old")
 
