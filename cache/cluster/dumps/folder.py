@@ -155,11 +155,12 @@ class DumpFolder:
         self.uptime = 0.0
         """The longest `StartProgress.uptime` of this member and of those that it queried last."""
         self.awaits_time = False
-        """Whether no dump is loaded before `settle_time`, because other hosts may correct the age of one."""
+        """Whether loading waits for the hosts to compare their clocks. `settle_time` ends the wait."""
         self._doubted: set[Path] = set()
-        """Unlocked dumps that are too old only by this machine's clock. A majority may yet correct it."""
+        """Unlocked dumps that are too old only by this machine's clock. A majority may still outvote it."""
         self._time_settled_at = math.inf
-        self._clock_error: float | None = None
+        self._majority_offset: float | None = None
+        """The majority's time minus the monotonic clock. A later change of the wall clock cannot shift it."""
         self._loaded_at: dict[str, float] = {}
         self._ignored: set[Path] = set()
         """Files that this member cannot load. It examines each of them once."""
@@ -216,7 +217,11 @@ class DumpFolder:
         """Queue a locked file for loading if it is a usable dump; otherwise remove or ignore it."""
         header = next(_read(path, file), None)
         age = self._age(file, header)
-        if isinstance(header, Header) and self._needs_time(header) and self._clock_error is None:
+        if (
+            isinstance(header, Header)
+            and self._needs_time(header)
+            and self._majority_offset is None
+        ):
             self.awaits_time = self._time_settled_at == math.inf
             doubts_until = self._time_settled_at + self._config.tombstone_lifetime
             if age > self._lifetime and self.clock.monotonic() < doubts_until:
@@ -257,19 +262,20 @@ class DumpFolder:
         return header.has_majority and not (self.is_only_host or header.is_of_boot(self.boot))
 
     def _age(self, file: BinaryIO, header: Record | None) -> float:
-        is_corrected = self._clock_error is not None
+        is_corrected = self._majority_offset is not None
         if is_corrected and isinstance(header, Header) and self._needs_time(header):
             return max(self.wall() - header.agreed, 0.0)
         return age_of(file, header, self.boot, self.clock)
 
     @property
     def needs_vote(self) -> bool:
-        """Whether the time of a majority could still change the fate of a dump."""
+        """Whether a majority's time could still make a dump valid or expired."""
         return self.awaits_time or bool(self._doubted)
 
     def wall(self) -> float:
-        """Return the machine's wall clock, with the correction of `settle_time`."""
-        return self.clock.wall() - (self._clock_error or 0.0)
+        """Return the majority's time if `settle_time` has learned it, otherwise the machine's."""
+        offset = self._majority_offset
+        return self.clock.wall() if offset is None else self.clock.monotonic() + offset
 
     def _remove_if_too_old(self, path: Path, file: BinaryIO, age: float) -> bool:
         if is_too_old := age > self._lifetime and is_dump(path):
@@ -282,8 +288,9 @@ class DumpFolder:
 
         `clock_error` is the seconds by which this machine's clock is ahead, or None without a majority.
         """
-        self.awaits_time, self._clock_error = False, clock_error
-        self._time_settled_at = self.clock.monotonic()
+        self.awaits_time, self._time_settled_at = False, self.clock.monotonic()
+        if clock_error is not None:
+            self._majority_offset = self.clock.wall() - clock_error - self._time_settled_at
         for dump in [one for one in self.found if self._needs_time(one.header)]:
             age = self._age(dump.file, dump.header)
             dump.written_at = self.clock.monotonic() - age
@@ -293,7 +300,7 @@ class DumpFolder:
         for path in sorted(self._doubted):
             logger.warning(
                 "dumps.age_unconfirmed path=%s: not loaded, because it is older than dump_lifetime by this"
-                " machine's clock. If that clock is wrong, start two other hosts within %g s to outvote it",
+                " machine's clock. If that clock is wrong, set it or start two other hosts within %g s",
                 *(path, self._config.tombstone_lifetime),
             )
 

@@ -127,6 +127,8 @@ class Dumps:
         self._missed_siblings: set[Address] = set()
         """Addresses of running siblings that the cluster did not know at this member's join."""
         self._has_warned_of_host = False
+        self._voters: set[MemberId] = set()
+        """The members at the last comparison of clocks."""
         self._served_at = -math.inf
         self._starters: set[MemberId] = set()
         """Members that were still starting at `_served_at`. Siblings without other hosts need no wait."""
@@ -521,7 +523,7 @@ class Dumps:
         reports_dead = stage is Stage.STARTING or not self._config.data
         return StartProgress(
             stage=Stage.DUMPING if lacks_entries else stage,
-            is_loading=bool(self.folder.found) or may_dump,
+            is_loading=bool(self.folder.found) or may_dump or self._has_new_voter(),
             lived=self._clock.monotonic() - self._history.began_at,
             before=history.before,
             downtime=history.downtime,
@@ -601,8 +603,10 @@ class Dumps:
                 ahead[theirs] = self._clock.wall() - response.wall
             return response
 
-        others = [one for one in self._membership.members() if one.id != self._replication.member]
+        members = self._membership.members()
+        others = [one for one in members if one.id != self._replication.member]
         responses = await asyncio.gather(*map(compare, others))
+        self._voters = {one.id for one in members}
         has_served = None not in responses and any(
             member.holds_data and one is not None and one.stage is not Stage.STARTING
             for member, one in zip(others, responses, strict=True)
@@ -610,6 +614,12 @@ class Dumps:
         error = clock_error(ahead.values())
         if error is not None or (self.folder.awaits_time and (has_served or is_late)):
             self.folder.settle_time(error)
+
+    def _has_new_voter(self) -> bool:
+        """Return whether this member serves, and a member that has just joined may make it load a dump."""
+        if self._stage is not Stage.SERVING or not self.folder.needs_vote:
+            return False
+        return any(one.id not in self._voters for one in self._membership.members())
 
     async def _fetch_progress(self, member: Member) -> StartProgress | None:
         return await self._fetch_from(member.address, anybody=False)

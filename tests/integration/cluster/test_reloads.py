@@ -1343,23 +1343,48 @@ def test_a_steady_clock_error_shifts_no_expiry_at_a_reboot(tmp_path: Path, skew:
     run_cluster(scenario, size=0, partition_count=16)
 
 
+@pytest.mark.parametrize("delay", [20.2, 20.7])
 def test_late_hosts_outvote_a_clock_by_which_the_only_dump_is_too_old(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, delay: float
 ) -> None:
     async def scenario(cluster: TestCluster) -> None:
         peers = await stop_in_turn(cluster, tmp_path, 3)
         set_clock_at_boot(cluster, 2, 864_000.0)
         await cluster.restart(2, peers=peers)
-        await cluster.sleep(60.0)
+        await cluster.sleep(delay)
 
         await asyncio.gather(*(cluster.restart(index, peers=peers) for index in range(2)))
-        await cluster.sleep(5.0)
 
         assert COUNTERS == await cluster.member(0).map("shop").get_many(COUNTERS)
 
     run_cluster(scenario, size=0, partition_count=16)
 
     assert 1 == caplog.text.count("dumps.age_unconfirmed")
+
+
+def test_a_host_whose_clock_was_outvoted_and_then_set_votes_for_the_right_time(
+    tmp_path: Path,
+) -> None:
+    """Its vote makes the majority by which the dump of the late host is outlived."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await add_hosts(cluster, tmp_path, 4)
+        await cluster.sleep(10.0)
+        await cluster.member(0).map("shop").set_many(COUNTERS)
+        peers = tuple(member.address for member in cluster.members)
+        await asyncio.gather(*map(cluster.remove_member, range(4)))
+        set_clock_at_boot(cluster, 0, 7200.0)
+        await asyncio.gather(*(cluster.restart(index, peers=peers) for index in range(3)))
+        cluster.clock(0, skew=0.0)
+        await cluster.member(1).map("shop").delete_many(list(COUNTERS))
+        await cluster.sleep(100.0)
+        set_clock_at_boot(cluster, 3, -864_000.0)
+
+        await cluster.restart(3, peers=peers)
+
+        assert {} == await cluster.member(1).map("shop").get_many(COUNTERS)
+
+    run_cluster(scenario, size=0, partition_count=16, tombstone_lifetime=30.0)
 
 
 def test_a_lite_member_confirms_the_time_after_a_reboot(tmp_path: Path) -> None:
