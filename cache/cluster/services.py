@@ -461,6 +461,7 @@ def _dumps(
         replication,
         repair,
         finder=context.finder,
+        timekeeping=timekeeping,
         worker=context.worker,
     )
 

@@ -156,7 +156,7 @@ class DumpFolder:
         """The longest `StartProgress.uptime` of this member and of those that it queried last."""
         self.awaits_time = False
         """Whether loading waits for the hosts to compare their clocks. `settle_time` ends the wait."""
-        self._doubted: set[Path] = set()
+        self._unconfirmed: set[Path] = set()
         """Unlocked dumps that are too old only by this machine's clock. A majority may still outvote it."""
         self._time_settled_at = math.inf
         self._majority_offset: float | None = None
@@ -191,7 +191,7 @@ class DumpFolder:
 
     def find(self) -> None:
         """Lock the dumps that wait in the folders; remove those that are too old."""
-        self._doubted.clear()
+        self._unconfirmed.clear()
         for folder in self._locate():
             self._find_in(folder)
 
@@ -225,7 +225,7 @@ class DumpFolder:
             self.awaits_time = self._time_settled_at == math.inf
             doubts_until = self._time_settled_at + self._config.tombstone_lifetime
             if age > self._lifetime and self.clock.monotonic() < doubts_until:
-                self._doubted.add(path)
+                self._unconfirmed.add(path)
                 file.close()
                 return
         self.awaited.mark_found([path.stem])
@@ -270,7 +270,7 @@ class DumpFolder:
     @property
     def needs_vote(self) -> bool:
         """Whether a majority's time could still make a dump valid or expired."""
-        return self.awaits_time or bool(self._doubted)
+        return self.awaits_time or bool(self._unconfirmed)
 
     def wall(self) -> float:
         """Return the majority's time if `settle_time` has learned it, otherwise the machine's."""
@@ -297,7 +297,7 @@ class DumpFolder:
             if self._remove_if_too_old(dump.path, dump.file, age):
                 self.found.remove(dump)
         self.find()
-        for path in sorted(self._doubted):
+        for path in sorted(self._unconfirmed):
             logger.warning(
                 "dumps.age_unconfirmed path=%s: not loaded, because it is older than dump_lifetime by this"
                 " machine's clock. If that clock is wrong, set it or start two other hosts within %g s",
@@ -314,8 +314,8 @@ class DumpFolder:
         return bool(self.other_names())
 
     def other_names(self) -> set[str]:
-        """Return the names of the dumps in these folders, except found, doubted and ignored ones."""
-        mine = {*self._ignored, *self._doubted, *(dump.path for dump in self.found)}
+        """Return the names of the dumps in these folders, except found, unconfirmed and ignored ones."""
+        mine = {*self._ignored, *self._unconfirmed, *(dump.path for dump in self.found)}
         return {
             one.stem for folder in self._locate() for one in dumps_in(folder) if one not in mine
         }

@@ -89,6 +89,6 @@ class StartProgress(WireMessage, frozen=True, tag=56):
     hold_dumps: tuple[str, ...] = ()
     """Names of the dumps on any host that the member's hold waits for."""
     wall: float = 0.0
-    """The majority's time if the member has learned it for a dump, otherwise its machine's wall clock."""
+    """The time of most hosts if the member knows it, otherwise its machine's wall clock."""
     awaits_time: bool = False
     """Whether the ages of the member's dumps, and so `downtime` and `before`, may still be corrected."""

@@ -46,6 +46,7 @@ from cache.cluster.partitions.table import Table, epoch_of
 from cache.cluster.replication.repair import Repair
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.service import ReplicationService
+from cache.cluster.timekeeping import Timekeeping
 from cache.cluster.transport.rpc import Peer
 from cache.cluster.waiters import wait_for_event
 from cache.cluster.wire.registry import Reply
@@ -98,6 +99,7 @@ class Dumps:
         repair: Repair,
         *,
         finder: Finder,
+        timekeeping: Timekeeping,
         worker: MemberId,
     ) -> None:
         self.folder = folder
@@ -112,6 +114,7 @@ class Dumps:
         self._replication = replication
         self._repair = repair
         self._finder = finder
+        self._timekeeping = timekeeping
         self._worker = worker
         self._clock = folder.clock
         self._history = DeleteHistory()
@@ -127,7 +130,7 @@ class Dumps:
         self._missed_siblings: set[Address] = set()
         """Addresses of running siblings that the cluster did not know at this member's join."""
         self._has_warned_of_host = False
-        self._voters: set[MemberId] = set()
+        self._queried: set[MemberId] = set()
         """The members at the last comparison of clocks."""
         self._served_at = -math.inf
         self._starters: set[MemberId] = set()
@@ -545,7 +548,7 @@ class Dumps:
             worker=self._worker,
             loaded=self.folder.loaded_since(self._clock.monotonic() - LOADED_LIFETIME),
             hold_dumps=tuple(sorted(self._hold.awaited)),
-            wall=self.folder.wall(),
+            wall=self._vote(),
             awaits_time=self.folder.awaits_time,
         )
 
@@ -606,7 +609,7 @@ class Dumps:
         members = self._membership.members()
         others = [one for one in members if one.id != self._replication.member]
         responses = await asyncio.gather(*map(compare, others))
-        self._voters = {one.id for one in members}
+        self._queried = {one.id for one in members}
         has_served = None not in responses and any(
             member.holds_data and one is not None and one.stage is not Stage.STARTING
             for member, one in zip(others, responses, strict=True)
@@ -615,11 +618,17 @@ class Dumps:
         if error is not None or (self.folder.awaits_time and (has_served or is_late)):
             self.folder.settle_time(error)
 
+    def _vote(self) -> float:
+        """Return the best time that this member knows. The agreed time follows clocks that are set later."""
+        return (
+            self._replication.clock.wall() if self._timekeeping.has_majority else self.folder.wall()
+        )
+
     def _has_new_voter(self) -> bool:
-        """Return whether this member serves, and a member that has just joined may make it load a dump."""
+        """Return whether this member serves with a dump of unconfirmed age, and has not queried a joiner."""
         if self._stage is not Stage.SERVING or not self.folder.needs_vote:
             return False
-        return any(one.id not in self._voters for one in self._membership.members())
+        return any(one.id not in self._queried for one in self._membership.members())
 
     async def _fetch_progress(self, member: Member) -> StartProgress | None:
         return await self._fetch_from(member.address, anybody=False)

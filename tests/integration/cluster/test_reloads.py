@@ -1387,6 +1387,23 @@ def test_a_host_whose_clock_was_outvoted_and_then_set_votes_for_the_right_time(
     run_cluster(scenario, size=0, partition_count=16, tombstone_lifetime=30.0)
 
 
+def test_hosts_that_booted_with_one_wrong_time_vote_for_the_corrected_one(tmp_path: Path) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        peers = await stop_in_turn(cluster, tmp_path, 3)
+        for index in range(2):
+            set_clock_at_boot(cluster, index, 864_000.0)
+        await asyncio.gather(*(cluster.restart(index, peers=peers) for index in range(2)))
+        for index in range(2):
+            cluster.clock(index, skew=0.0)
+        await cluster.sleep(20.0)
+
+        await cluster.restart(2, peers=peers)
+
+        assert COUNTERS == await cluster.member(0).map("shop").get_many(COUNTERS)
+
+    run_cluster(scenario, size=0, partition_count=16)
+
+
 def test_a_lite_member_confirms_the_time_after_a_reboot(tmp_path: Path) -> None:
     async def scenario(cluster: TestCluster) -> None:
         await cluster.add_member(data=False)
