@@ -132,6 +132,8 @@ class Dumps:
         self._has_warned_of_host = False
         self._queried: set[MemberId] = set()
         """The members at the last comparison of clocks."""
+        self._third_host_deadline: float | None = None
+        """The end of the wait for a majority, counted from the first response of another host."""
         self._served_at = -math.inf
         self._starters: set[MemberId] = set()
         """Members that were still starting at `_served_at`. Siblings without other hosts need no wait."""
@@ -526,7 +528,7 @@ class Dumps:
         reports_dead = stage is Stage.STARTING or not self._config.data
         return StartProgress(
             stage=Stage.DUMPING if lacks_entries else stage,
-            is_loading=bool(self.folder.found) or may_dump or self._has_new_voter(),
+            is_loading=bool(self.folder.found) or may_dump or self._expects_vote(),
             lived=self._clock.monotonic() - self._history.began_at,
             before=history.before,
             downtime=history.downtime,
@@ -614,6 +616,8 @@ class Dumps:
             member.holds_data and one is not None and one.stage is not Stage.STARTING
             for member, one in zip(others, responses, strict=True)
         )
+        if ahead and self._third_host_deadline is None:
+            self._third_host_deadline = self._clock.monotonic() + self._config.join_timeout
         error = clock_error(ahead.values())
         if error is not None or (self.folder.awaits_time and (has_served or is_late)):
             self.folder.settle_time(error)
@@ -624,11 +628,13 @@ class Dumps:
             self._replication.clock.wall() if self._timekeeping.has_majority else self.folder.wall()
         )
 
-    def _has_new_voter(self) -> bool:
-        """Return whether this member serves with a dump of unconfirmed age, and has not queried a joiner."""
+    def _expects_vote(self) -> bool:
+        """Return whether this member serves with a dump of unconfirmed age, which joiners wait for."""
         if self._stage is not Stage.SERVING or not self.folder.needs_vote:
             return False
-        return any(one.id not in self._queried for one in self._membership.members())
+        deadline = self._third_host_deadline
+        is_in_time = deadline is not None and self._clock.monotonic() < deadline
+        return is_in_time or any(one.id not in self._queried for one in self._membership.members())
 
     async def _fetch_progress(self, member: Member) -> StartProgress | None:
         return await self._fetch_from(member.address, anybody=False)

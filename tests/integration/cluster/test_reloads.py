@@ -1343,19 +1343,21 @@ def test_a_steady_clock_error_shifts_no_expiry_at_a_reboot(tmp_path: Path, skew:
     run_cluster(scenario, size=0, partition_count=16)
 
 
+@pytest.mark.parametrize("gap", [0.0, 3.0])
 @pytest.mark.parametrize("delay", [20.2, 20.7])
 def test_late_hosts_outvote_a_clock_by_which_the_only_dump_is_too_old(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture, delay: float
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, delay: float, gap: float
 ) -> None:
     async def scenario(cluster: TestCluster) -> None:
         peers = await stop_in_turn(cluster, tmp_path, 3)
         set_clock_at_boot(cluster, 2, 864_000.0)
         await cluster.restart(2, peers=peers)
-        await cluster.sleep(delay)
 
-        await asyncio.gather(*(cluster.restart(index, peers=peers) for index in range(2)))
+        async def boot(index: int) -> object:
+            await cluster.sleep(delay + index * gap)
+            return await (await cluster.restart(index, peers=peers)).map("shop").get_many(COUNTERS)
 
-        assert COUNTERS == await cluster.member(0).map("shop").get_many(COUNTERS)
+        assert [COUNTERS] * 2 == await asyncio.gather(boot(0), boot(1))
 
     run_cluster(scenario, size=0, partition_count=16)
 
