@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections import Counter
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from fractions import Fraction
 from itertools import accumulate
 from typing import Final
@@ -66,6 +66,8 @@ class Readings:
     def __init__(self) -> None:
         self.voters: frozenset[MemberId] = frozenset()
         """The members that the last `agreed` counted. Empty if the missing ones could change its result."""
+        self.has_majority = False
+        """Whether the last `agreed` found the time of most hosts, and of at least two."""
         self._ahead: dict[MemberId, float] = {}
 
     def note(self, member: MemberId, ahead: float) -> None:
@@ -87,19 +89,13 @@ class Readings:
         agreeing = sum(share for ahead, share in votes if abs(ahead - median) <= TOLERANCE)
         has_majority = 2 * agreeing > len(sizes)
         self.voters = frozenset(self._ahead if has_majority or len(votes) == len(hosts) else ())
+        self.has_majority = has_majority and len(sizes) > 1
         return median if has_majority else before
 
     def wrong(self, agreed: float) -> dict[str, float]:
         """Return the members whose clocks are wrong, and by how many seconds each is ahead."""
         differences = {member: ahead - agreed for member, ahead in self._ahead.items()}
         return {member: ahead for member, ahead in differences.items() if abs(ahead) > TOLERANCE}
-
-
-def is_majority(hosts: Mapping[MemberId, str], wrong: Collection[str]) -> bool:
-    """Return whether most of the members' hosts, and at least two, have no member that is `wrong`."""
-    every = set(hosts.values())
-    right = every - {host for member, host in hosts.items() if member in wrong}
-    return len(right) > 1 and 2 * len(right) > len(every)
 
 
 def distance(ahead: float) -> str:

@@ -12,7 +12,7 @@ import logging
 from collections.abc import Mapping
 from typing import Final
 
-from cache.cluster.agreed_time import AgreedClock, Readings, distance, is_majority
+from cache.cluster.agreed_time import AgreedClock, Readings, distance
 from cache.cluster.hlc import HybridClock
 from cache.cluster.ids import MemberId, parse_address
 from cache.cluster.membership.members import Member
@@ -52,7 +52,7 @@ class Timekeeping:
         scope: Scope,
     ) -> None:
         self.has_majority = False
-        """Whether most hosts, and at least two, have had the agreed time. The flag is never reset."""
+        """Whether most of several hosts have chosen the agreed time, even if they have left since."""
         self._me = member
         self._clock = clock
         self._hlc = hlc
@@ -130,11 +130,8 @@ class Timekeeping:
             if member is not None and not self._has_met_other_member:
                 await self._compare_with(member)
 
-    def _hosts(self) -> dict[MemberId, str]:
-        return {one.id: parse_address(one.address)[0] for one in self._membership.members()}
-
     async def _compare(self) -> None:
-        hosts = self._hosts()
+        hosts = {one.id: parse_address(one.address)[0] for one in self._membership.members()}
         self._has_met_other_host |= len(set(hosts.values())) > 1
         coordinator = self._membership.member(self._partitions.coordinator_id())
         if coordinator is None or coordinator.id == self._me:
@@ -160,7 +157,7 @@ class Timekeeping:
         # After a merge, the new coordinator may still use its own wrong clock.
         if response.has_voted or not self._has_met_other_member:
             self._wrong_by = self._clock.follow(ahead - response.agreed, uncertainty=halfway)
-        self.has_majority |= response.has_voted and is_majority(self._hosts(), response.wrong)
+            self.has_majority = response.has_majority
         self._found, self._has_met_other_member = (coordinator.id, ahead), True
         self._hlc.observe(response.hlc, self._clock.wall())
         self._complain(response.wrong)
@@ -176,11 +173,10 @@ class Timekeeping:
         voters = set(hosts.values()) if self._has_met_other_host else hosts
         if len(voters) > 1 or not self._has_met_other_member:
             agreed = voted
+            self.has_majority |= self._readings.has_majority
         self._has_met_other_member |= len(hosts) > 1
         self._wrong_by = self._clock.follow(ahead - agreed)
-        wrong = self._readings.wrong(agreed)
-        self.has_majority |= bool(self._readings.voters) and is_majority(hosts, wrong)
-        self._complain(wrong)
+        self._complain(self._readings.wrong(agreed))
 
     def _agreed(self) -> float:
         return self._clock.wall() - self._clock.steady()
@@ -194,7 +190,13 @@ class Timekeeping:
         wrong_by = self._clock.ahead_of(self._clock.wall())
         has_voted = peer.member in self._readings.voters
         return ClocksCompared(
-            self._clock.steady(), agreed, wrong, self._hlc.last, wrong_by, has_voted
+            self._clock.steady(),
+            agreed,
+            wrong,
+            self._hlc.last,
+            wrong_by,
+            has_voted,
+            self.has_majority,
         )
 
     def _complain(self, wrong: Mapping[str, float]) -> None:

@@ -44,7 +44,10 @@ class StartProgress(WireMessage, frozen=True, tag=56):
 
     stage: Stage
     is_loading: bool
-    """Whether the member has dumps whose entries have not reached their owners, or may write one."""
+    """Whether the member has dumps whose entries have not reached their owners, or may write one.
+
+    A serving member also sets it while it expects a vote on the age of a dump.
+    """
     lived: SecondsRemaining
     """Seconds since the cluster started after a full stop, or infinity if unknown."""
     before: SecondsRemaining

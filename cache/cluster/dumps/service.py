@@ -623,13 +623,16 @@ class Dumps:
             self.folder.settle_time(error)
 
     def _vote(self) -> float:
-        """Return the best time that this member knows. The agreed time follows clocks that are set later."""
+        """Return the time that this member reports when hosts date a dump.
+
+        The agreed time is preferred, because it follows clocks that are set after the start.
+        """
         return (
             self._replication.clock.wall() if self._timekeeping.has_majority else self.folder.wall()
         )
 
     def _expects_vote(self) -> bool:
-        """Return whether this member serves with a dump of unconfirmed age, which joiners wait for."""
+        """Return whether joiners must wait, because a further host may make an unconfirmed dump valid."""
         if self._stage is not Stage.SERVING or not self.folder.needs_vote:
             return False
         deadline = self._third_host_deadline

@@ -80,3 +80,5 @@ class ClocksCompared(WireMessage, frozen=True, tag=211):
     """Seconds by which the sender's own wall clock is ahead of the cluster time."""
     has_voted: bool = True
     """Whether the receiver's clock took part in the latest decision on the cluster time."""
+    has_majority: bool = False
+    """Whether most of several hosts have chosen the cluster time."""

@@ -1343,8 +1343,8 @@ def test_a_steady_clock_error_shifts_no_expiry_at_a_reboot(tmp_path: Path, skew:
     run_cluster(scenario, size=0, partition_count=16)
 
 
-@pytest.mark.parametrize("gap", [0.0, 3.0])
-@pytest.mark.parametrize("delay", [20.2, 20.7])
+@pytest.mark.parametrize("gap", [0.0, 2.5, 3.0, 3.5, 4.0])
+@pytest.mark.parametrize("delay", [2.2, 2.9])
 def test_late_hosts_outvote_a_clock_by_which_the_only_dump_is_too_old(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, delay: float, gap: float
 ) -> None:
