@@ -33,7 +33,7 @@ from cache.cluster.dumps.file import (
     records,
 )
 from cache.cluster.dumps.messages import Share
-from cache.cluster.dumps.rules import DeleteHistory, history_at_start
+from cache.cluster.dumps.rules import DeleteHistory, Stop, history_at_start
 from cache.cluster.environment import Environment
 from cache.cluster.replication.comparing import CALL_TIMEOUT
 from cache.cluster.replication.service import ReplicationService
@@ -156,7 +156,7 @@ class DumpFolder:
         """The longest `StartProgress.uptime` of this member and of those that it queried last."""
         self.awaits_time = False
         """Whether loading waits for the hosts to compare their clocks. `settle_time` ends the wait."""
-        self._unconfirmed: set[Path] = set()
+        self._unconfirmed: dict[Path, Stop] = {}
         """Unlocked dumps that are too old only by this machine's clock. A majority may still outvote it."""
         self._time_settled_at = math.inf
         self._majority_offset: float | None = None
@@ -225,7 +225,7 @@ class DumpFolder:
             self.awaits_time = self._time_settled_at == math.inf
             doubts_until = self._time_settled_at + self._config.tombstone_lifetime
             if age > self._lifetime and self.clock.monotonic() < doubts_until:
-                self._unconfirmed.add(path)
+                self._unconfirmed[path] = self._stop(header, age)
                 file.close()
                 return
         self.awaited.mark_found([path.stem])
@@ -329,10 +329,13 @@ class DumpFolder:
     def delete_history(self) -> DeleteHistory:
         """Return the delete history of a cluster that starts now with the dumps here."""
         now = self.clock.monotonic()
-        found = [
-            (now - one.written_at, one.header.remembered, one.header.runs) for one in self.found
-        ]
-        return history_at_start(now, found)
+        stops = [self._stop(one.header, now - one.written_at) for one in self.found]
+        return history_at_start(now, stops or self._unconfirmed.values())
+
+    def _stop(self, header: Header, age: float) -> Stop:
+        return Stop(
+            age, header.remembered, header.runs, header.agreed if self._needs_time(header) else 0.0
+        )
 
     def is_outlived(self, dump: Dump, history: DeleteHistory) -> bool:
         """Return whether a key of the dump may have lost its tombstone when an offer sent now arrives.
@@ -345,6 +348,10 @@ class DumpFolder:
             return True
         lifetime = self._config.tombstone_lifetime
         arrives_at = self.clock.monotonic() + min(CALL_TIMEOUT, lifetime / 2)
+        is_young = arrives_at - history.began_at < lifetime
+        if is_young and history.stopped_at and self._needs_time(dump.header):
+            # The times of the two stops do not depend on any host's clock after the reboot.
+            return history.stopped_at - dump.header.agreed > history.before - history.downtime
         return arrives_at - dump.written_at > history.reach(arrives_at, lifetime)
 
     def valid_dumps(self, history: DeleteHistory) -> list[Dump]:

@@ -95,3 +95,5 @@ class StartProgress(WireMessage, frozen=True, tag=56):
     """The time of most hosts if the member knows it, otherwise its machine's wall clock."""
     awaits_time: bool = False
     """Whether the ages of the member's dumps, and so `downtime` and `before`, may still be corrected."""
+    stopped_at: float = 0.0
+    """The `DeleteHistory.stopped_at` of the dump whose age is `downtime`."""

@@ -48,12 +48,15 @@ class DeleteHistory:
         before: seconds before that in which no tombstone was discarded; infinite without earlier runs.
         downtime: the age of the latest dump at the start; 0 without one.
         runs: the earlier runs, according to the latest dump.
+        stopped_at: the agreed time at which that dump was written; 0 unless it is of another boot, and most
+            hosts had chosen that time.
     """
 
     began_at: float = -math.inf
     before: float = 0.0
     downtime: float = 0.0
     runs: Runs = Runs()  # noqa: RUF009  # It is immutable.
+    stopped_at: float = 0.0
 
     @property
     def is_known(self) -> bool:
@@ -89,10 +92,19 @@ def reach_at_start(found: Iterable[tuple[float, float]]) -> float:
     return sum(min(found, default=(0.0, math.inf)))
 
 
-def history_at_start(now: float, found: Collection[tuple[float, float, Runs]]) -> DeleteHistory:
-    """Return the history of a cluster that starts `now`. `found` has each dump's age, history and runs."""
-    downtime, _, runs = min(found, default=(0.0, 0.0, Runs()))
-    return DeleteHistory(now, reach_at_start(one[:2] for one in found), downtime, runs)
+class Stop(NamedTuple):
+    """The end of a run, as one dump describes it. See `DeleteHistory`."""
+
+    age: float = 0.0
+    remembered: float = math.inf
+    runs: Runs = Runs()
+    stopped_at: float = 0.0
+
+
+def history_at_start(now: float, stops: Collection[Stop]) -> DeleteHistory:
+    """Return the history of a cluster that starts `now` with the dumps of these stops."""
+    latest, before = min(stops, default=Stop()), reach_at_start(one[:2] for one in stops)
+    return DeleteHistory(now, before, latest.age, latest.runs, latest.stopped_at)
 
 
 def clock_error(others: Collection[float]) -> float | None:

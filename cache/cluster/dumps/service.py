@@ -133,7 +133,7 @@ class Dumps:
         self._queried: set[MemberId] = set()
         """The members at the last comparison of clocks."""
         self._third_host_deadline: float | None = None
-        """The end of the wait for a majority, counted from the first response of another host."""
+        """The end of the wait for a majority, counted from the join of a second host."""
         self._served_at = -math.inf
         self._starters: set[MemberId] = set()
         """Members that were still starting at `_served_at`. Siblings without other hosts need no wait."""
@@ -540,6 +540,7 @@ class Dumps:
             awaited=self.folder.awaited.report(self._clock.monotonic()),
             is_closing=self.is_closing,
             runs=history.runs,
+            stopped_at=history.stopped_at,
             version_at_leave=int(self.writer.version_at_leave) if is_leaving else None,
             joiners=tuple(self._membership.joiners()),
             uptime=self._replication.partitions.stalls.uptime,
@@ -616,7 +617,9 @@ class Dumps:
             member.holds_data and one is not None and one.stage is not Stage.STARTING
             for member, one in zip(others, responses, strict=True)
         )
-        if ahead and self._third_host_deadline is None:
+        if not ahead:
+            self._third_host_deadline = None
+        elif self._third_host_deadline is None:
             self._third_host_deadline = self._clock.monotonic() + self._config.join_timeout
         error = clock_error(ahead.values())
         if error is not None or (self.folder.awaits_time and (has_served or is_late)):
@@ -843,5 +846,7 @@ def _known_history(responses: Sequence[StartProgress | None], now: float) -> Del
     """Return the delete history of the first member that knows it, or None if no member does."""
     for one in responses:
         if one is not None and one.lived < math.inf:
-            return DeleteHistory(now - one.lived, one.before, one.downtime, one.runs)
+            return DeleteHistory(
+                now - one.lived, one.before, one.downtime, one.runs, one.stopped_at
+            )
     return None

@@ -14,7 +14,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from msgspec.structs import replace
 
 from cache.cluster.dumps.messages import UNSETTLED, Stage, StartProgress
-from cache.cluster.dumps.rules import BOOT_TOLERANCE, DeleteHistory, history_at_start
+from cache.cluster.dumps.rules import BOOT_TOLERANCE, DeleteHistory, Stop, history_at_start
 from cache.cluster.ids import Address, MemberId
 
 
@@ -239,9 +239,11 @@ def common_history(members: Sequence[StartProgress], now: float) -> DeleteHistor
     Ages cannot be compared if the clocks disagree. A clock that is behind would make an old dump seem the
     latest, and the latest one outlived. The members that stopped last then decide alone.
     """
-    loading = [one for one in members if one.is_loading]
+    loading = [one for one in members if one.is_loading or one.stopped_at]
     walls = [one.wall for one in loading]
     if walls and max(walls) - min(walls) > BOOT_TOLERANCE:
         loading = [one for one in loading if one.was_last] or loading
-    found = [(one.downtime, one.before - one.downtime, one.runs) for one in loading]
-    return history_at_start(now, found)
+    stops = [
+        Stop(one.downtime, one.before - one.downtime, one.runs, one.stopped_at) for one in loading
+    ]
+    return history_at_start(now, stops)

@@ -1344,7 +1344,7 @@ def test_a_steady_clock_error_shifts_no_expiry_at_a_reboot(tmp_path: Path, skew:
 
 
 @pytest.mark.parametrize("gap", [0.0, 2.5, 3.0, 3.5, 4.0])
-@pytest.mark.parametrize("delay", [2.2, 2.9])
+@pytest.mark.parametrize("delay", [2.2, 2.9, 15.0])
 def test_late_hosts_outvote_a_clock_by_which_the_only_dump_is_too_old(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, delay: float, gap: float
 ) -> None:
@@ -1352,12 +1352,15 @@ def test_late_hosts_outvote_a_clock_by_which_the_only_dump_is_too_old(
         peers = await stop_in_turn(cluster, tmp_path, 3)
         set_clock_at_boot(cluster, 2, 864_000.0)
         await cluster.restart(2, peers=peers)
+        if delay > 10.0:  # An earlier visit does not use up the wait.
+            await cluster.restart(0, peers=peers)
+            await cluster.remove_member(0)
 
         async def boot(index: int) -> object:
             await cluster.sleep(delay + index * gap)
             return await (await cluster.restart(index, peers=peers)).map("shop").get_many(COUNTERS)
 
-        assert [COUNTERS] * 2 == await asyncio.gather(boot(0), boot(1))
+        assert [COUNTERS] * 2 == await asyncio.gather(*map(boot, range(2)))
 
     run_cluster(scenario, size=0, partition_count=16)
 
@@ -1404,6 +1407,51 @@ def test_hosts_that_booted_with_one_wrong_time_vote_for_the_corrected_one(tmp_pa
         assert COUNTERS == await cluster.member(0).map("shop").get_many(COUNTERS)
 
     run_cluster(scenario, size=0, partition_count=16)
+
+
+def test_a_first_host_with_a_slow_clock_costs_late_hosts_no_dump(tmp_path: Path) -> None:
+    """By that clock, the cluster was down for no time at all."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await add_hosts(cluster, tmp_path, 3)
+        await cluster.sleep(70.0)
+        await cluster.member(0).map("shop").set_many(COUNTERS)
+        peers = tuple(member.address for member in cluster.members)
+        for index in range(3):
+            await cluster.remove_member(index)
+        await cluster.sleep(900.0)
+        set_clock_at_boot(cluster, 0, -900.0)
+        await cluster.restart(0, peers=peers)
+
+        await cluster.restart(2, peers=peers)
+
+        assert COUNTERS == await cluster.member(0).map("shop").get_many(COUNTERS)
+
+    run_cluster(scenario, size=0, partition_count=16, tombstone_lifetime=60.0)
+
+
+@pytest.mark.parametrize("skew", [7200.0, 864_000.0])
+def test_a_first_host_with_a_fast_clock_admits_no_outlived_dump(
+    tmp_path: Path, skew: float
+) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        await add_hosts(cluster, tmp_path, 3)
+        await cluster.sleep(10.0)
+        await cluster.member(0).map("shop").set_many(COUNTERS)
+        peers = tuple(member.address for member in cluster.members)
+        await asyncio.gather(*map(cluster.remove_member, range(3)))
+        await asyncio.gather(*(cluster.restart(index, peers=peers) for index in range(2)))
+        await cluster.member(0).map("shop").delete_many(list(COUNTERS))
+        await cluster.sleep(200.0)
+        await asyncio.gather(*map(cluster.remove_member, range(2)))
+        set_clock_at_boot(cluster, 0, skew)
+        await cluster.restart(0, peers=peers)
+
+        await asyncio.gather(*(cluster.restart(index, peers=peers) for index in (1, 2)))
+
+        assert {} == await cluster.member(0).map("shop").get_many(COUNTERS)
+
+    run_cluster(scenario, size=0, partition_count=16, tombstone_lifetime=60.0)
 
 
 def test_a_lite_member_confirms_the_time_after_a_reboot(tmp_path: Path) -> None:
