@@ -32,7 +32,7 @@ from xxhash import xxh3_64_digest
 from cache.clock import Clock
 from cache.cluster.dumps.footprint import Footprint
 from cache.cluster.dumps.messages import Share
-from cache.cluster.dumps.rules import Runs
+from cache.cluster.dumps.rules import Runs, Span
 from cache.cluster.replication.messages import Evictions, OperationRecord
 from cache.file_locks import HAS_FILE_LOCKS, lock_file, unlock_file
 from cache.file_owners import make_folders
@@ -89,6 +89,16 @@ class Header(_Record, frozen=True, tag=1):
     """Whether the writer had stalled for `tombstone_lifetime`, and not checked its table since."""
     has_majority: bool = False
     """Whether most hosts had confirmed `agreed`. Otherwise it may be the time of one wrong clock."""
+    span: Span | None = None
+    """The writer's `DeleteHistory.span_at`. A wrong clock may have shifted `remembered`, but not this."""
+
+    def known_span(self) -> Span | None:
+        """Return the dump's delete history in agreed time, or None if no majority has confirmed any time."""
+        if not self.has_majority:
+            return self.span
+        if self.span is None:
+            return Span(self.agreed - self.remembered, self.agreed)
+        return Span(self.span.since, max(self.span.until, self.agreed))
 
     def is_of_boot(self, boot: str) -> bool:
         """Return whether `monotonic` is known to count from the given boot."""

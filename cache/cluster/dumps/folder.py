@@ -225,7 +225,7 @@ class DumpFolder:
             self.awaits_time = self._time_settled_at == math.inf
             doubts_until = self._time_settled_at + self._config.tombstone_lifetime
             if age > self._lifetime and self.clock.monotonic() < doubts_until:
-                self._unconfirmed[path] = self._stop(header, age)
+                self._unconfirmed[path] = self._stop_of(header, age)
                 file.close()
                 return
         self.awaited.mark_found([path.stem])
@@ -329,12 +329,13 @@ class DumpFolder:
     def delete_history(self) -> DeleteHistory:
         """Return the delete history of a cluster that starts now with the dumps here."""
         now = self.clock.monotonic()
-        stops = [self._stop(one.header, now - one.written_at) for one in self.found]
+        stops = [self._stop_of(one.header, now - one.written_at) for one in self.found]
         return history_at_start(now, stops or self._unconfirmed.values())
 
-    def _stop(self, header: Header, age: float) -> Stop:
+    def _stop_of(self, header: Header, age: float) -> Stop:
+        needs_span = header.span is not None or self._needs_time(header)
         return Stop(
-            age, header.remembered, header.runs, header.agreed if self._needs_time(header) else 0.0
+            age, header.remembered, header.runs, header.known_span() if needs_span else None
         )
 
     def is_outlived(self, dump: Dump, history: DeleteHistory) -> bool:
@@ -348,10 +349,12 @@ class DumpFolder:
             return True
         lifetime = self._config.tombstone_lifetime
         arrives_at = self.clock.monotonic() + min(CALL_TIMEOUT, lifetime / 2)
-        is_young = arrives_at - history.began_at < lifetime
-        if is_young and history.stopped_at and self._needs_time(dump.header):
-            # The times of the two stops do not depend on any host's clock after the reboot.
-            return history.stopped_at - dump.header.agreed > history.before - history.downtime
+        span, header = history.span, dump.header
+        if span is not None and arrives_at - history.began_at < lifetime:
+            if header.span is not None and header.span.since == span.since:
+                return False  # Its writer ran with this history.
+            if header.has_majority:
+                return header.agreed < span.since
         return arrives_at - dump.written_at > history.reach(arrives_at, lifetime)
 
     def valid_dumps(self, history: DeleteHistory) -> list[Dump]:
@@ -375,7 +378,9 @@ class DumpFolder:
         self.shares += dump.shares
         age = self.clock.monotonic() - dump.written_at
         logger.info("dumps.loaded path=%s entries=%d age=%.1f", dump.path, count, age)
-        if history.began_stale(dump.written_at - dump.header.remembered):
+        ours, theirs = history.span, dump.header.known_span()
+        is_continuous = ours is not None and theirs is not None and theirs.since <= ours.until
+        if not is_continuous and history.began_stale(dump.written_at - dump.header.remembered):
             logger.warning(
                 "dumps.stale_start path=%s: the cluster began with the much older dump of another host, so"
                 " keys that were deleted in between may be back. Clear the maps for which that matters",

@@ -7,7 +7,7 @@ from typing import Final
 
 import msgspec
 
-from cache.cluster.dumps.rules import Runs
+from cache.cluster.dumps.rules import Runs, Span
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.wire.messages import SecondsRemaining, WireMessage
 
@@ -95,5 +95,5 @@ class StartProgress(WireMessage, frozen=True, tag=56):
     """The time of most hosts if the member knows it, otherwise its machine's wall clock."""
     awaits_time: bool = False
     """Whether the ages of the member's dumps, and so `downtime` and `before`, may still be corrected."""
-    stopped_at: float = 0.0
-    """The `DeleteHistory.stopped_at` of the dump whose age is `downtime`."""
+    span: Span | None = None
+    """The `DeleteHistory.span` of the dump whose age is `downtime`."""

@@ -12,7 +12,7 @@ them without end, so the history is cut whenever their running times add up to `
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Iterable
+from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
@@ -39,6 +39,15 @@ class Runs(NamedTuple):
     """
 
 
+class Span(NamedTuple):
+    """A delete history in Unix times that most hosts had chosen. No clock after a reboot can shift them."""
+
+    since: float
+    """The time from which all tombstones exist."""
+    until: float
+    """The latest known time of a run with this history."""
+
+
 @dataclass(frozen=True, slots=True)
 class DeleteHistory:
     """The period for which the cluster has the tombstones of all deletes.
@@ -48,15 +57,14 @@ class DeleteHistory:
         before: seconds before that in which no tombstone was discarded; infinite without earlier runs.
         downtime: the age of the latest dump at the start; 0 without one.
         runs: the earlier runs, according to the latest dump.
-        stopped_at: the agreed time at which that dump was written; 0 unless it is of another boot, and most
-            hosts had chosen that time.
+        span: the same period in agreed time, if `before` and `downtime` depend on a clock after a reboot.
     """
 
     began_at: float = -math.inf
     before: float = 0.0
     downtime: float = 0.0
     runs: Runs = Runs()  # noqa: RUF009  # It is immutable.
-    stopped_at: float = 0.0
+    span: Span | None = None
 
     @property
     def is_known(self) -> bool:
@@ -72,6 +80,10 @@ class DeleteHistory:
         lived = max(0.0, now - self.began_at)
         return lived + self.before if lived < lifetime else lifetime
 
+    def span_at(self, now: float, lifetime: float) -> Span | None:
+        """Return `span` if it still holds at `now`, because the runs have not added up to `lifetime`."""
+        return self.span if self.runs.lived + now - self.began_at < lifetime else None
+
     def to_pass_on(self, now: float, lifetime: float, timestamp: int) -> tuple[float, Runs]:
         """Return `reach` and `runs` for the header of a dump. `timestamp` is its writer's latest one."""
         reach, lived, runs = self.reach(now, lifetime), max(0.0, now - self.began_at), self.runs
@@ -83,28 +95,27 @@ class DeleteHistory:
         )
 
 
-def reach_at_start(found: Iterable[tuple[float, float]]) -> float:
-    """Return the seconds of complete delete history for a cluster that starts with these dumps.
-
-    `found` has the age of each dump and the length of its own history. The latest dump decides, because the
-    cluster kept running after a much older one was written.
-    """
-    return sum(min(found, default=(0.0, math.inf)))
-
-
 class Stop(NamedTuple):
     """The end of a run, as one dump describes it. See `DeleteHistory`."""
 
     age: float = 0.0
     remembered: float = math.inf
     runs: Runs = Runs()
-    stopped_at: float = 0.0
+    span: Span | None = None
 
 
 def history_at_start(now: float, stops: Collection[Stop]) -> DeleteHistory:
-    """Return the history of a cluster that starts `now` with the dumps of these stops."""
-    latest, before = min(stops, default=Stop()), reach_at_start(one[:2] for one in stops)
-    return DeleteHistory(now, before, latest.age, latest.runs, latest.stopped_at)
+    """Return the history of a cluster that starts `now` with the dumps of these stops.
+
+    The latest dump decides, because the cluster kept running after a much older one was written.
+    """
+    has_spans = all(one.span for one in stops)
+
+    def order(one: Stop) -> tuple[float, float, float, Runs]:
+        return -one.span.until if has_spans and one.span else 0.0, one.age, one.remembered, one.runs
+
+    latest = min(stops, key=order, default=Stop())
+    return DeleteHistory(now, latest.age + latest.remembered, latest.age, latest.runs, latest.span)
 
 
 def clock_error(others: Collection[float]) -> float | None:

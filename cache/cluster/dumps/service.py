@@ -540,7 +540,7 @@ class Dumps:
             awaited=self.folder.awaited.report(self._clock.monotonic()),
             is_closing=self.is_closing,
             runs=history.runs,
-            stopped_at=history.stopped_at,
+            span=history.span,
             version_at_leave=int(self.writer.version_at_leave) if is_leaving else None,
             joiners=tuple(self._membership.joiners()),
             uptime=self._replication.partitions.stalls.uptime,
@@ -846,7 +846,5 @@ def _known_history(responses: Sequence[StartProgress | None], now: float) -> Del
     """Return the delete history of the first member that knows it, or None if no member does."""
     for one in responses:
         if one is not None and one.lived < math.inf:
-            return DeleteHistory(
-                now - one.lived, one.before, one.downtime, one.runs, one.stopped_at
-            )
+            return DeleteHistory(now - one.lived, one.before, one.downtime, one.runs, one.span)
     return None

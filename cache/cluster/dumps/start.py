@@ -237,13 +237,11 @@ def common_history(members: Sequence[StartProgress], now: float) -> DeleteHistor
     """Return the delete history of a cluster that starts `now` with the dumps of these members.
 
     Ages cannot be compared if the clocks disagree. A clock that is behind would make an old dump seem the
-    latest, and the latest one outlived. The members that stopped last then decide alone.
+    latest, and the latest one outlived. Unless all have a `Span`, the members that stopped last decide alone.
     """
-    loading = [one for one in members if one.is_loading or one.stopped_at]
+    loading = [one for one in members if one.is_loading or one.span]
     walls = [one.wall for one in loading]
-    if walls and max(walls) - min(walls) > BOOT_TOLERANCE:
+    if not all(one.span for one in loading) and max(walls) - min(walls) > BOOT_TOLERANCE:
         loading = [one for one in loading if one.was_last] or loading
-    stops = [
-        Stop(one.downtime, one.before - one.downtime, one.runs, one.stopped_at) for one in loading
-    ]
+    stops = [Stop(one.downtime, one.before - one.downtime, one.runs, one.span) for one in loading]
     return history_at_start(now, stops)

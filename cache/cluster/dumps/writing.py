@@ -175,6 +175,7 @@ class DumpWriter:
             agreed=self._replication.clock.wall(),
             may_be_outlived=self._replication.partitions.stalls.may_be_outlived,
             has_majority=self._timekeeping.has_majority,
+            span=history.span_at(now, self._config.tombstone_lifetime),
         )
         try:
             with create(folder, name) as file:

@@ -16,7 +16,7 @@ from unittest.mock import AsyncMock, patch
 import pytest
 
 from cache.cluster import ClusterConfig, Node
-from cache.cluster.dumps.file import dumps_in
+from cache.cluster.dumps.file import Header, dumps_in
 from cache.cluster.dumps.folder import Dump, DumpFolder
 from cache.cluster.dumps.loading import DumpLoader
 from cache.cluster.dumps.service import LOADED_LIFETIME, Dumps
@@ -1409,7 +1409,10 @@ def test_hosts_that_booted_with_one_wrong_time_vote_for_the_corrected_one(tmp_pa
     run_cluster(scenario, size=0, partition_count=16)
 
 
-def test_a_first_host_with_a_slow_clock_costs_late_hosts_no_dump(tmp_path: Path) -> None:
+@pytest.mark.parametrize("variant", ["plain", "it restarts", "the others have not rebooted"])
+def test_a_first_host_with_a_slow_clock_costs_late_hosts_no_dump(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, variant: str
+) -> None:
     """By that clock, the cluster was down for no time at all."""
 
     async def scenario(cluster: TestCluster) -> None:
@@ -1422,6 +1425,14 @@ def test_a_first_host_with_a_slow_clock_costs_late_hosts_no_dump(tmp_path: Path)
         await cluster.sleep(900.0)
         set_clock_at_boot(cluster, 0, -900.0)
         await cluster.restart(0, peers=peers)
+        if variant == "it restarts":
+            await cluster.remove_member(0)
+            await cluster.restart(0, peers=peers)
+        elif (
+            variant == "the others have not rebooted"
+        ):  # Each simulated process has a boot of its own.
+            monkeypatch.setattr(Header, "is_of_boot", lambda *_: True)
+            monkeypatch.setattr(Header, "age", lambda header, _, clock: clock.wall() - header.wall)
 
         await cluster.restart(2, peers=peers)
 

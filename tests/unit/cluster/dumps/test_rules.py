@@ -6,10 +6,14 @@ import math
 
 import pytest
 
-from cache.cluster.dumps.rules import DeleteHistory, Runs, clock_error, reach_at_start
+from cache.cluster.dumps.rules import DeleteHistory, Runs, Span, Stop, clock_error, history_at_start
 
 HOUR = 3600.0
 LIFETIME = 600.0
+
+
+def reach_at_start(found: list[tuple[float, float]]) -> float:
+    return history_at_start(0.0, [Stop(*one) for one in found]).before
 
 
 def test_a_cluster_that_began_with_nothing_forgot_nothing_until_deletes_expire() -> None:
@@ -77,3 +81,17 @@ def test_only_most_of_several_hosts_confirm_or_correct_a_clock(
     others: list[float], expected: float | None
 ) -> None:
     assert expected == clock_error(others)
+
+
+def test_the_latest_stop_is_chosen_by_its_agreed_time_if_all_have_one() -> None:
+    """A fast clock has made the latest dump seem old."""
+    latest, earlier = Stop(2 * HOUR, span=Span(900.0, 1000.0)), Stop(HOUR, span=Span(0.0, 100.0))
+
+    assert latest.span == history_at_start(0.0, [earlier, latest]).span
+    assert history_at_start(0.0, [earlier._replace(span=None), latest]).span is None
+
+
+def test_a_span_ends_when_the_runs_add_up_to_the_lifetime() -> None:
+    history = DeleteHistory(0.0, runs=Runs(lived=LIFETIME - 10), span=Span(0.0, 1.0))
+
+    assert [history.span, None] == [history.span_at(now, LIFETIME) for now in (9.0, 10.0)]
