@@ -90,15 +90,15 @@ class Header(_Record, frozen=True, tag=1):
     has_majority: bool = False
     """Whether most hosts had confirmed `agreed`. Otherwise it may be the time of one wrong clock."""
     span: Span | None = None
-    """The writer's `DeleteHistory.span_at`. A wrong clock may have shifted `remembered`, but not this."""
+    """The writer's delete history in agreed time, if `remembered` includes an uncertain downtime."""
 
     def known_span(self) -> Span | None:
         """Return the dump's delete history in agreed time, or None if no majority has confirmed any time."""
         if not self.has_majority:
             return self.span
         if self.span is None:
-            return Span(self.agreed - self.remembered, self.agreed)
-        return Span(self.span.since, max(self.span.until, self.agreed))
+            return Span(self.agreed - self.remembered, self.agreed, self.agreed - self.runs.seconds)
+        return self.span._replace(until=max(self.span.until, self.agreed))
 
     def is_of_boot(self, boot: str) -> bool:
         """Return whether `monotonic` is known to count from the given boot."""

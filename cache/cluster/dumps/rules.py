@@ -46,6 +46,8 @@ class Span(NamedTuple):
     """The time from which all tombstones exist."""
     until: float
     """The latest known time of a run with this history."""
+    cut_at: float
+    """The time of the last cut, see `Runs`. The next cut moves `since` there."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,7 +59,7 @@ class DeleteHistory:
         before: seconds before that in which no tombstone was discarded; infinite without earlier runs.
         downtime: the age of the latest dump at the start; 0 without one.
         runs: the earlier runs, according to the latest dump.
-        span: the same period in agreed time, if `before` and `downtime` depend on a clock after a reboot.
+        span: the history of the earlier runs in agreed time, if a reboot has made `downtime` uncertain.
     """
 
     began_at: float = -math.inf
@@ -80,9 +82,18 @@ class DeleteHistory:
         lived = max(0.0, now - self.began_at)
         return lived + self.before if lived < lifetime else lifetime
 
-    def span_at(self, now: float, lifetime: float) -> Span | None:
-        """Return `span` if it still holds at `now`, because the runs have not added up to `lifetime`."""
-        return self.span if self.runs.lived + now - self.began_at < lifetime else None
+    def span_at(self, now: float, lifetime: float, agreed: float | None) -> Span | None:
+        """Return `span` for the header of a dump. `agreed` is the time, if most hosts have chosen it.
+
+        A run of `lifetime` seconds needs no span, because its history has no downtime.
+        """
+        span, lived = self.span, now - self.began_at
+        if span is None or lived >= lifetime:
+            return None
+        if self.runs.lived + lived < lifetime:
+            return span
+        cut_at = span.until + lived if agreed is None else agreed
+        return Span(max(span.since, span.cut_at), span.until, cut_at)
 
     def to_pass_on(self, now: float, lifetime: float, timestamp: int) -> tuple[float, Runs]:
         """Return `reach` and `runs` for the header of a dump. `timestamp` is its writer's latest one."""

@@ -237,7 +237,7 @@ def common_history(members: Sequence[StartProgress], now: float) -> DeleteHistor
     """Return the delete history of a cluster that starts `now` with the dumps of these members.
 
     Ages cannot be compared if the clocks disagree. A clock that is behind would make an old dump seem the
-    latest, and the latest one outlived. Unless all have a `Span`, the members that stopped last decide alone.
+    latest, and the latest one outlived. If a member has no `Span`, only those that stopped last count.
     """
     loading = [one for one in members if one.is_loading or one.span]
     walls = [one.wall for one in loading]

@@ -159,6 +159,7 @@ class DumpWriter:
         owned, end = self._holdings(stage)
         timestamp = self._replication.hlc.last
         remembered, runs = history.to_pass_on(now, self._config.tombstone_lifetime, timestamp)
+        agreed, has_majority = self._replication.clock.wall(), self._timekeeping.has_majority
         header = Header(
             cluster=self._config.cluster_name,
             partition_count=self._config.partition_count,
@@ -172,10 +173,12 @@ class DumpWriter:
             footprint=self._footprint if replicas else Footprint(),
             hlc=timestamp,
             runs=runs,
-            agreed=self._replication.clock.wall(),
+            agreed=agreed,
             may_be_outlived=self._replication.partitions.stalls.may_be_outlived,
-            has_majority=self._timekeeping.has_majority,
-            span=history.span_at(now, self._config.tombstone_lifetime),
+            has_majority=has_majority,
+            span=history.span_at(
+                now, self._config.tombstone_lifetime, agreed if has_majority else None
+            ),
         )
         try:
             with create(folder, name) as file:

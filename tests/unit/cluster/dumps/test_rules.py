@@ -85,13 +85,27 @@ def test_only_most_of_several_hosts_confirm_or_correct_a_clock(
 
 def test_the_latest_stop_is_chosen_by_its_agreed_time_if_all_have_one() -> None:
     """A fast clock has made the latest dump seem old."""
-    latest, earlier = Stop(2 * HOUR, span=Span(900.0, 1000.0)), Stop(HOUR, span=Span(0.0, 100.0))
+    latest, earlier = (
+        Stop(2 * HOUR, span=Span(900.0, 1000.0, 900.0)),
+        Stop(HOUR, span=Span(0.0, 100.0, 0.0)),
+    )
 
     assert latest.span == history_at_start(0.0, [earlier, latest]).span
     assert history_at_start(0.0, [earlier._replace(span=None), latest]).span is None
 
 
-def test_a_span_ends_when_the_runs_add_up_to_the_lifetime() -> None:
-    history = DeleteHistory(0.0, runs=Runs(lived=LIFETIME - 10), span=Span(0.0, 1.0))
+@pytest.mark.parametrize(
+    ("now", "agreed", "expected"),
+    [
+        (9.0, 900.0, Span(0.0, 500.0, 100.0)),
+        (10.0, 900.0, Span(100.0, 500.0, 900.0)),
+        (10.0, None, Span(100.0, 500.0, 510.0)),
+        (LIFETIME, 900.0, None),
+    ],
+)
+def test_a_span_is_cut_with_the_history_and_ends_after_a_long_run(
+    now: float, agreed: float | None, expected: Span | None
+) -> None:
+    history = DeleteHistory(0.0, runs=Runs(lived=LIFETIME - 10), span=Span(0.0, 500.0, 100.0))
 
-    assert [history.span, None] == [history.span_at(now, LIFETIME) for now in (9.0, 10.0)]
+    assert expected == history.span_at(now, LIFETIME, agreed)
