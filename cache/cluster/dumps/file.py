@@ -32,7 +32,7 @@ from xxhash import xxh3_64_digest
 from cache.clock import Clock
 from cache.cluster.dumps.footprint import Footprint
 from cache.cluster.dumps.messages import Share
-from cache.cluster.dumps.rules import Runs, Span
+from cache.cluster.dumps.rules import PAIR_TOLERANCE, Runs, Span
 from cache.cluster.replication.messages import Evictions, OperationRecord
 from cache.file_locks import HAS_FILE_LOCKS, lock_file, unlock_file
 from cache.file_owners import make_folders
@@ -103,6 +103,11 @@ class Header(_Record, frozen=True, tag=1):
     def is_of_boot(self, boot: str) -> bool:
         """Return whether `monotonic` is known to count from the given boot."""
         return bool(boot) and boot == self.boot
+
+    def is_agreed_comparable(self, boot: str, clock: Clock) -> bool:
+        """Return whether most hosts had chosen `agreed`, and no step of this clock is known since."""
+        step = clock.wall() - self.wall - self.age(boot, clock) if self.is_of_boot(boot) else 0.0
+        return self.has_majority and abs(step) <= PAIR_TOLERANCE
 
     def age(self, boot: str, clock: Clock) -> float:
         """Return the seconds since the dump was written.

@@ -353,7 +353,7 @@ class DumpFolder:
         if span is not None and arrives_at - history.began_at < lifetime:
             if header.span is not None and header.span.since == span.since:
                 return False  # Its writer ran with this history.
-            if header.has_majority:
+            if header.is_agreed_comparable(self.boot, self.clock):
                 return header.agreed < span.since
         return arrives_at - dump.written_at > history.reach(arrives_at, lifetime)
 

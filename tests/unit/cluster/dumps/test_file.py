@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from cache.cluster.dumps.file import (
     FIRST_LINE,
@@ -25,6 +26,7 @@ from cache.cluster.dumps.file import (
     open_locked,
     records,
 )
+from cache.cluster.dumps.rules import Runs, Span
 
 HEADER = Header("cache", 8, "boot", 100.0, 5_000.0, 60.0)
 END = End([0, 3])
@@ -181,6 +183,34 @@ def test_an_age_is_that_of_the_clock_that_knows_it(
 ) -> None:
     """The monotonic clock includes suspended time, but resets at a reboot."""
     assert age == HEADER.age(boot, Clocks(monotonic, wall))
+
+
+@pytest.mark.parametrize(
+    ("boot", "wall", "expected"),
+    [
+        ("boot", 5_030.0, True),
+        ("boot", 4_000.0, False),
+        ("boot", 9_000.0, False),
+        ("other", 9.0, True),
+    ],
+)
+def test_an_agreed_time_is_not_comparable_after_the_clock_was_set(
+    boot: str, wall: float, *, expected: bool
+) -> None:
+    """Later dumps then have agreed times on another scale."""
+    clocks = Clocks(130.0, wall)
+
+    assert expected == replace(HEADER, has_majority=True).is_agreed_comparable(boot, clocks)
+    assert not HEADER.is_agreed_comparable(boot, clocks)
+
+
+def test_the_span_of_a_dump_reaches_its_time_only_if_most_hosts_had_chosen_that() -> None:
+    first = replace(HEADER, agreed=5_000.0, runs=Runs(seconds=20.0))
+    later = replace(first, span=Span(1.0, 2.0, 1.5))
+
+    assert (None, later.span) == (first.known_span(), later.known_span())
+    assert Span(4_940.0, 5_000.0, 4_980.0) == replace(first, has_majority=True).known_span()
+    assert Span(1.0, 5_000.0, 1.5) == replace(later, has_majority=True).known_span()
 
 
 def test_a_new_dump_can_be_recognized_before_its_first_record(tmp_path: Path) -> None:
