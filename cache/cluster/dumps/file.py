@@ -32,7 +32,7 @@ from xxhash import xxh3_64_digest
 from cache.clock import Clock
 from cache.cluster.dumps.footprint import Footprint
 from cache.cluster.dumps.messages import Share
-from cache.cluster.dumps.rules import PAIR_TOLERANCE, Runs, Span
+from cache.cluster.dumps.rules import Runs, Span
 from cache.cluster.replication.messages import Evictions, OperationRecord
 from cache.file_locks import HAS_FILE_LOCKS, lock_file, unlock_file
 from cache.file_owners import make_folders
@@ -104,10 +104,19 @@ class Header(_Record, frozen=True, tag=1):
         """Return whether `monotonic` is known to count from the given boot."""
         return bool(boot) and boot == self.boot
 
-    def is_agreed_comparable(self, boot: str, clock: Clock) -> bool:
-        """Return whether most hosts had chosen `agreed`, and no step of this clock is known since."""
-        step = clock.wall() - self.wall - self.age(boot, clock) if self.is_of_boot(boot) else 0.0
-        return self.has_majority and abs(step) <= PAIR_TOLERANCE
+    def precedes(self, agreed: float, boot: str, clock: Clock) -> bool | None:
+        """Return whether the dump was written before an agreed time, or None if that is unknown.
+
+        If this machine's clock was set since, `agreed` may be a time from either side of that step.
+        A step that only corrects the clock does not count.
+        """
+        step = 0.0
+        if self.is_of_boot(boot):
+            written = clock.wall() - self.age(boot, clock)
+            step = min(written - self.wall, written - self.agreed, key=abs)
+        is_before = self.agreed < agreed
+        is_certain = self.has_majority and is_before == (self.agreed + step < agreed)
+        return is_before if is_certain else None
 
     def age(self, boot: str, clock: Clock) -> float:
         """Return the seconds since the dump was written.

@@ -353,8 +353,8 @@ class DumpFolder:
         if span is not None and arrives_at - history.began_at < lifetime:
             if header.span is not None and header.span.since == span.since:
                 return False  # Its writer ran with this history.
-            if header.is_agreed_comparable(self.boot, self.clock):
-                return header.agreed < span.since
+            if (precedes := header.precedes(span.since, self.boot, self.clock)) is not None:
+                return precedes
         return arrives_at - dump.written_at > history.reach(arrives_at, lifetime)
 
     def valid_dumps(self, history: DeleteHistory) -> list[Dump]:

@@ -46,8 +46,8 @@ class Span(NamedTuple):
     """The time from which all tombstones exist."""
     until: float
     """The latest known time of a run with this history."""
-    cut_at: float
-    """The time of the last cut, see `Runs`. The next cut moves `since` there."""
+    cut_at: float | None
+    """The time of the last cut, see `Runs`. The next cut moves `since` there, or ends the span if None."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,8 +92,9 @@ class DeleteHistory:
             return None
         if self.runs.lived + lived < lifetime:
             return span
-        cut_at = span.until + lived if agreed is None else agreed
-        return Span(max(span.since, span.cut_at), span.until, cut_at)
+        if span.cut_at is None:
+            return None
+        return Span(max(span.since, span.cut_at), span.until, agreed)
 
     def to_pass_on(self, now: float, lifetime: float, timestamp: int) -> tuple[float, Runs]:
         """Return `reach` and `runs` for the header of a dump. `timestamp` is its writer's latest one."""

@@ -16,7 +16,7 @@ from unittest.mock import AsyncMock, patch
 import pytest
 
 from cache.cluster import ClusterConfig, Node
-from cache.cluster.dumps.file import Header, dumps_in
+from cache.cluster.dumps.file import dumps_in
 from cache.cluster.dumps.folder import Dump, DumpFolder
 from cache.cluster.dumps.loading import DumpLoader
 from cache.cluster.dumps.service import LOADED_LIFETIME, Dumps
@@ -1221,8 +1221,11 @@ async def stop_in_turn(cluster: TestCluster, folder: Path, count: int) -> tuple[
     return peers
 
 
-def set_clock_at_boot(cluster: TestCluster, index: int, skew: float) -> None:
-    """Make the next process of a member start with a wrong clock."""
+def set_clock_at_boot(cluster: TestCluster, index: int, skew: float, *, boot: str = "") -> None:
+    """Make the next processes of a member start with a wrong clock.
+
+    Each simulated process has a boot of its own, unless several get the same `boot`.
+    """
     world = cluster._world.world  # type: ignore[attr-defined]  # The world is the simulated one.
     create = world.process
 
@@ -1230,6 +1233,11 @@ def set_clock_at_boot(cluster: TestCluster, index: int, skew: float) -> None:
         process = create(name, *arguments)
         if name.partition(".")[0] == f"m{index}":
             process.clock.skew = skew
+            if boot:
+                process.loop._origin = now = world.kernel.now
+                process.loop._anchor = (now, now)
+                environment = process.environment
+                process.environment = lambda: replace(environment(), clock_origin=boot)
         return process
 
     world.process = create_with_skew
@@ -1409,34 +1417,62 @@ def test_hosts_that_booted_with_one_wrong_time_vote_for_the_corrected_one(tmp_pa
     run_cluster(scenario, size=0, partition_count=16)
 
 
-@pytest.mark.parametrize("variant", ["plain", "it restarts", "the others have not rebooted"])
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize("first_run", [55.0, 70.0])
+@pytest.mark.parametrize(("boot", "step"), [("", 0.0), ("same", 0.0), ("same", 3.0)])
 def test_a_first_host_with_a_slow_clock_costs_late_hosts_no_dump(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, variant: str
+    tmp_path: Path, boot: str, step: float, first_run: float, *, restarts: bool
 ) -> None:
-    """By that clock, the cluster was down for no time at all."""
+    """By that clock, the cluster was down for no time at all. After 55 s, the next run cuts the history."""
 
     async def scenario(cluster: TestCluster) -> None:
+        set_clock_at_boot(cluster, 2, 0.0, boot=boot)
         await add_hosts(cluster, tmp_path, 3)
-        await cluster.sleep(70.0)
+        await cluster.sleep(first_run)
         await cluster.member(0).map("shop").set_many(COUNTERS)
         peers = tuple(member.address for member in cluster.members)
         for index in range(3):
             await cluster.remove_member(index)
         await cluster.sleep(900.0)
         set_clock_at_boot(cluster, 0, -900.0)
+        set_clock_at_boot(cluster, 2, step, boot=boot)
         await cluster.restart(0, peers=peers)
-        if variant == "it restarts":
+        if restarts:
+            await cluster.sleep(10.0)
             await cluster.remove_member(0)
             await cluster.restart(0, peers=peers)
-        elif (
-            variant == "the others have not rebooted"
-        ):  # Each simulated process has a boot of its own.
-            monkeypatch.setattr(Header, "is_of_boot", lambda *_: True)
-            monkeypatch.setattr(Header, "age", lambda header, _, clock: clock.wall() - header.wall)
 
         await cluster.restart(2, peers=peers)
 
         assert COUNTERS == await cluster.member(0).map("shop").get_many(COUNTERS)
+
+    run_cluster(scenario, size=0, partition_count=16, tombstone_lifetime=60.0)
+
+
+def test_short_runs_of_a_lone_host_after_a_reboot_outlive_the_dump_of_another(
+    tmp_path: Path,
+) -> None:
+    """No majority says when these runs cut the history."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await add_hosts(cluster, tmp_path, 2)
+        await cluster.sleep(10.0)
+        await cluster.member(0).map("shop").set_many(COUNTERS)
+        peers = tuple(member.address for member in cluster.members)
+        await cluster.remove_member(0)
+        await cluster.sleep(30.0)
+        await cluster.remove_member(1)
+        shop = (await cluster.restart(0, peers=peers)).map("shop")
+        await shop.set_many(COUNTERS)
+        await shop.delete_many(list(COUNTERS))
+        for _ in range(10):
+            await cluster.sleep(20.0)
+            await cluster.remove_member(0)
+            await cluster.restart(0, peers=peers)
+
+        await cluster.restart(1, peers=peers)
+
+        assert {} == await cluster.member(0).map("shop").get_many(COUNTERS)
 
     run_cluster(scenario, size=0, partition_count=16, tombstone_lifetime=60.0)
 

@@ -186,22 +186,29 @@ def test_an_age_is_that_of_the_clock_that_knows_it(
 
 
 @pytest.mark.parametrize(
-    ("boot", "wall", "expected"),
+    ("boot", "step", "agreed", "expected"),
     [
-        ("boot", 5_030.0, True),
-        ("boot", 4_000.0, False),
-        ("boot", 9_000.0, False),
-        ("other", 9.0, True),
+        ("boot", 0.0, 5_100.0, True),
+        ("boot", 3.0, 5_100.0, True),
+        ("boot", -3.0, 4_900.0, False),
+        ("boot", 900.0, 5_100.0, None),
+        ("boot", -900.0, 4_900.0, None),
+        ("other", 900.0, 5_100.0, True),
     ],
 )
-def test_an_agreed_time_is_not_comparable_after_the_clock_was_set(
-    boot: str, wall: float, *, expected: bool
+def test_a_dump_precedes_a_time_only_if_a_step_of_the_clock_makes_no_difference(
+    boot: str, step: float, agreed: float, *, expected: bool | None
 ) -> None:
-    """Later dumps then have agreed times on another scale."""
-    clocks = Clocks(130.0, wall)
+    header, clocks = replace(HEADER, agreed=5_000.0), Clocks(130.0, 5_030.0 + step)
 
-    assert expected == replace(HEADER, has_majority=True).is_agreed_comparable(boot, clocks)
-    assert not HEADER.is_agreed_comparable(boot, clocks)
+    assert expected is replace(header, has_majority=True).precedes(agreed, boot, clocks)
+    assert header.precedes(agreed, boot, clocks) is None
+
+
+def test_a_correction_of_the_clock_leaves_the_agreed_time_of_a_dump_valid() -> None:
+    header = replace(HEADER, agreed=5_900.0, has_majority=True)
+
+    assert header.precedes(6_000.0, "boot", Clocks(130.0, 5_930.0))
 
 
 def test_the_span_of_a_dump_reaches_its_time_only_if_most_hosts_had_chosen_that() -> None:

@@ -99,7 +99,7 @@ def test_the_latest_stop_is_chosen_by_its_agreed_time_if_all_have_one() -> None:
     [
         (9.0, 900.0, Span(0.0, 500.0, 100.0)),
         (10.0, 900.0, Span(100.0, 500.0, 900.0)),
-        (10.0, None, Span(100.0, 500.0, 510.0)),
+        (10.0, None, Span(100.0, 500.0, None)),
         (LIFETIME, 900.0, None),
     ],
 )
@@ -109,3 +109,10 @@ def test_a_span_is_cut_with_the_history_and_ends_after_a_long_run(
     history = DeleteHistory(0.0, runs=Runs(lived=LIFETIME - 10), span=Span(0.0, 500.0, 100.0))
 
     assert expected == history.span_at(now, LIFETIME, agreed)
+
+
+def test_a_span_ends_at_the_cut_after_one_whose_time_is_unknown() -> None:
+    """It would otherwise admit dumps whose tombstones are gone."""
+    history = DeleteHistory(0.0, runs=Runs(lived=LIFETIME - 10), span=Span(0.0, 500.0, None))
+
+    assert history.span_at(10.0, LIFETIME, 900.0) is None
