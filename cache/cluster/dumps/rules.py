@@ -86,9 +86,10 @@ class DeleteHistory:
         """Return `span` for the header of a dump. `agreed` is the time, if most hosts have chosen it.
 
         A run of `lifetime` seconds needs no span, because its history has no downtime.
+        A span also ends if the agreed time has moved back, because later dumps would seem to precede it.
         """
         span, lived = self.span, now - self.began_at
-        if span is None or lived >= lifetime:
+        if span is None or lived >= lifetime or (agreed is not None and agreed < span.until):
             return None
         if self.runs.lived + lived < lifetime:
             return span

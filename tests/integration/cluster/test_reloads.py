@@ -1449,6 +1449,33 @@ def test_a_first_host_with_a_slow_clock_costs_late_hosts_no_dump(
     run_cluster(scenario, size=0, partition_count=16, tombstone_lifetime=60.0)
 
 
+def test_clocks_that_a_reboot_has_set_back_cost_no_later_dump(tmp_path: Path) -> None:
+    """Host 2 stops within `tombstone_lifetime` of the start, and the others after it."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        for index in range(3):
+            set_clock_at_boot(cluster, index, 3600.0)
+        await add_hosts(cluster, tmp_path, 3)
+        await cluster.sleep(70.0)
+        peers = tuple(member.address for member in cluster.members)
+        await asyncio.gather(*map(cluster.remove_member, range(3)))
+        for index in range(3):
+            set_clock_at_boot(cluster, index, 0.0, boot=f"second of {index}")
+        await asyncio.gather(*(cluster.restart(index, peers=peers) for index in range(3)))
+        await cluster.member(0).map("shop").set_many(COUNTERS)
+        await cluster.sleep(50.0)
+        await cluster.remove_member(2)
+        await cluster.sleep(15.0)
+        await asyncio.gather(*map(cluster.remove_member, range(2)))
+        await cluster.restart(2, peers=peers)
+
+        await asyncio.gather(*(cluster.restart(index, peers=peers) for index in range(2)))
+
+        assert COUNTERS == await cluster.member(0).map("shop").get_many(COUNTERS)
+
+    run_cluster(scenario, size=0, partition_count=16, tombstone_lifetime=60.0)
+
+
 def test_short_runs_of_a_lone_host_after_a_reboot_outlive_the_dump_of_another(
     tmp_path: Path,
 ) -> None:

@@ -101,6 +101,7 @@ def test_the_latest_stop_is_chosen_by_its_agreed_time_if_all_have_one() -> None:
         (10.0, 900.0, Span(100.0, 500.0, 900.0)),
         (10.0, None, Span(100.0, 500.0, None)),
         (LIFETIME, 900.0, None),
+        (9.0, 499.0, None),
     ],
 )
 def test_a_span_is_cut_with_the_history_and_ends_after_a_long_run(
