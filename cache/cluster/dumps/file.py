@@ -32,7 +32,7 @@ from xxhash import xxh3_64_digest
 from cache.clock import Clock
 from cache.cluster.dumps.footprint import Footprint
 from cache.cluster.dumps.messages import Share
-from cache.cluster.dumps.rules import Runs, Span
+from cache.cluster.dumps.rules import Instant, Runs, Span
 from cache.cluster.replication.messages import Evictions, OperationRecord
 from cache.file_locks import HAS_FILE_LOCKS, lock_file, unlock_file
 from cache.file_owners import make_folders
@@ -97,25 +97,26 @@ class Header(_Record, frozen=True, tag=1):
         if not self.has_majority:
             return self.span
         if self.span is None:
-            return Span(self.agreed - self.remembered, self.agreed, self.agreed - self.runs.seconds)
+            since, cut_at = self.agreed - self.remembered, self.agreed - self.runs.seconds
+            return Span(Instant(since), self.agreed, Instant(cut_at))
         return self.span._replace(until=max(self.span.until, self.agreed))
 
     def is_of_boot(self, boot: str) -> bool:
         """Return whether `monotonic` is known to count from the given boot."""
         return bool(boot) and boot == self.boot
 
-    def precedes(self, agreed: float, boot: str, clock: Clock) -> bool | None:
-        """Return whether the dump was written before an agreed time, or None if that is unknown.
+    def precedes(self, time: float, boot: str, clock: Clock) -> bool | None:
+        """Return whether the dump was written before an agreed `time`, or None if that is unknown.
 
-        If this machine's clock was set since, `agreed` may be a time from either side of that step.
-        A step that only corrects the clock does not count.
+        If this machine's clock was set since the dump, `time` may be from either side of that step.
         """
         step = 0.0
         if self.is_of_boot(boot):
             written = clock.wall() - self.age(boot, clock)
+            # The first is 0 if the clock is unchanged, and the second if it was corrected.
             step = min(written - self.wall, written - self.agreed, key=abs)
-        is_before = self.agreed < agreed
-        is_certain = self.has_majority and is_before == (self.agreed + step < agreed)
+        is_before = self.agreed < time
+        is_certain = self.has_majority and is_before == (self.agreed + step < time)
         return is_before if is_certain else None
 
     def age(self, boot: str, clock: Clock) -> float:

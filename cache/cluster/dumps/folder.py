@@ -333,10 +333,10 @@ class DumpFolder:
         return history_at_start(now, stops or self._unconfirmed.values())
 
     def _stop_of(self, header: Header, age: float) -> Stop:
-        needs_span = header.span is not None or self._needs_time(header)
-        return Stop(
-            age, header.remembered, header.runs, header.known_span() if needs_span else None
-        )
+        span = header.known_span()
+        if span is not None and header.span is None:
+            span = span._replace(is_needed=self._needs_time(header))
+        return Stop(age, header.remembered, header.runs, span)
 
     def is_outlived(self, dump: Dump, history: DeleteHistory) -> bool:
         """Return whether a key of the dump may have lost its tombstone when an offer sent now arrives.
@@ -349,11 +349,11 @@ class DumpFolder:
             return True
         lifetime = self._config.tombstone_lifetime
         arrives_at = self.clock.monotonic() + min(CALL_TIMEOUT, lifetime / 2)
-        span, header = history.span, dump.header
-        if span is not None and arrives_at - history.began_at < lifetime:
-            if header.span is not None and header.span.since == span.since:
-                return False  # Its writer ran with this history.
-            if (precedes := header.precedes(span.since, self.boot, self.clock)) is not None:
+        agreed, is_age_exact = self._replication.clock.wall(), dump.header.is_of_boot(self.boot)
+        since = history.since(arrives_at, lifetime, agreed, is_age_exact=is_age_exact)
+        if since is not None:
+            precedes = dump.header.precedes(since.time, self.boot, self.clock)
+            if precedes or (precedes is not None and since.is_exact):
                 return precedes
         return arrives_at - dump.written_at > history.reach(arrives_at, lifetime)
 
@@ -379,7 +379,7 @@ class DumpFolder:
         age = self.clock.monotonic() - dump.written_at
         logger.info("dumps.loaded path=%s entries=%d age=%.1f", dump.path, count, age)
         ours, theirs = history.span, dump.header.known_span()
-        is_continuous = ours is not None and theirs is not None and theirs.since <= ours.until
+        is_continuous = ours is not None and theirs is not None and theirs.since.time <= ours.until
         if not is_continuous and history.began_stale(dump.written_at - dump.header.remembered):
             logger.warning(
                 "dumps.stale_start path=%s: the cluster began with the much older dump of another host, so"

@@ -7,6 +7,9 @@ first. A dump written more than `tombstone_lifetime` before the other members st
 
 A start renews the tombstones of this history, because other hosts may start later. Short runs would renew
 them without end, so the history is cut whenever their running times add up to `tombstone_lifetime`.
+
+The history consists of durations, which are exact within one boot. After a reboot they depend on a wall
+clock, which may be wrong. A `Span` therefore describes the same history in times that most hosts had chosen.
 """
 
 from __future__ import annotations
@@ -39,15 +42,24 @@ class Runs(NamedTuple):
     """
 
 
-class Span(NamedTuple):
-    """A delete history in Unix times that most hosts had chosen. No clock after a reboot can shift them."""
+class Instant(NamedTuple):
+    """A Unix time that most hosts had chosen, or a lower bound of it."""
 
-    since: float
+    time: float
+    is_exact: bool = True
+
+
+class Span(NamedTuple):
+    """A delete history in agreed time."""
+
+    since: Instant
     """The time from which all tombstones exist."""
     until: float
     """The latest known time of a run with this history."""
-    cut_at: float | None
-    """The time of the last cut, see `Runs`. The next cut moves `since` there, or ends the span if None."""
+    cut_at: Instant
+    """The time of the last cut, see `Runs`. The next cut moves `since` to this time."""
+    is_needed: bool = True
+    """Whether the durations of the history include a downtime that a wall clock has measured."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +71,7 @@ class DeleteHistory:
         before: seconds before that in which no tombstone was discarded; infinite without earlier runs.
         downtime: the age of the latest dump at the start; 0 without one.
         runs: the earlier runs, according to the latest dump.
-        span: the history of the earlier runs in agreed time, if a reboot has made `downtime` uncertain.
+        span: the history of the earlier runs in agreed time; None if no majority has confirmed a time.
     """
 
     began_at: float = -math.inf
@@ -89,13 +101,35 @@ class DeleteHistory:
         A span also ends if the agreed time has moved back, because later dumps would seem to precede it.
         """
         span, lived = self.span, now - self.began_at
-        if span is None or lived >= lifetime or (agreed is not None and agreed < span.until):
+        if span is None or not span.is_needed or lived >= lifetime:
+            return None
+        if agreed is not None and agreed < span.until:
             return None
         if self.runs.lived + lived < lifetime:
             return span
-        if span.cut_at is None:
+        earliest = max(span.until, span.cut_at.time + self.runs.lived) + lived
+        cut_at = Instant(earliest, is_exact=False) if agreed is None else Instant(agreed)
+        since = Instant(max(span.since.time, span.cut_at.time), span.cut_at.is_exact)
+        return Span(since, span.until, cut_at)
+
+    def since(
+        self, now: float, lifetime: float, agreed: float, *, is_age_exact: bool
+    ) -> Instant | None:
+        """Return the time from which all tombstones exist, or None if durations judge a dump better.
+
+        Args:
+            now: the instant at which the dump's entries arrive.
+            lifetime: `tombstone_lifetime`.
+            agreed: the cluster's present time. It bounds the result, in case it has moved back.
+            is_age_exact: whether the dump is of this boot.
+        """
+        span, lived = self.span, now - self.began_at
+        if span is None:
             return None
-        return Span(max(span.since, span.cut_at), span.until, agreed)
+        if lived < lifetime:
+            return span.since if span.is_needed or not is_age_exact else None
+        earliest = min(span.until + lived, agreed) - lifetime
+        return None if is_age_exact else Instant(earliest, is_exact=False)
 
     def to_pass_on(self, now: float, lifetime: float, timestamp: int) -> tuple[float, Runs]:
         """Return `reach` and `runs` for the header of a dump. `timestamp` is its writer's latest one."""
@@ -122,7 +156,8 @@ def history_at_start(now: float, stops: Collection[Stop]) -> DeleteHistory:
 
     The latest dump decides, because the cluster kept running after a much older one was written.
     """
-    has_spans = all(one.span for one in stops)
+    spans = [one.span for one in stops if one.span is not None]
+    has_spans = len(spans) == len(stops) and any(span.is_needed for span in spans)
 
     def order(one: Stop) -> tuple[float, float, float, Runs]:
         return -one.span.until if has_spans and one.span else 0.0, one.age, one.remembered, one.runs

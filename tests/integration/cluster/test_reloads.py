@@ -1476,8 +1476,46 @@ def test_clocks_that_a_reboot_has_set_back_cost_no_later_dump(tmp_path: Path) ->
     run_cluster(scenario, size=0, partition_count=16, tombstone_lifetime=60.0)
 
 
+def test_the_last_host_keeps_its_dump_if_it_alone_reboots_with_a_fast_clock(tmp_path: Path) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        set_clock_at_boot(cluster, 0, 0.0, boot="same")
+        await add_hosts(cluster, tmp_path, 2)
+        await cluster.sleep(70.0)
+        await cluster.member(0).map("shop").set_many(COUNTERS)
+        peers = tuple(member.address for member in cluster.members)
+        for index in range(2):
+            await cluster.remove_member(index)
+        await cluster.restart(0, peers=peers)
+        set_clock_at_boot(cluster, 1, 3600.0)
+
+        await cluster.restart(1, peers=peers)
+
+        assert COUNTERS == await cluster.member(0).map("shop").get_many(COUNTERS)
+
+    run_cluster(scenario, size=0, partition_count=16, tombstone_lifetime=60.0)
+
+
+def test_a_long_run_outlives_the_dump_of_a_host_with_a_slow_clock(tmp_path: Path) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        await add_hosts(cluster, tmp_path, 2)
+        await cluster.sleep(10.0)
+        await cluster.member(0).map("shop").set_many(COUNTERS)
+        peers = tuple(member.address for member in cluster.members)
+        await asyncio.gather(*map(cluster.remove_member, range(2)))
+        await (await cluster.restart(0, peers=peers)).map("shop").delete_many(list(COUNTERS))
+        await cluster.sleep(130.0)
+        set_clock_at_boot(cluster, 1, -130.0)
+
+        await cluster.restart(1, peers=peers)
+
+        assert {} == await cluster.member(0).map("shop").get_many(COUNTERS)
+
+    run_cluster(scenario, size=0, partition_count=16, tombstone_lifetime=60.0)
+
+
+@pytest.mark.parametrize("skew", [0.0, 7200.0])
 def test_short_runs_of_a_lone_host_after_a_reboot_outlive_the_dump_of_another(
-    tmp_path: Path,
+    tmp_path: Path, skew: float
 ) -> None:
     """No majority says when these runs cut the history."""
 
@@ -1492,9 +1530,10 @@ def test_short_runs_of_a_lone_host_after_a_reboot_outlive_the_dump_of_another(
         shop = (await cluster.restart(0, peers=peers)).map("shop")
         await shop.set_many(COUNTERS)
         await shop.delete_many(list(COUNTERS))
-        for _ in range(10):
+        for run in range(10):
             await cluster.sleep(20.0)
             await cluster.remove_member(0)
+            set_clock_at_boot(cluster, 0, skew if run == 9 else 0.0)
             await cluster.restart(0, peers=peers)
 
         await cluster.restart(1, peers=peers)

@@ -6,7 +6,15 @@ import math
 
 import pytest
 
-from cache.cluster.dumps.rules import DeleteHistory, Runs, Span, Stop, clock_error, history_at_start
+from cache.cluster.dumps.rules import (
+    DeleteHistory,
+    Instant,
+    Runs,
+    Span,
+    Stop,
+    clock_error,
+    history_at_start,
+)
 
 HOUR = 3600.0
 LIFETIME = 600.0
@@ -83,23 +91,29 @@ def test_only_most_of_several_hosts_confirm_or_correct_a_clock(
     assert expected == clock_error(others)
 
 
+def span_of(since: float, until: float, cut_at: float) -> Span:
+    return Span(Instant(since), until, Instant(cut_at))
+
+
 def test_the_latest_stop_is_chosen_by_its_agreed_time_if_all_have_one() -> None:
     """A fast clock has made the latest dump seem old."""
-    latest, earlier = (
-        Stop(2 * HOUR, span=Span(900.0, 1000.0, 900.0)),
-        Stop(HOUR, span=Span(0.0, 100.0, 0.0)),
-    )
+    latest = Stop(2 * HOUR, span=span_of(900.0, 1000.0, 900.0))
+    earlier = Stop(HOUR, span=span_of(0.0, 100.0, 0.0))
 
     assert latest.span == history_at_start(0.0, [earlier, latest]).span
     assert history_at_start(0.0, [earlier._replace(span=None), latest]).span is None
 
 
+SPAN = span_of(0.0, 500.0, 100.0)
+ALMOST_CUT = Runs(lived=LIFETIME - 10)
+
+
 @pytest.mark.parametrize(
     ("now", "agreed", "expected"),
     [
-        (9.0, 900.0, Span(0.0, 500.0, 100.0)),
-        (10.0, 900.0, Span(100.0, 500.0, 900.0)),
-        (10.0, None, Span(100.0, 500.0, None)),
+        (9.0, 900.0, SPAN),
+        (10.0, 900.0, span_of(100.0, 500.0, 900.0)),
+        (10.0, None, Span(Instant(100.0), 500.0, Instant(100.0 + LIFETIME, is_exact=False))),
         (LIFETIME, 900.0, None),
         (9.0, 499.0, None),
     ],
@@ -107,13 +121,32 @@ def test_the_latest_stop_is_chosen_by_its_agreed_time_if_all_have_one() -> None:
 def test_a_span_is_cut_with_the_history_and_ends_after_a_long_run(
     now: float, agreed: float | None, expected: Span | None
 ) -> None:
-    history = DeleteHistory(0.0, runs=Runs(lived=LIFETIME - 10), span=Span(0.0, 500.0, 100.0))
+    history = DeleteHistory(0.0, runs=ALMOST_CUT, span=SPAN)
 
     assert expected == history.span_at(now, LIFETIME, agreed)
 
 
-def test_a_span_ends_at_the_cut_after_one_whose_time_is_unknown() -> None:
-    """It would otherwise admit dumps whose tombstones are gone."""
-    history = DeleteHistory(0.0, runs=Runs(lived=LIFETIME - 10), span=Span(0.0, 500.0, None))
+def test_a_cut_at_an_unknown_time_leaves_a_lower_bound_after_the_next_cut() -> None:
+    bound = Instant(700.0, is_exact=False)
+    history = DeleteHistory(0.0, runs=ALMOST_CUT, span=SPAN._replace(cut_at=bound))
 
-    assert history.span_at(10.0, LIFETIME, 900.0) is None
+    assert Span(bound, 500.0, Instant(2000.0)) == history.span_at(10.0, LIFETIME, 2000.0)
+
+
+@pytest.mark.parametrize(
+    ("now", "agreed", "is_needed", "is_age_exact", "expected"),
+    [
+        (1.0, 0.0, True, True, SPAN.since),
+        (1.0, 0.0, False, False, SPAN.since),
+        (1.0, 0.0, False, True, None),
+        (LIFETIME + 50, HOUR, True, True, None),
+        (LIFETIME + 50, HOUR, True, False, Instant(550.0, is_exact=False)),
+        (LIFETIME + 50, LIFETIME + 7, True, False, Instant(7.0, is_exact=False)),
+    ],
+)
+def test_agreed_times_judge_a_dump_only_if_a_duration_is_uncertain(
+    now: float, agreed: float, expected: Instant | None, *, is_needed: bool, is_age_exact: bool
+) -> None:
+    history = DeleteHistory(0.0, span=SPAN._replace(is_needed=is_needed))
+
+    assert expected == history.since(now, LIFETIME, agreed, is_age_exact=is_age_exact)
