@@ -33,6 +33,7 @@ from cache.clock import Clock
 from cache.cluster.dumps.footprint import Footprint
 from cache.cluster.dumps.messages import Share
 from cache.cluster.dumps.rules import Instant, Runs, Span
+from cache.cluster.hlc import wall_of
 from cache.cluster.replication.messages import Evictions, OperationRecord
 from cache.file_locks import HAS_FILE_LOCKS, lock_file, unlock_file
 from cache.file_owners import make_folders
@@ -109,6 +110,7 @@ class Header(_Record, frozen=True, tag=1):
         """Return whether the dump was written before an agreed `time`, or None if that is unknown.
 
         If this machine's clock was set since the dump, `time` may be from either side of that step.
+        Timestamps never move back, so `hlc` reveals a step back before the dump.
         """
         step = 0.0
         if self.is_of_boot(boot):
@@ -116,7 +118,8 @@ class Header(_Record, frozen=True, tag=1):
             # The first is 0 if the clock is unchanged, and the second if it was corrected.
             step = min(written - self.wall, written - self.agreed, key=abs)
         is_before = self.agreed < time
-        is_certain = self.has_majority and is_before == (self.agreed + step < time)
+        others = (self.agreed + step, max(self.agreed, wall_of(self.hlc)))
+        is_certain = self.has_majority and all(is_before == (other < time) for other in others)
         return is_before if is_certain else None
 
     def age(self, boot: str, clock: Clock) -> float:

@@ -249,6 +249,8 @@ class DumpFolder:
             # age depends on that clock, and could put every member's versions ahead.
             if header.is_of_boot(self.boot):
                 self._replication.hlc.next_timestamp(header.agreed + age)
+            elif header.has_majority:  # See `Header.precedes`.
+                self._replication.hlc.next_timestamp(header.agreed)
             self.owned.update(header.owned)
             self.last_run += header.others
             self.awaited.merge(header.awaited, self.clock.monotonic())

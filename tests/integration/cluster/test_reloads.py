@@ -1476,6 +1476,31 @@ def test_clocks_that_a_reboot_has_set_back_cost_no_later_dump(tmp_path: Path) ->
     run_cluster(scenario, size=0, partition_count=16, tombstone_lifetime=60.0)
 
 
+@pytest.mark.parametrize("boot", ["", "same"])
+def test_a_dump_from_before_the_clocks_were_set_back_outlives_no_later_one(
+    tmp_path: Path, boot: str
+) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        for index in range(3):
+            set_clock_at_boot(cluster, index, 3600.0, boot="" if index else boot)
+        await add_hosts(cluster, tmp_path, 3)
+        await cluster.sleep(70.0)
+        peers = tuple(member.address for member in cluster.members)
+        await asyncio.gather(*map(cluster.remove_member, range(3)))
+        for index in range(3):
+            set_clock_at_boot(cluster, index, 0.0, boot="" if index else boot)
+        await asyncio.gather(*(cluster.restart(index, peers=peers) for index in (1, 2)))
+        await cluster.sleep(10.0)
+        await cluster.member(1).map("shop").set_many(COUNTERS)
+        await asyncio.gather(*map(cluster.remove_member, (1, 2)))
+
+        await asyncio.gather(*(cluster.restart(index, peers=peers) for index in range(3)))
+
+        assert COUNTERS == await cluster.member(0).map("shop").get_many(COUNTERS)
+
+    run_cluster(scenario, size=0, partition_count=16, tombstone_lifetime=60.0)
+
+
 def test_the_last_host_keeps_its_dump_if_it_alone_reboots_with_a_fast_clock(tmp_path: Path) -> None:
     async def scenario(cluster: TestCluster) -> None:
         set_clock_at_boot(cluster, 0, 0.0, boot="same")
