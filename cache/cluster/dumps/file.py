@@ -32,7 +32,7 @@ from xxhash import xxh3_64_digest
 from cache.clock import Clock
 from cache.cluster.dumps.footprint import Footprint
 from cache.cluster.dumps.messages import Share
-from cache.cluster.dumps.rules import Instant, Runs, Span
+from cache.cluster.dumps.rules import AgreedTime, Runs, Span
 from cache.cluster.hlc import wall_of
 from cache.cluster.replication.messages import Evictions, OperationRecord
 from cache.file_locks import HAS_FILE_LOCKS, lock_file, unlock_file
@@ -91,16 +91,14 @@ class Header(_Record, frozen=True, tag=1):
     has_majority: bool = False
     """Whether most hosts had confirmed `agreed`. Otherwise it may be the time of one wrong clock."""
     span: Span | None = None
-    """The writer's delete history in agreed time, if `remembered` includes an uncertain downtime."""
+    """The writer's delete history in agreed time, if `agreed` and `remembered` cannot give it."""
 
     def known_span(self) -> Span | None:
         """Return the dump's delete history in agreed time, or None if no majority has confirmed any time."""
-        if not self.has_majority:
+        if self.span is not None or not self.has_majority:
             return self.span
-        if self.span is None:
-            since, cut_at = self.agreed - self.remembered, self.agreed - self.runs.seconds
-            return Span(Instant(since), self.agreed, Instant(cut_at))
-        return self.span._replace(until=max(self.span.until, self.agreed))
+        since, cut_at = self.agreed - self.remembered, self.agreed - self.runs.seconds
+        return Span(AgreedTime(since), AgreedTime(self.agreed), AgreedTime(cut_at))
 
     def is_of_boot(self, boot: str) -> bool:
         """Return whether `monotonic` is known to count from the given boot."""
@@ -112,6 +110,8 @@ class Header(_Record, frozen=True, tag=1):
         If this machine's clock was set since the dump, `time` may be from either side of that step.
         Timestamps never move back, so `hlc` reveals a step back before the dump.
         """
+        if not self.has_majority:  # `until` is then a lower bound.
+            return False if self.span is not None and self.span.until.time >= time else None
         step = 0.0
         if self.is_of_boot(boot):
             written = clock.wall() - self.age(boot, clock)
@@ -119,8 +119,7 @@ class Header(_Record, frozen=True, tag=1):
             step = min(written - self.wall, written - self.agreed, key=abs)
         is_before = self.agreed < time
         others = (self.agreed + step, max(self.agreed, wall_of(self.hlc)))
-        is_certain = self.has_majority and all(is_before == (other < time) for other in others)
-        return is_before if is_certain else None
+        return is_before if all(is_before == (other < time) for other in others) else None
 
     def age(self, boot: str, clock: Clock) -> float:
         """Return the seconds since the dump was written.

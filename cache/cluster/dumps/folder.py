@@ -336,8 +336,10 @@ class DumpFolder:
 
     def _stop_of(self, header: Header, age: float) -> Stop:
         span = header.known_span()
-        if span is not None and header.span is None:
-            span = span._replace(is_needed=self._needs_time(header))
+        if span is not None and header.is_of_boot(self.boot):
+            span = span._replace(is_needed=span.is_needed and header.span is not None)
+        elif span is not None:
+            span = span._replace(is_needed=True)
         return Stop(age, header.remembered, header.runs, span)
 
     def is_outlived(self, dump: Dump, history: DeleteHistory) -> bool:
@@ -355,6 +357,7 @@ class DumpFolder:
         since = history.since(arrives_at, lifetime, agreed, is_age_exact=is_age_exact)
         if since is not None:
             precedes = dump.header.precedes(since.time, self.boot, self.clock)
+            # A lower bound can prove that a dump is outlived, but not that it is valid.
             if precedes or (precedes is not None and since.is_exact):
                 return precedes
         return arrives_at - dump.written_at > history.reach(arrives_at, lifetime)
@@ -381,7 +384,9 @@ class DumpFolder:
         age = self.clock.monotonic() - dump.written_at
         logger.info("dumps.loaded path=%s entries=%d age=%.1f", dump.path, count, age)
         ours, theirs = history.span, dump.header.known_span()
-        is_continuous = ours is not None and theirs is not None and theirs.since.time <= ours.until
+        is_continuous = (
+            ours is not None and theirs is not None and theirs.since.time <= ours.until.time
+        )
         if not is_continuous and history.began_stale(dump.written_at - dump.header.remembered):
             logger.warning(
                 "dumps.stale_start path=%s: the cluster began with the much older dump of another host, so"

@@ -42,7 +42,7 @@ class Runs(NamedTuple):
     """
 
 
-class Instant(NamedTuple):
+class AgreedTime(NamedTuple):
     """A Unix time that most hosts had chosen, or a lower bound of it."""
 
     time: float
@@ -52,11 +52,11 @@ class Instant(NamedTuple):
 class Span(NamedTuple):
     """A delete history in agreed time."""
 
-    since: Instant
+    since: AgreedTime
     """The time from which all tombstones exist."""
-    until: float
-    """The latest known time of a run with this history."""
-    cut_at: Instant
+    until: AgreedTime
+    """The time at which the last run stopped."""
+    cut_at: AgreedTime
     """The time of the last cut, see `Runs`. The next cut moves `since` to this time."""
     is_needed: bool = True
     """Whether the durations of the history include a downtime that a wall clock has measured."""
@@ -97,24 +97,29 @@ class DeleteHistory:
     def span_at(self, now: float, lifetime: float, agreed: float | None) -> Span | None:
         """Return `span` for the header of a dump. `agreed` is the time, if most hosts have chosen it.
 
-        A run of `lifetime` seconds needs no span, because its history has no downtime.
-        A span also ends if the agreed time has moved back, because later dumps would seem to precede it.
+        None means that no time is known, or that `agreed` and the durations give the span. A span also ends
+        if the agreed time has moved back, because later dumps would seem to precede it.
         """
         span, lived = self.span, now - self.began_at
-        if span is None or not span.is_needed or lived >= lifetime:
+        if span is None:
             return None
-        if agreed is not None and agreed < span.until:
+        is_long = lived >= lifetime
+        if agreed is None:
+            until = AgreedTime(span.until.time + lived, is_exact=False)
+        elif span.is_needed and not is_long and agreed >= span.until.time:
+            until = AgreedTime(agreed)
+        else:
             return None
+        if is_long:
+            return Span(until._replace(time=until.time - lifetime), until, until, is_needed=False)
         if self.runs.lived + lived < lifetime:
-            return span
-        earliest = max(span.until, span.cut_at.time + self.runs.lived) + lived
-        cut_at = Instant(earliest, is_exact=False) if agreed is None else Instant(agreed)
-        since = Instant(max(span.since.time, span.cut_at.time), span.cut_at.is_exact)
-        return Span(since, span.until, cut_at)
+            return span._replace(until=until)
+        since = AgreedTime(max(span.since.time, span.cut_at.time), span.cut_at.is_exact)
+        return Span(since, until, until, span.is_needed)
 
     def since(
         self, now: float, lifetime: float, agreed: float, *, is_age_exact: bool
-    ) -> Instant | None:
+    ) -> AgreedTime | None:
         """Return the time from which all tombstones exist, or None if durations judge a dump better.
 
         Args:
@@ -128,8 +133,8 @@ class DeleteHistory:
             return None
         if lived < lifetime:
             return span.since if span.is_needed or not is_age_exact else None
-        earliest = min(span.until + lived, agreed) - lifetime
-        return None if is_age_exact else Instant(earliest, is_exact=False)
+        earliest = min(span.until.time + lived, agreed) - lifetime
+        return None if is_age_exact else AgreedTime(earliest, is_exact=False)
 
     def to_pass_on(self, now: float, lifetime: float, timestamp: int) -> tuple[float, Runs]:
         """Return `reach` and `runs` for the header of a dump. `timestamp` is its writer's latest one."""
@@ -156,13 +161,12 @@ def history_at_start(now: float, stops: Collection[Stop]) -> DeleteHistory:
 
     The latest dump decides, because the cluster kept running after a much older one was written.
     """
-    spans = [one.span for one in stops if one.span is not None]
-    has_spans = len(spans) == len(stops) and any(span.is_needed for span in spans)
-
-    def order(one: Stop) -> tuple[float, float, float, Runs]:
-        return -one.span.until if has_spans and one.span else 0.0, one.age, one.remembered, one.runs
-
-    latest = min(stops, key=order, default=Stop())
+    latest = min(stops, key=lambda one: one[:3], default=Stop())
+    by_span = [(one.span, one) for one in stops if one.span is not None]
+    if len(by_span) == len(stops) and any(span.is_needed for span, _ in by_span):
+        *earlier, (_, last) = sorted(by_span, key=lambda pair: pair[0].until)
+        if all(span.until.is_exact for span, _ in earlier):
+            latest = last
     return DeleteHistory(now, latest.age + latest.remembered, latest.age, latest.runs, latest.span)
 
 

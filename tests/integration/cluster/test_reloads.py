@@ -1501,7 +1501,69 @@ def test_a_dump_from_before_the_clocks_were_set_back_outlives_no_later_one(
     run_cluster(scenario, size=0, partition_count=16, tombstone_lifetime=60.0)
 
 
-def test_the_last_host_keeps_its_dump_if_it_alone_reboots_with_a_fast_clock(tmp_path: Path) -> None:
+def test_a_dump_that_a_slow_clock_has_dated_does_not_precede_the_run_that_it_continues(
+    tmp_path: Path,
+) -> None:
+    """The host runs alone with that clock, and reboots with a right one."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await add_hosts(cluster, tmp_path, 2)
+        await cluster.sleep(70.0)
+        peers = tuple(member.address for member in cluster.members)
+        for index in range(2):
+            await cluster.remove_member(index)
+        set_clock_at_boot(cluster, 1, -7200.0)
+        await (await cluster.restart(1, peers=peers)).map("shop").set_many(COUNTERS)
+        await cluster.remove_member(1)
+        set_clock_at_boot(cluster, 1, 0.0)
+        await cluster.restart(0, peers=peers)
+
+        await cluster.restart(1, peers=peers)
+
+        assert COUNTERS == await cluster.member(0).map("shop").get_many(COUNTERS)
+
+    run_cluster(scenario, size=0, partition_count=16, tombstone_lifetime=60.0)
+
+
+@pytest.mark.parametrize("reboots", [False, True])
+def test_two_hosts_that_missed_the_runs_of_a_third_restore_no_deleted_key(
+    tmp_path: Path, *, reboots: bool
+) -> None:
+    """No majority knows when the third host stopped last."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        for index in range(3):
+            set_clock_at_boot(cluster, index, 0.0, boot="" if reboots else f"of {index}")
+        await add_hosts(cluster, tmp_path, 3)
+        await cluster.sleep(10.0)
+        await cluster.member(0).map("shop").set_many(COUNTERS)
+        peers = tuple(member.address for member in cluster.members)
+
+        async def stop(index: int) -> None:
+            await cluster.sleep(0.0 if index == 2 else 0.01)
+            await cluster.remove_member(index)
+
+        await asyncio.gather(*map(stop, range(3)))
+        shop = (await cluster.restart(2, peers=peers)).map("shop")
+        await shop.set_many(COUNTERS)
+        await shop.delete_many(list(COUNTERS))
+        for _ in range(10):
+            await cluster.sleep(20.0)
+            await cluster.remove_member(2)
+            await cluster.restart(2, peers=peers)
+        await cluster.remove_member(2)
+
+        await asyncio.gather(*(cluster.restart(index, peers=peers) for index in range(3)))
+
+        assert {} == await cluster.member(0).map("shop").get_many(COUNTERS)
+
+    run_cluster(scenario, size=0, partition_count=16, tombstone_lifetime=60.0)
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_the_last_host_keeps_its_dump_if_it_alone_reboots_with_a_fast_clock(
+    tmp_path: Path, *, restarts: bool
+) -> None:
     async def scenario(cluster: TestCluster) -> None:
         set_clock_at_boot(cluster, 0, 0.0, boot="same")
         await add_hosts(cluster, tmp_path, 2)
@@ -1511,6 +1573,9 @@ def test_the_last_host_keeps_its_dump_if_it_alone_reboots_with_a_fast_clock(tmp_
         for index in range(2):
             await cluster.remove_member(index)
         await cluster.restart(0, peers=peers)
+        if restarts:
+            await cluster.remove_member(0)
+            await cluster.restart(0, peers=peers)
         set_clock_at_boot(cluster, 1, 3600.0)
 
         await cluster.restart(1, peers=peers)
@@ -1520,7 +1585,10 @@ def test_the_last_host_keeps_its_dump_if_it_alone_reboots_with_a_fast_clock(tmp_
     run_cluster(scenario, size=0, partition_count=16, tombstone_lifetime=60.0)
 
 
-def test_a_long_run_outlives_the_dump_of_a_host_with_a_slow_clock(tmp_path: Path) -> None:
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_long_run_outlives_the_dump_of_a_host_with_a_slow_clock(
+    tmp_path: Path, *, restarts: bool
+) -> None:
     async def scenario(cluster: TestCluster) -> None:
         await add_hosts(cluster, tmp_path, 2)
         await cluster.sleep(10.0)
@@ -1529,6 +1597,9 @@ def test_a_long_run_outlives_the_dump_of_a_host_with_a_slow_clock(tmp_path: Path
         await asyncio.gather(*map(cluster.remove_member, range(2)))
         await (await cluster.restart(0, peers=peers)).map("shop").delete_many(list(COUNTERS))
         await cluster.sleep(130.0)
+        if restarts:
+            await cluster.remove_member(0)
+            await cluster.restart(0, peers=peers)
         set_clock_at_boot(cluster, 1, -130.0)
 
         await cluster.restart(1, peers=peers)

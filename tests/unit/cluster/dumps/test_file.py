@@ -26,7 +26,7 @@ from cache.cluster.dumps.file import (
     open_locked,
     records,
 )
-from cache.cluster.dumps.rules import Instant, Runs, Span
+from cache.cluster.dumps.rules import AgreedTime, Runs, Span
 
 HEADER = Header("cache", 8, "boot", 100.0, 5_000.0, 60.0)
 END = End([0, 3])
@@ -211,18 +211,13 @@ def test_a_correction_of_the_clock_leaves_the_agreed_time_of_a_dump_valid() -> N
     assert header.precedes(6_000.0, "boot", Clocks(130.0, 5_930.0))
 
 
-def test_the_span_of_a_dump_reaches_its_time_only_if_most_hosts_had_chosen_that() -> None:
-    first = replace(HEADER, agreed=5_000.0, runs=Runs(seconds=20.0))
-    later = replace(first, span=Span(Instant(1.0), 2.0, Instant(1.5)))
+def test_a_dump_has_a_span_if_it_inherited_one_or_most_hosts_had_chosen_its_time() -> None:
+    header = replace(HEADER, agreed=5_000.0, runs=Runs(seconds=20.0))
+    span = Span(AgreedTime(4_940.0), AgreedTime(5_000.0), AgreedTime(4_980.0))
 
-    assert (None, later.span) == (first.known_span(), later.known_span())
-    assert (
-        Span(Instant(4_940.0), 5_000.0, Instant(4_980.0))
-        == replace(first, has_majority=True).known_span()
-    )
-    assert (
-        Span(Instant(1.0), 5_000.0, Instant(1.5)) == replace(later, has_majority=True).known_span()
-    )
+    assert header.known_span() is None
+    assert span == replace(header, has_majority=True).known_span()
+    assert span == replace(HEADER, span=span).known_span()
 
 
 def test_a_new_dump_can_be_recognized_before_its_first_record(tmp_path: Path) -> None:

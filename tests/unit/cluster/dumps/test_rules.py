@@ -7,8 +7,8 @@ import math
 import pytest
 
 from cache.cluster.dumps.rules import (
+    AgreedTime,
     DeleteHistory,
-    Instant,
     Runs,
     Span,
     Stop,
@@ -92,7 +92,7 @@ def test_only_most_of_several_hosts_confirm_or_correct_a_clock(
 
 
 def span_of(since: float, until: float, cut_at: float) -> Span:
-    return Span(Instant(since), until, Instant(cut_at))
+    return Span(AgreedTime(since), AgreedTime(until), AgreedTime(cut_at))
 
 
 def test_the_latest_stop_is_chosen_by_its_agreed_time_if_all_have_one() -> None:
@@ -105,20 +105,23 @@ def test_the_latest_stop_is_chosen_by_its_agreed_time_if_all_have_one() -> None:
 
 
 SPAN = span_of(0.0, 500.0, 100.0)
+ESTIMATE = AgreedTime(510.0, is_exact=False)
+LATE = AgreedTime(510.0 + LIFETIME, is_exact=False)
 ALMOST_CUT = Runs(lived=LIFETIME - 10)
 
 
 @pytest.mark.parametrize(
     ("now", "agreed", "expected"),
     [
-        (9.0, 900.0, SPAN),
-        (10.0, 900.0, span_of(100.0, 500.0, 900.0)),
-        (10.0, None, Span(Instant(100.0), 500.0, Instant(100.0 + LIFETIME, is_exact=False))),
+        (9.0, 900.0, span_of(0.0, 900.0, 100.0)),
+        (10.0, 900.0, span_of(100.0, 900.0, 900.0)),
+        (10.0, None, Span(AgreedTime(100.0), ESTIMATE, ESTIMATE)),
         (LIFETIME, 900.0, None),
         (9.0, 499.0, None),
+        (LIFETIME + 10, None, Span(ESTIMATE, LATE, LATE, is_needed=False)),
     ],
 )
-def test_a_span_is_cut_with_the_history_and_ends_after_a_long_run(
+def test_a_span_is_cut_with_the_history_and_has_lower_bounds_without_a_majority(
     now: float, agreed: float | None, expected: Span | None
 ) -> None:
     history = DeleteHistory(0.0, runs=ALMOST_CUT, span=SPAN)
@@ -127,10 +130,12 @@ def test_a_span_is_cut_with_the_history_and_ends_after_a_long_run(
 
 
 def test_a_cut_at_an_unknown_time_leaves_a_lower_bound_after_the_next_cut() -> None:
-    bound = Instant(700.0, is_exact=False)
+    bound = AgreedTime(700.0, is_exact=False)
     history = DeleteHistory(0.0, runs=ALMOST_CUT, span=SPAN._replace(cut_at=bound))
 
-    assert Span(bound, 500.0, Instant(2000.0)) == history.span_at(10.0, LIFETIME, 2000.0)
+    assert Span(bound, AgreedTime(2000.0), AgreedTime(2000.0)) == history.span_at(
+        10.0, LIFETIME, 2000.0
+    )
 
 
 @pytest.mark.parametrize(
@@ -140,12 +145,12 @@ def test_a_cut_at_an_unknown_time_leaves_a_lower_bound_after_the_next_cut() -> N
         (1.0, 0.0, False, False, SPAN.since),
         (1.0, 0.0, False, True, None),
         (LIFETIME + 50, HOUR, True, True, None),
-        (LIFETIME + 50, HOUR, True, False, Instant(550.0, is_exact=False)),
-        (LIFETIME + 50, LIFETIME + 7, True, False, Instant(7.0, is_exact=False)),
+        (LIFETIME + 50, HOUR, True, False, AgreedTime(550.0, is_exact=False)),
+        (LIFETIME + 50, LIFETIME + 7, True, False, AgreedTime(7.0, is_exact=False)),
     ],
 )
 def test_agreed_times_judge_a_dump_only_if_a_duration_is_uncertain(
-    now: float, agreed: float, expected: Instant | None, *, is_needed: bool, is_age_exact: bool
+    now: float, agreed: float, expected: AgreedTime | None, *, is_needed: bool, is_age_exact: bool
 ) -> None:
     history = DeleteHistory(0.0, span=SPAN._replace(is_needed=is_needed))
 
