@@ -109,9 +109,11 @@ class Header(_Record, frozen=True, tag=1):
 
         If this machine's clock was set since the dump, `time` may be from either side of that step.
         Timestamps never move back, so `hlc` reveals a step back before the dump.
+        Without a majority, only the lower bound in `span` is known.
         """
-        if not self.has_majority:  # `until` is then a lower bound.
-            return False if self.span is not None and self.span.until.time >= time else None
+        if not self.has_majority:
+            is_later = self.span is not None and self.span.until.time >= time
+            return False if is_later and not self.is_of_boot(boot) else None
         step = 0.0
         if self.is_of_boot(boot):
             written = clock.wall() - self.age(boot, clock)

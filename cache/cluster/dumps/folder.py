@@ -334,12 +334,17 @@ class DumpFolder:
         stops = [self._stop_of(one.header, now - one.written_at) for one in self.found]
         return history_at_start(now, stops or self._unconfirmed.values())
 
+    def _is_age_exact(self, header: Header) -> bool:
+        """Return whether the age of a dump comes from the monotonic clock, or from two majorities."""
+        return header.is_of_boot(self.boot) or (
+            header.has_majority and self._majority_offset is not None
+        )
+
     def _stop_of(self, header: Header, age: float) -> Stop:
         span = header.known_span()
-        if span is not None and header.is_of_boot(self.boot):
-            span = span._replace(is_needed=span.is_needed and header.span is not None)
-        elif span is not None:
-            span = span._replace(is_needed=True)
+        if span is not None:
+            was_needed = header.span is not None and header.span.is_needed
+            span = span._replace(is_needed=was_needed or not self._is_age_exact(header))
         return Stop(age, header.remembered, header.runs, span)
 
     def is_outlived(self, dump: Dump, history: DeleteHistory) -> bool:
@@ -353,13 +358,14 @@ class DumpFolder:
             return True
         lifetime = self._config.tombstone_lifetime
         arrives_at = self.clock.monotonic() + min(CALL_TIMEOUT, lifetime / 2)
-        agreed, is_age_exact = self._replication.clock.wall(), dump.header.is_of_boot(self.boot)
+        agreed, is_age_exact = self._replication.clock.wall(), self._is_age_exact(dump.header)
         since = history.since(arrives_at, lifetime, agreed, is_age_exact=is_age_exact)
         if since is not None:
             precedes = dump.header.precedes(since.time, self.boot, self.clock)
-            # A lower bound can prove that a dump is outlived, but not that it is valid.
-            if precedes or (precedes is not None and since.is_exact):
-                return precedes
+            if precedes and since.time <= agreed:  # Otherwise the agreed time has moved back.
+                return True
+            if precedes is False and since.is_exact:  # A lower bound cannot prove that.
+                return False
         return arrives_at - dump.written_at > history.reach(arrives_at, lifetime)
 
     def valid_dumps(self, history: DeleteHistory) -> list[Dump]:
@@ -385,7 +391,10 @@ class DumpFolder:
         logger.info("dumps.loaded path=%s entries=%d age=%.1f", dump.path, count, age)
         ours, theirs = history.span, dump.header.known_span()
         is_continuous = (
-            ours is not None and theirs is not None and theirs.since.time <= ours.until.time
+            ours is not None
+            and theirs is not None
+            and theirs.since.is_exact
+            and theirs.since.time <= ours.until.time
         )
         if not is_continuous and history.began_stale(dump.written_at - dump.header.remembered):
             logger.warning(

@@ -59,7 +59,7 @@ class Span(NamedTuple):
     cut_at: AgreedTime
     """The time of the last cut, see `Runs`. The next cut moves `since` to this time."""
     is_needed: bool = True
-    """Whether the durations of the history include a downtime that a wall clock has measured."""
+    """Whether the durations of the history include a downtime that an unconfirmed clock has measured."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,7 +126,7 @@ class DeleteHistory:
             now: the instant at which the dump's entries arrive.
             lifetime: `tombstone_lifetime`.
             agreed: the cluster's present time. It bounds the result, in case it has moved back.
-            is_age_exact: whether the dump is of this boot.
+            is_age_exact: whether no unconfirmed wall clock has measured the age of the dump.
         """
         span, lived = self.span, now - self.began_at
         if span is None:

@@ -1476,9 +1476,10 @@ def test_clocks_that_a_reboot_has_set_back_cost_no_later_dump(tmp_path: Path) ->
     run_cluster(scenario, size=0, partition_count=16, tombstone_lifetime=60.0)
 
 
+@pytest.mark.parametrize("runs_alone", [False, True])
 @pytest.mark.parametrize("boot", ["", "same"])
 def test_a_dump_from_before_the_clocks_were_set_back_outlives_no_later_one(
-    tmp_path: Path, boot: str
+    tmp_path: Path, boot: str, *, runs_alone: bool
 ) -> None:
     async def scenario(cluster: TestCluster) -> None:
         for index in range(3):
@@ -1487,6 +1488,10 @@ def test_a_dump_from_before_the_clocks_were_set_back_outlives_no_later_one(
         await cluster.sleep(70.0)
         peers = tuple(member.address for member in cluster.members)
         await asyncio.gather(*map(cluster.remove_member, range(3)))
+        if runs_alone:
+            await cluster.restart(0, peers=peers)
+            await cluster.sleep(130.0)
+            await cluster.remove_member(0)
         for index in range(3):
             set_clock_at_boot(cluster, index, 0.0, boot="" if index else boot)
         await asyncio.gather(*(cluster.restart(index, peers=peers) for index in (1, 2)))

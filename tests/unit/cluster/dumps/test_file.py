@@ -205,6 +205,15 @@ def test_a_dump_precedes_a_time_only_if_a_step_of_the_clock_makes_no_difference(
     assert header.precedes(agreed, boot, clocks) is None
 
 
+def test_a_lower_bound_of_the_stop_counts_only_without_an_exact_age() -> None:
+    bound = AgreedTime(6_000.0, is_exact=False)
+    header, clocks = replace(HEADER, span=Span(bound, bound, bound)), Clocks(130.0, 5_030.0)
+
+    assert header.precedes(6_000.0, "other", clocks) is False
+    assert header.precedes(6_001.0, "other", clocks) is None
+    assert header.precedes(6_000.0, "boot", clocks) is None
+
+
 def test_a_correction_of_the_clock_leaves_the_agreed_time_of_a_dump_valid() -> None:
     header = replace(HEADER, agreed=5_900.0, has_majority=True)
 
