@@ -322,6 +322,18 @@ class DumpFolder:
             one.stem for folder in self._locate() for one in dumps_in(folder) if one not in mine
         }
 
+    def possible_successors(self) -> list[str]:
+        """Return the dumps of the last run whose writers may have run long enough to outlive a found one."""
+        written_before = (
+            self.clock.monotonic() + self._config.join_timeout - self._config.tombstone_lifetime
+        )
+        return [
+            name
+            for one in self.found
+            if one.written_at < written_before
+            for name in one.header.others
+        ]
+
     def members_needed(self) -> int:
         """Return the number of members that held the dumped entries, or 1 if they fit into this one."""
         sizes = [dump.header.footprint for dump in self.found]

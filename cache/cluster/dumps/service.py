@@ -591,7 +591,9 @@ class Dumps:
             members, now = [self._progress(), *responses], self._clock.monotonic()
             if history := _known_history(responses, now):
                 self._history = history
-            elif len(responses) == len(others) and (is_late or knows_last_run(members)):
+            elif len(responses) == len(others) and (
+                is_late or knows_last_run(members, self.folder.possible_successors())
+            ):
                 self._history = common_history(members, now)
         return by_member
 

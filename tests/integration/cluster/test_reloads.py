@@ -1530,9 +1530,10 @@ def test_a_dump_that_a_slow_clock_has_dated_does_not_precede_the_run_that_it_con
     run_cluster(scenario, size=0, partition_count=16, tombstone_lifetime=60.0)
 
 
+@pytest.mark.parametrize("delays", [(0.0, 0.0, 0.0), (0.0, 0.0, 2.0), (0.0, 0.3, 0.0)], ids=str)
 @pytest.mark.parametrize("reboots", [False, True])
 def test_two_hosts_that_missed_the_runs_of_a_third_restore_no_deleted_key(
-    tmp_path: Path, *, reboots: bool
+    tmp_path: Path, delays: tuple[float, ...], *, reboots: bool
 ) -> None:
     """No majority knows when the third host stopped last."""
 
@@ -1558,7 +1559,11 @@ def test_two_hosts_that_missed_the_runs_of_a_third_restore_no_deleted_key(
             await cluster.restart(2, peers=peers)
         await cluster.remove_member(2)
 
-        await asyncio.gather(*(cluster.restart(index, peers=peers) for index in range(3)))
+        async def boot(index: int) -> None:
+            await cluster.sleep(delays[index])
+            await cluster.restart(index, peers=peers)
+
+        await asyncio.gather(*map(boot, range(3)))
 
         assert {} == await cluster.member(0).map("shop").get_many(COUNTERS)
 
