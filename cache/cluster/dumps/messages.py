@@ -97,3 +97,5 @@ class StartProgress(WireMessage, frozen=True, tag=56):
     """Whether the ages of the member's dumps, and so `downtime` and `before`, may still be corrected."""
     span: Span | None = None
     """The `DeleteHistory.span` of the dump whose age is `downtime`."""
+    successors: tuple[str, ...] = ()
+    """Names of the dumps whose writers may have run long enough since to outlive this member's dumps."""

@@ -541,6 +541,7 @@ class Dumps:
             is_closing=self.is_closing,
             runs=history.runs,
             span=history.span,
+            successors=tuple(self.folder.possible_successors()),
             version_at_leave=int(self.writer.version_at_leave) if is_leaving else None,
             joiners=tuple(self._membership.joiners()),
             uptime=self._replication.partitions.stalls.uptime,
@@ -591,9 +592,7 @@ class Dumps:
             members, now = [self._progress(), *responses], self._clock.monotonic()
             if history := _known_history(responses, now):
                 self._history = history
-            elif len(responses) == len(others) and (
-                is_late or knows_last_run(members, self.folder.possible_successors())
-            ):
+            elif len(responses) == len(others) and (is_late or knows_last_run(members)):
                 self._history = common_history(members, now)
         return by_member
 

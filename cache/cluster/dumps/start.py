@@ -221,16 +221,17 @@ def recovered(members: Mapping[MemberId, StartProgress]) -> set[int]:
     }
 
 
-def knows_last_run(members: Sequence[StartProgress], expected: Iterable[str] = ()) -> bool:
+def knows_last_run(members: Sequence[StartProgress]) -> bool:
     """Return whether these members may decide which dumps are valid without waiting for another host.
 
     A host that did not stop last cannot know whether another one has run since. Nor can several, while one
-    of the `expected` dumps is missing. Dumps can be compared only once their ages are final.
+    of their `successors` is missing. Dumps can be compared only once their ages are final.
     """
     if any(one.awaits_time for one in members):
         return False
     found = [one for one in members if one.is_loading or one.expects_dumps]
-    is_complete = {name for one in members for name in one.dumps}.issuperset(expected)
+    names = {name for one in members for name in one.dumps}
+    is_complete = all(names.issuperset(one.successors) for one in members)
     return not found or any(one.was_last for one in found) or (len(found) > 1 and is_complete)
 
 

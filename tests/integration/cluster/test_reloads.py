@@ -1530,7 +1530,7 @@ def test_a_dump_that_a_slow_clock_has_dated_does_not_precede_the_run_that_it_con
     run_cluster(scenario, size=0, partition_count=16, tombstone_lifetime=60.0)
 
 
-@pytest.mark.parametrize("delays", [(0.0, 0.0, 0.0), (0.0, 0.0, 2.0), (0.0, 0.3, 0.0)], ids=str)
+@pytest.mark.parametrize("delays", [(0, 0, 0), (0, 0, 2), (0, 0.3, 0), (0, 0, 2, 0.7)], ids=str)
 @pytest.mark.parametrize("reboots", [False, True])
 def test_two_hosts_that_missed_the_runs_of_a_third_restore_no_deleted_key(
     tmp_path: Path, delays: tuple[float, ...], *, reboots: bool
@@ -1561,9 +1561,12 @@ def test_two_hosts_that_missed_the_runs_of_a_third_restore_no_deleted_key(
 
         async def boot(index: int) -> None:
             await cluster.sleep(delays[index])
-            await cluster.restart(index, peers=peers)
+            if index < 3:
+                await cluster.restart(index, peers=peers)
+            else:  # A second worker finds the dump of its host locked.
+                await cluster.add_member(dump_dir=str(tmp_path / "0"), peers=peers)
 
-        await asyncio.gather(*map(boot, range(3)))
+        await asyncio.gather(*map(boot, range(len(delays))))
 
         assert {} == await cluster.member(0).map("shop").get_many(COUNTERS)
 
