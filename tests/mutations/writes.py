@@ -20,6 +20,7 @@ from tests.mutations.faults import (
 BATCH: Final = "tests/unit/cluster/replication/test_pending_batch.py"
 SENT: Final = "tests/unit/cluster/replication/test_sending.py"
 MEMORY: Final = "tests/integration/cluster/test_memory.py"
+REPEATED: Final = "tests/integration/cluster/test_repeated_writes.py"
 
 CONFIRMATIONS: Final = "tests/integration/cluster/test_confirmations.py"
 
@@ -35,6 +36,12 @@ WRITE_MUTATIONS: Final[tuple[Mutation, ...]] = (
         "MapOwner._repeated",
         always("pending"),
         f"{CONFIRMATIONS}::test_a_retry_is_not_acknowledged_before_the_copies_have_the_first_attempt[simulated]",
+    ),
+    Mutation(
+        "end a step of an inherited clear before the copies did",
+        "Removals._delete",
+        never("confirmations"),
+        f"{REPEATED}::test_an_inherited_clear_returns_only_when_the_backup_has_its_last_step",
     ),
     Mutation(
         "invalidate tags before the copies did",

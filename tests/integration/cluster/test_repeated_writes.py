@@ -926,6 +926,35 @@ def test_a_clear_whose_step_is_rolled_back_spares_the_keys_of_earlier_steps() ->
     run_cluster(scenario, size=1, replica_count=3, partition_count=1, stores=stores_of("through"))
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("mode", ["through", "behind"])
+def test_an_inherited_clear_returns_only_when_the_backup_has_its_last_step(mode: str) -> None:
+    rows, keys = RecordingStore(), [f"k{number:0200}" for number in range(3 * BATCH)]
+
+    def stores_of(mode: str) -> dict[str, StoreConfig]:
+        return {"users": StoreConfig(store=rows, read=False, write=mode)}
+
+    async def scenario(cluster: TestCluster) -> None:
+        for _ in range(2):
+            backup = await cluster.add_member(stores=stores_of(mode))
+        await cluster.wait_for_convergence()
+        assert [0, 1, 2] == list(replicas_of_first(cluster))
+        users = cluster.member(1).map("users")
+        await users.set_many(dict.fromkeys(keys, 5))
+        cluster.link(1, 2, bandwidth=2_000_000)
+        rows.before = 0.05
+        clearing = asyncio.ensure_future(users.clear())
+        while await backup.holds("users", keys[0]):
+            await cluster.sleep(0.001)
+
+        await cluster.kill(0)
+
+        assert len(keys) == await clearing
+        assert not await backup.holds("users", keys[-1])
+
+    run_cluster(scenario, size=1, replica_count=3, partition_count=1, stores=stores_of("through"))
+
+
 def test_a_clear_whose_second_step_is_rejected_is_not_called_rejected() -> None:
     async def scenario(cluster: TestCluster) -> None:
         await cluster.member(0).map("users").set_many(dict.fromkeys("ab", 5))
