@@ -63,6 +63,7 @@ class Timekeeping:
         self._readings = Readings()
         self._has_met_other_member = False
         self._has_met_other_host = False
+        """Whether this member has met another host, or has inherited a time that several hosts chose."""
         self._found: tuple[MemberId, float] | None = None
         """The coordinator of the last comparison, and this wall clock's offset from its steady clock."""
         self._wrong_by = 0.0
@@ -158,6 +159,7 @@ class Timekeeping:
         if response.has_voted or not self._has_met_other_member:
             self._wrong_by = self._clock.follow(ahead - response.agreed, uncertainty=halfway)
             self.has_majority = response.has_majority
+            self._has_met_other_host |= response.has_majority
         self._found, self._has_met_other_member = (coordinator.id, ahead), True
         self._hlc.observe(response.hlc, self._clock.wall())
         self._complain(response.wrong)
