@@ -120,7 +120,7 @@ class DeleteHistory:
     def since(
         self, now: float, lifetime: float, agreed: float, *, is_age_exact: bool
     ) -> AgreedTime | None:
-        """Return the time from which all tombstones exist, or None if durations judge a dump better.
+        """Return the time from which all tombstones exist, or None if the caller must use `reach` instead.
 
         Args:
             now: the instant at which the dump's entries arrive.

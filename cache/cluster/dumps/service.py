@@ -35,7 +35,7 @@ from cache.cluster.dumps.hold import CallHold
 from cache.cluster.dumps.loading import DumpLoader
 from cache.cluster.dumps.messages import UNSETTLED, FetchProgress, Stage, StartProgress
 from cache.cluster.dumps.rules import DeleteHistory, clock_error
-from cache.cluster.dumps.start import Phase, Start, common_history, knows_last_run
+from cache.cluster.dumps.start import Phase, Start, common_history, history_of, knows_last_run
 from cache.cluster.dumps.writing import DumpWriter, dump_name, other_data_members
 from cache.cluster.hlc import wall_of
 from cache.cluster.ids import Address, MemberId, parse_address
@@ -179,12 +179,17 @@ class Dumps:
         A start can end in a dump before `open`. Without the history, that dump would claim only
         `tombstone_lifetime` of it, and the next start would remove older dumps that are still valid.
         """
+
+        async def learn_from(member: Member) -> None:
+            response = await self._fetch_progress(member)
+            if response is not None and not self._early_history.is_known:
+                self._early_history = history_of(response, self._clock.monotonic())
+
         while (
             self.folder.path is not None and self._stage is Stage.STARTING and self._start is None
         ):
-            responses = await asyncio.gather(*map(self._fetch_progress, self._others()))
-            if history := _known_history(responses, self._clock.monotonic()):
-                self._early_history = history
+            await asyncio.gather(*map(learn_from, self._others()))
+            if self._early_history.is_known:
                 return
             await asyncio.sleep(PROGRESS_INTERVAL)
 
@@ -581,19 +586,17 @@ class Dumps:
         """
         if self.folder.needs_vote:
             await self._compare_clocks(is_late=is_late)
-        others = self._others()
+        others, mine, queried_at = self._others(), self._progress(), self._clock.monotonic()
         pairs = zip(others, await asyncio.gather(*map(self._query, others)), strict=True)
         by_member = {member.id: one for member, one in pairs if one is not None}
         responses = list(by_member.values())
         self.folder.uptime = max(
             [self._replication.partitions.stalls.uptime, *(one.uptime for one in responses)]
         )
-        if not self._history.is_known:
-            members, now = [self._progress(), *responses], self._clock.monotonic()
-            if history := _known_history(responses, now):
-                self._history = history
-            elif len(responses) == len(others) and (is_late or knows_last_run(members)):
-                self._history = common_history(members, now)
+        if not self._history.is_known and len(responses) == len(others):
+            members = [mine, *responses]
+            if is_late or knows_last_run(members):
+                self._history = common_history(members, queried_at)
         return by_member
 
     async def _compare_clocks(self, *, is_late: bool) -> None:
@@ -647,6 +650,11 @@ class Dumps:
         return await self._fetch_from(member.address, anybody=False)
 
     async def _fetch_from(self, address: Address, *, anybody: bool) -> StartProgress | None:
+        """Return a member's progress, or None if it is not received within `PROGRESS_TIMEOUT`.
+
+        A stall of this member counts as a timeout, because the times in the response are then outdated.
+        """
+        deadline = self._clock.monotonic() + PROGRESS_TIMEOUT
         try:
             response = await self._replication.rpc.call(
                 address, FetchProgress(), timeout=PROGRESS_TIMEOUT, anybody=anybody
@@ -655,12 +663,14 @@ class Dumps:
             logger.debug("dumps.no_progress address=%s error=%s", address, error)
             return None
         assert isinstance(response, StartProgress)
-        return response
+        return response if self._clock.monotonic() <= deadline else None
 
     async def _query(self, member: Member) -> StartProgress | None:
         """Fetch the progress of a data member. A starting member passes it to its start and its hold."""
         if (response := await self._fetch_progress(member)) is None:
             return None
+        if not self._history.is_known:
+            self._history = history_of(response, self._clock.monotonic())
         self.folder.awaited.merge(response.awaited, self._clock.monotonic())
         self.folder.awaited.mark_found(response.dumps)
         if self._start is not None:
@@ -841,11 +851,3 @@ class Dumps:
         self.folder.awaited.renew(sorted(self._hold.awaited), deadline)
         history = self._history if self._history.is_known else self._early_history
         return await self.writer.write(replicas, history, self._stage)
-
-
-def _known_history(responses: Sequence[StartProgress | None], now: float) -> DeleteHistory | None:
-    """Return the delete history of the first member that knows it, or None if no member does."""
-    for one in responses:
-        if one is not None and one.lived < math.inf:
-            return DeleteHistory(now - one.lived, one.before, one.downtime, one.runs, one.span)
-    return None

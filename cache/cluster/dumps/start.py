@@ -235,6 +235,14 @@ def knows_last_run(members: Sequence[StartProgress]) -> bool:
     return not found or any(one.was_last for one in found) or (len(found) > 1 and is_complete)
 
 
+def history_of(member: StartProgress, now: float) -> DeleteHistory:
+    """Return the delete history that a member reports `now`. It is unknown if the member has none yet."""
+    if member.lived == math.inf:
+        return DeleteHistory()
+    began_at = now - member.lived
+    return DeleteHistory(began_at, member.before, member.downtime, member.runs, member.span)
+
+
 def common_history(members: Sequence[StartProgress], now: float) -> DeleteHistory:
     """Return the delete history of a cluster that starts `now` with the dumps of these members.
 

@@ -19,6 +19,7 @@ from cache.cluster import ClusterConfig, Node
 from cache.cluster.dumps.file import dumps_in
 from cache.cluster.dumps.folder import Dump, DumpFolder
 from cache.cluster.dumps.loading import DumpLoader
+from cache.cluster.dumps.messages import FetchProgress
 from cache.cluster.dumps.service import LOADED_LIFETIME, Dumps
 from cache.cluster.dumps.writing import BLOCK_BYTES
 from cache.cluster.maps.messages import Modification, Modify
@@ -27,6 +28,7 @@ from cache.cluster.owner.replies import outcome
 from cache.cluster.partitions.table import Row
 from cache.cluster.replication.messages import Offer
 from cache.cluster.replication.repair import Repair
+from cache.cluster.transport.rpc import Handler, Peer
 from cache.cluster.wire.messages import NEVER
 from cache.codec import encode_key, encode_value
 from cache.errors import CacheError, ClosedError, NoQuorumError, UnavailableError
@@ -1210,18 +1212,22 @@ def test_a_host_that_leaves_as_soon_as_it_serves_delays_no_start(
     assert "dumps.incomplete" not in caplog.text
 
 
-async def stop_in_turn(cluster: TestCluster, folder: Path, count: int) -> tuple[str, ...]:
+async def stop_in_turn(
+    cluster: TestCluster, folder: Path, count: int, *, ttl: float | None = None
+) -> tuple[str, ...]:
     """Start hosts, let them compare their clocks, store `COUNTERS`, and stop them. Return their addresses."""
     await add_hosts(cluster, folder, count)
     await cluster.sleep(10.0)
-    await cluster.member(0).map("shop").set_many(COUNTERS)
+    await cluster.member(0).map("shop").set_many(COUNTERS, ttl=ttl)
     peers = tuple(member.address for member in cluster.members)
     for index in range(count):
         await cluster.remove_member(index)
     return peers
 
 
-def set_clock_at_boot(cluster: TestCluster, index: int, skew: float, *, boot: str = "") -> None:
+def set_clock_at_boot(
+    cluster: TestCluster, index: int, skew: float, *, boot: str = "", host: str | None = None
+) -> None:
     """Make the next processes of a member start with a wrong clock.
 
     Each simulated process has a boot of its own, unless several get the same `boot`.
@@ -1229,9 +1235,10 @@ def set_clock_at_boot(cluster: TestCluster, index: int, skew: float, *, boot: st
     world = cluster._world.world  # type: ignore[attr-defined]  # The world is the simulated one.
     create = world.process
 
-    def create_with_skew(name: str, *arguments: object) -> object:
-        process = create(name, *arguments)
-        if name.partition(".")[0] == f"m{index}":
+    def create_with_skew(name: str, usual_host: str | None = None) -> object:
+        is_member = name.partition(".")[0] == f"m{index}"
+        process = create(name, host if is_member and host else usual_host)
+        if is_member:
             process.clock.skew = skew
             if boot:
                 process.loop._origin = now = world.kernel.now
@@ -1720,6 +1727,100 @@ def test_a_host_with_a_slow_clock_restores_no_deleted_key_while_a_voter_stalls(
         assert {} == await cluster.member(0).map("shop").get_many(COUNTERS)
 
     run_cluster(scenario, size=0, partition_count=16, tombstone_lifetime=30.0)
+
+
+async def restart_with_stall(
+    cluster: TestCluster, peers: tuple[str, ...], *, request: int, seconds: float
+) -> None:
+    """Restart member 2, and stall it just before it receives the response to its nth progress request."""
+    world = cluster._world.world  # type: ignore[attr-defined]  # The world is the simulated one.
+    is_paused, numbers = asyncio.Event(), iter(range(request + 1))
+
+    def respond(handle: Handler, message: FetchProgress, peer: Peer) -> Any:  # Any: a reply
+        if str(peer.member).startswith("m2") and next(numbers, None) == request:
+            world._processes[-1].pause()
+            is_paused.set()
+        return handle(message, peer)
+
+    for index in range(2):
+        handlers = node_of(cluster, index)._rpc._handlers
+        handlers[FetchProgress] = partial(respond, handlers[FetchProgress])
+    starting = asyncio.ensure_future(cluster.restart(2, peers=peers))
+    await asyncio.wait_for(is_paused.wait(), 5.0)
+    await cluster.sleep(seconds)
+    world._processes[-1].resume()
+    await starting
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("request_number", range(6))
+def test_a_stall_during_a_start_admits_no_outlived_dump(
+    tmp_path: Path, request_number: int
+) -> None:
+    """The host starts within `tombstone_lifetime`, and resumes after it."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await add_hosts(cluster, tmp_path, 3)
+        await cluster.sleep(10.0)
+        await cluster.member(0).map("shop").set_many(COUNTERS)
+        peers = tuple(member.address for member in cluster.members)
+        await asyncio.gather(*map(cluster.remove_member, range(3)))
+        await asyncio.gather(*(cluster.restart(index, peers=peers) for index in range(2)))
+        await cluster.member(0).map("shop").delete_many(list(COUNTERS))
+        await cluster.sleep(40.0)
+
+        await restart_with_stall(cluster, peers, request=request_number, seconds=45.0)
+
+        await cluster.sleep(10.0)
+        assert {} == await cluster.member(0).map("shop").get_many(COUNTERS)
+
+    run_cluster(scenario, size=0, partition_count=16, tombstone_lifetime=60.0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("request_number", range(6))
+def test_a_stall_during_a_start_shifts_no_expiry(tmp_path: Path, request_number: int) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        peers = await stop_in_turn(cluster, tmp_path, 3, ttl=100.0)
+        expires_at = cluster.now() + 100.0
+        await asyncio.gather(*(cluster.restart(index, peers=peers) for index in range(2)))
+
+        await restart_with_stall(cluster, peers, request=request_number, seconds=8.0)
+
+        await cluster.sleep(10.0)
+        ttl = await cluster.member(0).map("shop").ttl("counter-0")
+        assert pytest.approx(expires_at - cluster.now(), abs=1.0) == ttl
+
+    run_cluster(scenario, size=0, partition_count=16)
+
+
+@pytest.mark.slow
+def test_new_workers_of_a_lone_host_with_a_wrong_clock_keep_the_time_of_the_majority(
+    tmp_path: Path,
+) -> None:
+    """Their dumps claim that time, so their own clock would make the dumps seem ten days old."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        for index in (2, 3):
+            set_clock_at_boot(cluster, index, -864_000.0, host="127.0.9.9")
+        await add_hosts(cluster, tmp_path, 3)
+        await cluster.add_member(dump_dir=str(tmp_path / "2"))
+        await cluster.sleep(10.0)
+        await cluster.member(0).map("shop").set_many(COUNTERS)
+        peers = tuple(member.address for member in cluster.members)
+        for index in (0, 1):
+            await cluster.remove_member(index)
+        for index in (2, 3):
+            await cluster.remove_member(index)
+            await cluster.restart(index, peers=peers)
+            await cluster.sleep(10.0)
+        await asyncio.gather(*map(cluster.remove_member, (2, 3)))
+
+        await asyncio.gather(*(cluster.restart(index, peers=peers) for index in range(3)))
+
+        assert COUNTERS == await cluster.member(0).map("shop").get_many(COUNTERS)
+
+    run_cluster(scenario, size=0, partition_count=16)
 
 
 def test_two_hosts_keep_their_entries_if_they_had_agreed_on_a_wrong_time(tmp_path: Path) -> None:
