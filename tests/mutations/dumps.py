@@ -8,12 +8,14 @@ from tests.mutations.catalogue import Mutation
 from tests.mutations.faults import (
     always,
     instead,
+    returns,
     skip,
 )
 
 ROUND_TEST: Final = (
     "tests/unit/cluster/dumps/test_start.py::test_a_round_ends_in_the_first_phase_that_applies"
 )
+RELOADS: Final = "tests/integration/cluster/test_reloads.py"
 RULES_TESTS: Final = "tests/unit/cluster/dumps/test_rules.py"
 
 
@@ -37,6 +39,18 @@ DUMP_MUTATIONS: Final[tuple[Mutation, ...]] = (
         "Start._next",
         instead("next", "return next((p for applies, p in rules[1:] if applies), Phase.COMPLETE)"),
         ROUND_TEST,
+    ),
+    Mutation(
+        "dumps: a long load times out despite its progress",
+        "Patience.extend",
+        returns("deadline"),
+        f"{RELOADS}::test_no_host_serves_while_a_long_load_makes_progress",
+    ),
+    Mutation(
+        "dumps: a long load ignores the loss of a partition",
+        "Dumps._send_found",
+        always("loss_count"),
+        f"{RELOADS}::test_a_dump_is_loaded_again_if_a_partition_is_lost_during_its_load",
     ),
     Mutation(
         "dumps: one that the cluster outlived counts",

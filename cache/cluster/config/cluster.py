@@ -151,6 +151,7 @@ class ClusterConfig:
     """Seconds for which `start` tries to reach peers. If none responds, the node serves alone and keeps
     trying. A peer that refuses the connection counts as absent at once. If one accepts it but never responds,
     `start` raises `UnavailableError`. With a `member_quorum`, it also waits this long for a split to heal.
+    After a full stop, it waits this long for the hosts that have the entries, and then serves without them.
     """
 
     leave_timeout: float = 20.0

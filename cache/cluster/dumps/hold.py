@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 from cache.cluster.dumps.messages import UNSETTLED, StartProgress
+from cache.cluster.dumps.patience import Patience
 from cache.cluster.ids import MemberId
 
 
@@ -21,9 +22,10 @@ class CallHold:
 
     Args:
         host_timeout: seconds for which the hold waits for `awaited` while no member loads a dump.
+        patience: postpones the deadline while a member loads a dump, or a lost holder has returned.
     """
 
-    def __init__(self, host_timeout: float) -> None:
+    def __init__(self, host_timeout: float, patience: Patience) -> None:
         self.is_active = False
         """Whether the member rejects calls."""
         self.lost_holders: set[MemberId] = set()
@@ -31,13 +33,15 @@ class CallHold:
         self.awaited: set[str] = set()
         """The names of those holders' dumps that no member has loaded since. They may be on other hosts."""
         self._host_timeout = host_timeout
-        self._deadline = self._host_deadline = 0.0
+        self._patience = patience
+        self._deadline = self._first_deadline = self._host_deadline = 0.0
         self._is_round_outdated = False
         """Whether a loss has followed the beginning of this round."""
 
     def begin(self, deadline: float, lost_holders: Iterable[MemberId]) -> None:
         """Begin or extend the hold, because the partitions of `lost_holders` were lost."""
-        self.is_active, self._deadline, self._is_round_outdated = True, deadline, True
+        self.is_active = self._is_round_outdated = True
+        self._deadline = self._first_deadline = deadline
         self.lost_holders.update(lost_holders)
 
     def expect(self, dumps: Iterable[str], now: float) -> None:
@@ -81,6 +85,11 @@ class CallHold:
         """
         if not self._is_round_outdated:
             self.awaited -= {name for one in members.values() if one for name in one.loaded}
+        responses = [one for one in members.values() if one is not None]
+        # Other transfers do not count, because each join would extend the wait for a paused reader.
+        if any(one.is_loading for one in responses) or not self.lost_holders.isdisjoint(members):
+            extended = self._patience.extend(self._first_deadline, responses, now)
+            self._deadline = max(self._deadline, extended)
         waits = self._is_round_outdated or self._waits(members, dumps)
         awaits_host = bool(self.awaited)
         if (waits or (awaits_host and now < self._host_deadline)) and now < self._deadline:

@@ -66,6 +66,7 @@ class DumpLoader:
         count = 0
         for block in self._blocks_of(dump, history):
             count += self._put(block, dump.written_at)
+            self._replication.transferred_at = self._clock.monotonic()
             await asyncio.sleep(0)
         for evicted in dump.evicted:
             self._evict(evicted)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+import math
 from typing import Final
 
 import msgspec
@@ -99,3 +100,5 @@ class StartProgress(WireMessage, frozen=True, tag=56):
     """The `DeleteHistory.span` of the dump whose age is `downtime`."""
     successors: tuple[str, ...] = ()
     """Names of the dumps whose writers may have run long enough since to outlive this member's dumps."""
+    since_transfer: SecondsRemaining = math.inf
+    """Seconds since the member last dumped, loaded, copied or merged entries."""

@@ -34,6 +34,7 @@ from cache.cluster.dumps.folder import Dump, DumpFolder
 from cache.cluster.dumps.hold import CallHold
 from cache.cluster.dumps.loading import DumpLoader
 from cache.cluster.dumps.messages import UNSETTLED, FetchProgress, Stage, StartProgress
+from cache.cluster.dumps.patience import Patience
 from cache.cluster.dumps.rules import DeleteHistory, clock_error
 from cache.cluster.dumps.start import Phase, Start, common_history, history_of, knows_last_run
 from cache.cluster.dumps.writing import DumpWriter, dump_name, other_data_members
@@ -109,7 +110,7 @@ class Dumps:
         self.has_given_up_start = False
         """Whether `give_up_start` has finished, even if the disk failed. `Node` then tries no second dump."""
         self._loader = loader
-        self._config = replication.config
+        self._config = config = replication.config
         self._membership = membership
         self._replication = replication
         self._repair = repair
@@ -129,7 +130,7 @@ class Dumps:
         """Continues the start after `open` has returned."""
         self._missed_siblings: set[Address] = set()
         """Addresses of running siblings that the cluster did not know at this member's join."""
-        self._has_warned_of_host = False
+        self._has_warned_of_host = self._has_warned_of_load = False
         self._queried: set[MemberId] = set()
         """The members at the last comparison of clocks."""
         self._third_host_deadline: float | None = None
@@ -138,7 +139,10 @@ class Dumps:
         self._starters: set[MemberId] = set()
         """Members that were still starting at `_served_at`. Siblings without other hosts need no wait."""
         self._members_changed = asyncio.Event()
-        self._hold = CallHold(self._config.join_timeout)
+        self._patience = Patience(
+            config.join_timeout + config.leave_timeout, config.tombstone_lifetime
+        )
+        self._hold = CallHold(config.join_timeout, self._patience)
         self._readers: dict[MemberId, tuple[str, ...]] = {}
         """The dumps that other starting members have loaded, until all partitions have their backups."""
         self._hold_began = asyncio.Event()
@@ -282,7 +286,8 @@ class Dumps:
             partition_count=config.partition_count,
             is_only_host=self.folder.is_only_host,
             absent_deadline=now + config.join_timeout,
-            busy_deadline=now + config.join_timeout + config.leave_timeout,
+            busy_deadline=now + self._patience.timeout,
+            patience=self._patience,
             peers=self._membership.peers() if awaits_peers else (),
         )
         return self._start
@@ -346,6 +351,7 @@ class Dumps:
             )
         if not start.is_over:
             self._warn_of_absent_host(start)
+            self._warn_of_long_load(start)
             await asyncio.sleep(PROGRESS_INTERVAL)
 
     async def _find_peers(self, absent: Sequence[Address]) -> set[Address]:
@@ -413,6 +419,17 @@ class Dumps:
                 self._config.join_timeout,
             )
 
+    def _warn_of_long_load(self, start: Start) -> None:
+        """Log once if transfers have extended the start, because a supervisor may soon kill the process."""
+        is_extended = self._clock.monotonic() > start.busy_deadline + start.grace
+        if is_extended and not self._has_warned_of_load:
+            self._has_warned_of_load = True
+            logger.warning(
+                "dumps.still_loading seconds=%.0f: this member serves once the entries have arrived."
+                " Give its process enough time to start",
+                self._elapsed(start),
+            )
+
     def _elapsed(self, start: Start) -> float:
         """Return the seconds since `_begin_start` created `start`."""
         return self._clock.monotonic() - start.absent_deadline + self._config.join_timeout
@@ -443,7 +460,8 @@ class Dumps:
             self._await_dumps(self.folder.last_run)
             logger.warning(
                 "dumps.incomplete: entries of the last run may be missing, and no other host brought them"
-                " within %.3g s; serving without them. Other hosts join at their first call, unless they"
+                " within %.3g s; serving without them, so counters can restart. Raise join_timeout to wait"
+                " longer. Other hosts join at their first call, unless they"
                 " use SyncCache.start() or `async with`",
                 self._elapsed(start),
             )
@@ -515,8 +533,8 @@ class Dumps:
             else:
                 dumps += self._readers.pop(holder, ())
         if dumps or self.folder.found or self.folder.is_busy():
-            now, config = self._clock.monotonic(), self._config
-            self._hold.begin(now + config.join_timeout + config.leave_timeout, holders)
+            now = self._clock.monotonic()
+            self._hold.begin(now + self._patience.timeout, holders)
             self._hold.expect(dumps, now)
             self._apply_hold()
 
@@ -559,6 +577,7 @@ class Dumps:
             hold_dumps=tuple(sorted(self._hold.awaited)),
             wall=self._vote(),
             awaits_time=self.folder.awaits_time,
+            since_transfer=self._clock.monotonic() - self._replication.transferred_at,
         )
 
     def _on_fetch_progress(self, message: FetchProgress, peer: Peer) -> Reply:
@@ -727,7 +746,7 @@ class Dumps:
                 logger.warning(
                     "dumps.reader_absent dumps=%s: serving although their entries may still be missing."
                     " No member started on their host within join_timeout, a worker was paused, or a load or"
-                    " merge outlasted join_timeout + leave_timeout",
+                    " merge made no progress for join_timeout + leave_timeout",
                     sorted(dumps | remote),
                 )
             self._apply_hold()

@@ -14,6 +14,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from msgspec.structs import replace
 
 from cache.cluster.dumps.messages import UNSETTLED, Stage, StartProgress
+from cache.cluster.dumps.patience import Patience
 from cache.cluster.dumps.rules import BOOT_TOLERANCE, DeleteHistory, Stop, history_at_start
 from cache.cluster.ids import Address, MemberId
 
@@ -50,6 +51,7 @@ class Start:
         is_only_host: whether all members are siblings, which start in turn and so form a single cluster.
         absent_deadline: the end of the wait for processes and hosts that may never join.
         busy_deadline: the end of the wait for live members, which will finish or be declared dead.
+        patience: postpones `busy_deadline`, unless the cluster already serves.
     """
 
     def __init__(
@@ -61,6 +63,7 @@ class Start:
         is_only_host: bool,
         absent_deadline: float,
         busy_deadline: float,
+        patience: Patience,
         peers: Iterable[Address] = (),
     ) -> None:
         self.phase = Phase.LOADING
@@ -83,6 +86,8 @@ class Start:
         self._me = me
         self.known = tuple(known)
         self.absent_deadline = absent_deadline
+        self.busy_deadline = busy_deadline
+        self._patience = patience
         self.grace = 0.0
         """Seconds by which all deadlines are postponed. It is 0 once no further process is expected."""
         self._companions = set(self.known)
@@ -177,6 +182,10 @@ class Start:
         self.phase = self._next(
             members, lacks_response=lacks_response, is_folder_busy=is_folder_busy
         )
+        if not self.is_ordinary_join:
+            extended = self._patience.extend(self.busy_deadline, members.values(), now)
+            for phase in (Phase.LOADING, Phase.MERGING):
+                self._deadlines[phase] = max(self._deadlines[phase], extended)
         if not self.is_over and now >= self._deadlines[self.phase] + self.grace:
             may_be_new = self.phase is Phase.AWAITING_HOST and self.absent_peers
             self.phase = Phase.COMPLETE if may_be_new else Phase.INCOMPLETE

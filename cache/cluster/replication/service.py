@@ -56,6 +56,8 @@ class ReplicationService:
 
     has_received_entries = False
     """Whether this member has accepted a write, a copy, an offer or a comparison from another one."""
+    transferred_at = -math.inf
+    """The instant at which this member last dumped, loaded, copied or merged entries."""
     has_lower_quorum = False
     """Whether a backup may lack an acknowledged write. It stays set when the last such owner is gone."""
     awaits_approval = False

@@ -733,6 +733,82 @@ def test_dumps_are_loaded_over_narrow_links(
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("stops", [[[0, 1, 2]], [[0], [1], [2]]], ids=["together", "in turn"])
+def test_no_host_serves_while_a_long_load_makes_progress(
+    stops: list[list[int]], tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        await add_hosts(cluster, tmp_path, 3)
+        await cluster.member(0).map("shop").set_many(COUNTERS)
+        await cluster.member(0).map("ballast").set_many(dict.fromkeys(range(3000), bytes(2000)))
+        peers = tuple(member.address for member in cluster.members)
+        for leavers in stops:
+            await asyncio.gather(*map(cluster.remove_member, leavers))
+        for source, target in permutations(range(3), 2):
+            cluster.link(source, target, bandwidth=100_000)
+
+        async def count(index: int) -> None:
+            shop = (await cluster.restart(index, peers=peers)).map("shop")
+            await asyncio.gather(*map(shop.incr, COUNTERS))
+
+        await asyncio.gather(*map(count, range(3)))
+
+        assert dict.fromkeys(COUNTERS, 4) == await cluster.member(0).map("shop").get_many(COUNTERS)
+
+    run_cluster(scenario, size=0, partition_count=16, leave_timeout=10.0)
+
+    assert "dumps.still_loading" in caplog.text
+    assert "dumps.incomplete" not in caplog.text
+
+
+@pytest.mark.slow
+def test_a_dump_is_loaded_again_if_a_partition_is_lost_during_its_load(tmp_path: Path) -> None:
+    send = DumpLoader.send
+
+    async def scenario(cluster: TestCluster) -> None:
+        peers = await stop_in_turn(cluster, tmp_path, 2)
+        world = cluster._world.world  # type: ignore[attr-defined]  # The world is the simulated one.
+        victim = asyncio.ensure_future(cluster.restart(0, peers=peers))
+        await cluster.sleep(1.0)
+        doomed = [world._processes[-1]]
+
+        async def send_and_kill(*arguments: Any) -> int:  # Any: those of `send`
+            if (count := await send(*arguments)) and doomed:
+                doomed.pop().kill()
+                await asyncio.sleep(5.0)
+            return count
+
+        with patch.object(DumpLoader, "send", send_and_kill):
+            reader = await cluster.restart(1, peers=peers)
+
+        assert not doomed
+        assert COUNTERS == await reader.map("shop").get_many(COUNTERS)
+        await asyncio.gather(victim, return_exceptions=True)
+
+    run_cluster(scenario, size=0, partition_count=16, replica_count=1)
+
+
+@pytest.mark.slow
+def test_a_longer_join_timeout_keeps_the_counters_of_hosts_that_start_far_apart(
+    tmp_path: Path,
+) -> None:
+    """The host with the only entries starts last, and later than `tombstone_lifetime`."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        peers = await stop_in_turn(cluster, tmp_path, 3)
+        await cluster.sleep(600.0)
+
+        async def count(index: int) -> int:
+            await cluster.sleep(15.0 * index)
+            member = await cluster.restart(index, peers=peers, join_timeout=60.0)
+            return int(await member.map("shop").incr("counter-0"))
+
+        assert [2, 3, 4] == sorted(await asyncio.gather(*map(count, range(3))))
+
+    run_cluster(scenario, size=0, partition_count=16, tombstone_lifetime=12.0)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("key_count", [1, 100])
 def test_dumps_with_large_results_are_loaded_over_narrow_links(
     key_count: int, tmp_path: Path, caplog: pytest.LogCaptureFixture

@@ -9,14 +9,17 @@ from msgspec.structs import replace
 
 from cache.cluster.dumps.hold import CallHold
 from cache.cluster.dumps.messages import UNSETTLED, Stage, StartProgress
+from cache.cluster.dumps.patience import Patience
 from cache.cluster.ids import MemberId
 
 READER = MemberId("reader")
 HOST_TIMEOUT, DEADLINE = 5.0, 25.0
+PATIENCE: Final = Patience(DEADLINE, 600.0)
 IDLE: Final = StartProgress(Stage.SERVING, False, 1.0, 0.0, settled_version=7)
 PROGRESS: Final = {
     "idle": IDLE,
     "silent": None,
+    "receiving": replace(IDLE, since_transfer=0.0),
     "loading": replace(IDLE, is_loading=True),
     "loaded": replace(IDLE, kept=("dump",)),
     "brought": replace(IDLE, loaded=("remote",)),
@@ -26,7 +29,7 @@ PROGRESS: Final = {
 
 
 def holding() -> CallHold:
-    hold = CallHold(HOST_TIMEOUT)
+    hold = CallHold(HOST_TIMEOUT, PATIENCE)
     hold.begin(DEADLINE, [READER])
     hold.begin_round()
     return hold
@@ -89,7 +92,7 @@ def test_only_a_hold_that_still_waits_reports_its_deadline() -> None:
 
 
 def test_a_joiner_shares_the_deadline_and_the_reader_of_a_hold() -> None:
-    hold = CallHold(HOST_TIMEOUT)
+    hold = CallHold(HOST_TIMEOUT, PATIENCE)
     hold.follow(IDLE, 19.0)
     assert not hold.is_active
 
@@ -113,9 +116,23 @@ def test_a_dump_on_another_host_is_awaited_until_a_member_has_loaded_it() -> Non
 
 @pytest.mark.parametrize(("other", "deadline"), [("idle", HOST_TIMEOUT), ("loading", DEADLINE)])
 def test_a_host_that_starts_no_member_is_awaited_more_briefly(other: str, deadline: float) -> None:
-    hold = CallHold(HOST_TIMEOUT)
+    hold = CallHold(HOST_TIMEOUT, PATIENCE)
     hold.follow(replace(IDLE, hold_seconds=DEADLINE, hold_dumps=("remote",)), 0.0)
     hold.begin_round()
 
     assert play(hold, f"me=loaded other={other}", deadline - 0.1)
     assert not play(hold, f"me=loaded other={other}", deadline)
+
+
+@pytest.mark.parametrize("members", ["me=receiving other=loading", "me=receiving reader=moving"])
+def test_a_hold_continues_while_the_entries_arrive(members: str) -> None:
+    hold, last = holding(), DEADLINE + PATIENCE.extension_max
+
+    assert play(hold, members, DEADLINE)
+    assert play(hold, "me=idle other=silent", 2 * DEADLINE - 0.1)
+    assert play(hold, members, last - 0.1)
+    assert not play(hold, members, last)
+
+
+def test_other_transfers_do_not_extend_the_wait_for_a_paused_reader() -> None:
+    assert not play(holding(), "me=receiving", DEADLINE)

@@ -104,6 +104,13 @@ def test_the_latest_stop_is_chosen_by_its_agreed_time_if_all_have_one() -> None:
     assert history_at_start(0.0, [earlier._replace(span=None), latest]).span is None
 
 
+def test_a_lower_bound_does_not_show_that_a_stop_was_earlier() -> None:
+    bounded = span_of(0.0, 100.0, 0.0)._replace(until=AgreedTime(100.0, is_exact=False))
+    stops = [Stop(HOUR, span=bounded), Stop(2 * HOUR, span=span_of(900.0, 1000.0, 900.0))]
+
+    assert bounded == history_at_start(0.0, stops).span
+
+
 SPAN = span_of(0.0, 500.0, 100.0)
 ESTIMATE = AgreedTime(510.0, is_exact=False)
 LATE = AgreedTime(510.0 + LIFETIME, is_exact=False)

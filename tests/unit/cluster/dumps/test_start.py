@@ -10,12 +10,14 @@ import pytest
 from msgspec.structs import replace
 
 from cache.cluster.dumps.messages import UNSETTLED, Share, Stage, StartProgress
+from cache.cluster.dumps.patience import Patience
 from cache.cluster.dumps.start import Phase, Start
 from cache.cluster.ids import Address, MemberId
 
 ME, OTHER, THIRD = map(MemberId, ("me", "other", "third"))
 PAUSED = Address("127.0.0.1:7000")
 VERSION, ABSENT, BUSY = 7, 5.0, 25.0
+PATIENCE: Final = Patience(BUSY, 600.0)
 EMPTY: Final = StartProgress(Stage.STARTING, False, math.inf, 0.0, settled_version=VERSION)
 
 
@@ -48,6 +50,7 @@ def begin(*known: MemberId, is_only_host: bool = False) -> Start:
         is_only_host=is_only_host,
         absent_deadline=ABSENT,
         busy_deadline=BUSY,
+        patience=PATIENCE,
     )
 
 
@@ -216,3 +219,35 @@ def test_a_successor_that_serves_first_does_not_delay_the_others(leaver: str) ->
     phase = start.advance(EMPTY, 0.0, others=[OTHER, THIRD], is_folder_busy=False)
 
     assert (Phase.COMPLETE if leaver == "migrating" else Phase.LOADING) is phase
+
+
+def play_with_transfer(start: Start, other: str, now: float) -> Phase:
+    """Run a round in which this member has all partitions, and has just received entries."""
+    start.receive(OTHER, MEMBERS[other], version=VERSION)
+    mine = replace(MEMBERS["all"], since_transfer=0.0)
+    return start.advance(mine, now, others=[OTHER], is_folder_busy=False)
+
+
+@pytest.mark.parametrize(
+    ("other", "phase"), [("loading", Phase.LOADING), ("moving", Phase.MERGING)]
+)
+def test_the_timeout_counts_from_the_last_transfer(other: str, phase: Phase) -> None:
+    start = begin(OTHER)
+
+    assert phase is play_with_transfer(start, other, BUSY)
+    assert phase is play(start, f"all {other}", 2 * BUSY - 0.1)
+    assert Phase.INCOMPLETE is play(start, f"all {other}", 2 * BUSY)
+
+
+def test_endless_transfers_do_not_prevent_a_start() -> None:
+    start, last = begin(OTHER), BUSY + PATIENCE.extension_max
+
+    assert Phase.LOADING is play_with_transfer(start, "loading", last - 0.1)
+    assert Phase.INCOMPLETE is play_with_transfer(start, "loading", last)
+
+
+def test_transfers_do_not_extend_the_join_of_a_cluster_that_serves() -> None:
+    start = begin(OTHER, THIRD)
+    start.receive(THIRD, MEMBERS["serving"], version=VERSION)
+
+    assert Phase.INCOMPLETE is play_with_transfer(start, "loading", BUSY)
