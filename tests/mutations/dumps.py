@@ -42,7 +42,7 @@ DUMP_MUTATIONS: Final[tuple[Mutation, ...]] = (
     ),
     Mutation(
         "dumps: a long load times out despite its progress",
-        "Patience.extend",
+        "Patience.extended",
         returns("deadline"),
         f"{RELOADS}::test_no_host_serves_while_a_long_load_makes_progress",
     ),

@@ -21,18 +21,17 @@ class CallHold:
     """One member's wait for the dumps that have the entries of lost partitions.
 
     Args:
-        host_timeout: seconds for which the hold waits for `awaited` while no member loads a dump.
         patience: postpones the deadline while a member loads a dump, or a lost holder has returned.
+            Otherwise the hold waits for `awaited` only for its `host_timeout`.
     """
 
-    def __init__(self, host_timeout: float, patience: Patience) -> None:
+    def __init__(self, patience: Patience) -> None:
         self.is_active = False
         """Whether the member rejects calls."""
         self.lost_holders: set[MemberId] = set()
         """The last holders of the lost partitions."""
         self.awaited: set[str] = set()
         """The names of those holders' dumps that no member has loaded since. They may be on other hosts."""
-        self._host_timeout = host_timeout
         self._patience = patience
         self._deadline = self._first_deadline = self._host_deadline = 0.0
         self._is_round_outdated = False
@@ -48,7 +47,7 @@ class CallHold:
         """Let an active hold wait for these dumps, too."""
         if new := set(dumps) - self.awaited:
             self.awaited |= new
-            self._host_deadline = now + self._host_timeout
+            self._host_deadline = now + self._patience.host_timeout
 
     def follow(self, other: StartProgress, now: float) -> None:
         """Share the hold of another member, if it has one, because its lost partitions can move here.
@@ -88,7 +87,7 @@ class CallHold:
         responses = [one for one in members.values() if one is not None]
         # Other transfers do not count, because each join would extend the wait for a paused reader.
         if any(one.is_loading for one in responses) or not self.lost_holders.isdisjoint(members):
-            extended = self._patience.extend(self._first_deadline, responses, now)
+            extended = self._patience.extended(self._first_deadline, responses, now)
             self._deadline = max(self._deadline, extended)
         waits = self._is_round_outdated or self._waits(members, dumps)
         awaits_host = bool(self.awaited)

@@ -13,6 +13,7 @@ from cache.cluster.config.limits import payload_bytes_max
 from cache.cluster.config.maps import INTENTS, QUEUE
 from cache.cluster.dumps.file import Block, Evicted
 from cache.cluster.dumps.folder import Dump, DumpFolder
+from cache.cluster.dumps.patience import Patience
 from cache.cluster.dumps.rules import DeleteHistory
 from cache.cluster.hlc import creation_timestamp
 from cache.cluster.replication.budget import Placed
@@ -66,7 +67,7 @@ class DumpLoader:
         count = 0
         for block in self._blocks_of(dump, history):
             count += self._put(block, dump.written_at)
-            self._replication.transferred_at = self._clock.monotonic()
+            self._replication.note_transfer()
             await asyncio.sleep(0)
         for evicted in dump.evicted:
             self._evict(evicted)
@@ -77,7 +78,7 @@ class DumpLoader:
         """Send a dump to the owners of its partitions; return the number of entries.
 
         Raises:
-            CacheError: an owner did not accept a block within `operation_timeout`, or `must_stop()` is true.
+            CacheError: an owner did not accept a block despite retries, or `must_stop()` is true.
         """
         sizes: list[int] = []
 
@@ -151,18 +152,20 @@ class DumpLoader:
         return [(one, replication.replica_of(one), (replication.member,)) for one in partitions]
 
     def _parts(self, offer: Offer) -> Iterator[tuple[Offer, int]]:
-        """Yield an offer in parts of approximately one batch, with their sizes. No value is split."""
-        entry_bytes = size_on_wire(offer.entries)
+        """Yield an offer in parts of approximately one chunk, with their sizes. No value is split.
+
+        The speed of a batch says nothing about the largest message that a link carries in time, because an
+        owner replicates no entry that it already has.
+        """
+        entry_bytes, chunk_bytes = size_on_wire(offer.entries), self._config.chunk_bytes
         size = entry_bytes + size_of(offer.operations)
-        if size > self._batch_bytes and len(offer.entries) > 1:
+        if size > chunk_bytes and len(offer.entries) > 1:
             for half in split_offer(offer):
                 yield from self._parts(half)
-        elif size > self._batch_bytes and offer.operations:
+        elif size > chunk_bytes and offer.operations:
             # Each part repeats the entry, as in `in_frames`. Its results fill at least `entry_bytes`,
             # so the repetitions at most double the bytes.
-            for some, some_bytes in in_chunks(
-                offer.operations, max(self._batch_bytes, entry_bytes)
-            ):
+            for some, some_bytes in in_chunks(offer.operations, max(chunk_bytes, entry_bytes)):
                 yield Offer(offer.partition, offer.entries, some), entry_bytes + some_bytes
         else:
             yield offer, size
@@ -206,13 +209,19 @@ class DumpLoader:
     async def _send_offer(
         self, offer: Offer, written_at: float, must_stop: Callable[[], bool]
     ) -> None:
-        """Send an offer to its owner, with retries because partitions move while members start."""
-        now = self._clock.monotonic
-        deadline = now() + self._config.operation_timeout
+        """Send an offer to its owner, with retries because partitions move while members start.
+
+        The smallest batches get more time, because their failure restarts the whole dump.
+        """
+        now, timeout = self._clock.monotonic, self._config.operation_timeout
+        if self._batch_bytes <= self._config.chunk_bytes:
+            timeout = max(timeout, Patience.of(self._config).timeout)
+        deadline = now() + timeout
         await RETRIES.run(
             lambda: self._repair.bring(_aged(offer, now() - written_at)),
             may_repeat=lambda: now() < deadline and not must_stop(),
         )
+        self._replication.note_transfer()
 
 
 def _offer_of(block: Block) -> Offer:

@@ -110,7 +110,7 @@ class Dumps:
         self.has_given_up_start = False
         """Whether `give_up_start` has finished, even if the disk failed. `Node` then tries no second dump."""
         self._loader = loader
-        self._config = config = replication.config
+        self._config = replication.config
         self._membership = membership
         self._replication = replication
         self._repair = repair
@@ -139,10 +139,8 @@ class Dumps:
         self._starters: set[MemberId] = set()
         """Members that were still starting at `_served_at`. Siblings without other hosts need no wait."""
         self._members_changed = asyncio.Event()
-        self._patience = Patience(
-            config.join_timeout + config.leave_timeout, config.tombstone_lifetime
-        )
-        self._hold = CallHold(config.join_timeout, self._patience)
+        self._patience = Patience.of(self._config)
+        self._hold = CallHold(self._patience)
         self._readers: dict[MemberId, tuple[str, ...]] = {}
         """The dumps that other starting members have loaded, until all partitions have their backups."""
         self._hold_began = asyncio.Event()
@@ -204,7 +202,8 @@ class Dumps:
             The number of entries loaded; 0 if only other hosts can tell the age of the dumps or whether
             they are valid, or if they need the memory of several members.
         """
-        if not knows_last_run([self._progress()]) or self.folder.members_needed() > 1:
+        needs_others = self._awaited_peers() or not knows_last_run([self._progress()])
+        if needs_others or self.folder.members_needed() > 1:
             return 0
         self._history = self.folder.delete_history()
         self._replication.budget.expect(self._config.partition_count)
@@ -277,9 +276,6 @@ class Dumps:
     def _begin_start(self, known: Sequence[MemberId]) -> Start:
         """Return a start whose timeouts count from now."""
         config, now = self._config, self._clock.monotonic()
-        awaits_peers = self.folder.path is not None and not (
-            self.folder.is_only_host or self.folder.names
-        )
         self._start = Start(
             self._replication.member,
             known=known,
@@ -288,9 +284,15 @@ class Dumps:
             absent_deadline=now + config.join_timeout,
             busy_deadline=now + self._patience.timeout,
             patience=self._patience,
-            peers=self._membership.peers() if awaits_peers else (),
+            peers=self._awaited_peers(),
         )
         return self._start
+
+    def _awaited_peers(self) -> Sequence[Address]:
+        """Return the peers that a new start waits for, because this host has no dump."""
+        if self.folder.path is None or self.folder.is_only_host or self.folder.names:
+            return ()
+        return self._membership.peers()
 
     def _is_paused(self) -> bool:
         """Return whether the start waits for the member quorum.
@@ -454,6 +456,8 @@ class Dumps:
     def _serve(self, start: Start) -> None:
         """End the start, and open the partitions."""
         now = self._clock.monotonic()
+        if start.phase is Phase.COMPLETE and not (self._history.is_known or start.saw_entries):
+            self._history = self.folder.delete_history()  # No peer has brought a dump.
         self._warn_of_dead_members(start)
         self._await_dumps(names_of_peers(start.absent_peers))
         if start.phase is Phase.INCOMPLETE:
@@ -613,8 +617,10 @@ class Dumps:
             [self._replication.partitions.stalls.uptime, *(one.uptime for one in responses)]
         )
         if not self._history.is_known and len(responses) == len(others):
-            members = [mine, *responses]
-            if is_late or knows_last_run(members):
+            members, start = [mine, *responses], self._start
+            # A history that began now would age during the wait, and outlive the dumps of the peers.
+            awaits_peers = start is not None and start.absent_peers and not start.saw_entries
+            if is_late or (knows_last_run(members) and not awaits_peers):
                 self._history = common_history(members, queried_at)
         return by_member
 

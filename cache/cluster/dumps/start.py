@@ -51,7 +51,7 @@ class Start:
         is_only_host: whether all members are siblings, which start in turn and so form a single cluster.
         absent_deadline: the end of the wait for processes and hosts that may never join.
         busy_deadline: the end of the wait for live members, which will finish or be declared dead.
-        patience: postpones `busy_deadline`, unless the cluster already serves.
+        patience: postpones both deadlines, unless the cluster already serves.
     """
 
     def __init__(
@@ -101,6 +101,8 @@ class Start:
             Phase.AWAITING_HOST: absent_deadline,
             Phase.MERGING: busy_deadline,
         }
+        self._readers: set[MemberId] = set()
+        """The other live members that have found dumps."""
         self._responses: dict[MemberId, StartProgress] = {}
 
     @property
@@ -158,7 +160,7 @@ class Start:
         mine: StartProgress,
         now: float,
         *,
-        others: Iterable[MemberId],
+        others: Collection[MemberId],
         is_folder_busy: bool,
         last_loss: float = 0,
     ) -> Phase:
@@ -183,13 +185,26 @@ class Start:
             members, lacks_response=lacks_response, is_folder_busy=is_folder_busy
         )
         if not self.is_ordinary_join:
-            extended = self._patience.extend(self.busy_deadline, members.values(), now)
-            for phase in (Phase.LOADING, Phase.MERGING):
-                self._deadlines[phase] = max(self._deadlines[phase], extended)
+            self._postpone(members, others, now)
         if not self.is_over and now >= self._deadlines[self.phase] + self.grace:
             may_be_new = self.phase is Phase.AWAITING_HOST and self.absent_peers
             self.phase = Phase.COMPLETE if may_be_new else Phase.INCOMPLETE
         return self.phase
+
+    def _postpone(
+        self, members: Mapping[MemberId, StartProgress], others: Collection[MemberId], now: float
+    ) -> None:
+        """Postpone the deadlines while entries move, and restart them when the reader of a dump is gone."""
+        patience = self._patience
+        absent, busy = -math.inf, patience.extended(self.busy_deadline, members.values(), now)
+        self._readers.update(one for one, it in members.items() if it.dumps and one != self._me)
+        if not self._readers.issubset(others):
+            self._readers.intersection_update(others)
+            absent, busy = now + patience.host_timeout, now + patience.timeout
+        latest = self.busy_deadline + patience.extension_max
+        for phase, deadline in self._deadlines.items():
+            wanted = busy if phase in (Phase.LOADING, Phase.MERGING) else absent
+            self._deadlines[phase] = max(deadline, min(wanted, latest))
 
     def _next(
         self,

@@ -188,7 +188,7 @@ class DumpWriter:
                     for block in _blocks(partition, replica, now):
                         append(file, block)
                         count += len(block.keys)
-                        self._replication.transferred_at = self._replication.clock.monotonic()
+                        self._replication.note_transfer()
                         if not self.is_urgent:
                             await asyncio.sleep(0)
                     # An incomplete replica also lacks entries that were never evicted.

@@ -275,8 +275,8 @@ class Copier:
         sent_at, message, call = sent[0]
         response = await call
         assert isinstance(response, Replicated)
-        self._replication.transferred_at = now = self._clock.monotonic()
-        seconds = now - sent_at
+        self._replication.note_transfer()
+        seconds = self._clock.monotonic() - sent_at
         is_late = seconds > round_trip + TRANSIT_MAX
         if is_late and message is not None:
             late.update(dict.fromkeys(expiring_keys(message)))

@@ -119,7 +119,7 @@ class Merger:
                 changes.append((name, key, entry))
             elif held is not None and held.version > entry.version:
                 overtaken[name, key] = None
-        self._replication.transferred_at = self._replication.clock.monotonic()
+        self._replication.note_transfer()
         self._won.add(len(changes))
         self._lost.add(len(records) - len(changes))
         self._merges.count(

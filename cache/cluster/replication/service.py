@@ -337,6 +337,10 @@ class ReplicationService:
             raise NotOwnerError(f"{self.member} waits for the dumps of the last run")
         return ownership
 
+    def note_transfer(self) -> None:
+        """Record that entries have moved, so that members keep waiting for the rest of their dumps."""
+        self.transferred_at = self.clock.monotonic()
+
     def not_served(self, partition: int) -> NotOwnerError:
         """Return the error for a request to a partition that this member does not serve."""
         return NotOwnerError(f"partition {partition} is not served by {self.member}")

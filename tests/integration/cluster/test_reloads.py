@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import shutil
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
@@ -748,6 +749,7 @@ def test_no_host_serves_while_a_long_load_makes_progress(
             cluster.link(source, target, bandwidth=100_000)
 
         async def count(index: int) -> None:
+            await cluster.sleep(float(index))
             shop = (await cluster.restart(index, peers=peers)).map("shop")
             await asyncio.gather(*map(shop.incr, COUNTERS))
 
@@ -775,7 +777,9 @@ def test_a_dump_is_loaded_again_if_a_partition_is_lost_during_its_load(tmp_path:
         async def send_and_kill(*arguments: Any) -> int:  # Any: those of `send`
             if (count := await send(*arguments)) and doomed:
                 doomed.pop().kill()
-                await asyncio.sleep(5.0)
+                tables = arguments[0]._replication.partitions
+                while not any(row.lost for row in tables.table.rows):
+                    await cluster.sleep(0.1)
             return count
 
         with patch.object(DumpLoader, "send", send_and_kill):
@@ -789,14 +793,17 @@ def test_a_dump_is_loaded_again_if_a_partition_is_lost_during_its_load(tmp_path:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("new_hosts", [0, 1, 2])
 def test_a_longer_join_timeout_keeps_the_counters_of_hosts_that_start_far_apart(
-    tmp_path: Path,
+    tmp_path: Path, new_hosts: int
 ) -> None:
     """The host with the only entries starts last, and later than `tombstone_lifetime`."""
 
     async def scenario(cluster: TestCluster) -> None:
         peers = await stop_in_turn(cluster, tmp_path, 3)
         await cluster.sleep(600.0)
+        for index in range(new_hosts):
+            shutil.rmtree(tmp_path / str(index))
 
         async def count(index: int) -> int:
             await cluster.sleep(15.0 * index)

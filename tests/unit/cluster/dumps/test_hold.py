@@ -14,7 +14,7 @@ from cache.cluster.ids import MemberId
 
 READER = MemberId("reader")
 HOST_TIMEOUT, DEADLINE = 5.0, 25.0
-PATIENCE: Final = Patience(DEADLINE, 600.0)
+PATIENCE: Final = Patience(HOST_TIMEOUT, DEADLINE, 600.0)
 IDLE: Final = StartProgress(Stage.SERVING, False, 1.0, 0.0, settled_version=7)
 PROGRESS: Final = {
     "idle": IDLE,
@@ -29,7 +29,7 @@ PROGRESS: Final = {
 
 
 def holding() -> CallHold:
-    hold = CallHold(HOST_TIMEOUT, PATIENCE)
+    hold = CallHold(PATIENCE)
     hold.begin(DEADLINE, [READER])
     hold.begin_round()
     return hold
@@ -92,7 +92,7 @@ def test_only_a_hold_that_still_waits_reports_its_deadline() -> None:
 
 
 def test_a_joiner_shares_the_deadline_and_the_reader_of_a_hold() -> None:
-    hold = CallHold(HOST_TIMEOUT, PATIENCE)
+    hold = CallHold(PATIENCE)
     hold.follow(IDLE, 19.0)
     assert not hold.is_active
 
@@ -116,7 +116,7 @@ def test_a_dump_on_another_host_is_awaited_until_a_member_has_loaded_it() -> Non
 
 @pytest.mark.parametrize(("other", "deadline"), [("idle", HOST_TIMEOUT), ("loading", DEADLINE)])
 def test_a_host_that_starts_no_member_is_awaited_more_briefly(other: str, deadline: float) -> None:
-    hold = CallHold(HOST_TIMEOUT, PATIENCE)
+    hold = CallHold(PATIENCE)
     hold.follow(replace(IDLE, hold_seconds=DEADLINE, hold_dumps=("remote",)), 0.0)
     hold.begin_round()
 

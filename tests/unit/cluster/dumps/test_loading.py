@@ -13,8 +13,8 @@ from cache.cluster.replication.operations import size_of_entries
 from cache.cluster.wire.messages import NEVER
 
 
-async def test_the_first_batch_counts_the_name_of_the_map() -> None:
-    """Each entry of an offer repeats that name. A batch that is too large times out on a slow link."""
+async def test_each_offer_fits_into_a_chunk_and_counts_as_progress() -> None:
+    """Each entry of an offer repeats the name of its map. A large offer times out on a slow link."""
     config, count = ClusterConfig(), 200
     keys = [b"%d" % number for number in range(count)]
     block = Block(0, ["m" * 1000], [count], keys, [b""] * count, [1] * count, [1], [NEVER])
@@ -29,4 +29,5 @@ async def test_the_first_batch_counts_the_name_of_the_map() -> None:
     loader = DumpLoader(folder, replication, Mock(bring=bring))
 
     assert count == await loader.send(dump, DeleteHistory(), lambda: False)
-    assert sizes[0] <= config.chunk_bytes
+    assert max(sizes) <= config.chunk_bytes
+    assert len(sizes) == replication.note_transfer.call_count

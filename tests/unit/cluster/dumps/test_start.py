@@ -17,7 +17,7 @@ from cache.cluster.ids import Address, MemberId
 ME, OTHER, THIRD = map(MemberId, ("me", "other", "third"))
 PAUSED = Address("127.0.0.1:7000")
 VERSION, ABSENT, BUSY = 7, 5.0, 25.0
-PATIENCE: Final = Patience(BUSY, 600.0)
+PATIENCE: Final = Patience(ABSENT, BUSY, 600.0)
 EMPTY: Final = StartProgress(Stage.STARTING, False, math.inf, 0.0, settled_version=VERSION)
 
 
@@ -251,3 +251,12 @@ def test_transfers_do_not_extend_the_join_of_a_cluster_that_serves() -> None:
     start.receive(THIRD, MEMBERS["serving"], version=VERSION)
 
     assert Phase.INCOMPLETE is play_with_transfer(start, "loading", BUSY)
+
+
+def test_the_wait_for_a_host_restarts_when_its_reader_is_gone() -> None:
+    start = begin(OTHER, THIRD)
+    assert Phase.LOADING is play(start, "half rest loading", BUSY - 1)
+
+    assert Phase.AWAITING_HOST is play(start, "half", BUSY)
+    assert Phase.AWAITING_HOST is play(start, "half", BUSY + ABSENT - 0.1)
+    assert Phase.INCOMPLETE is play(start, "half", BUSY + ABSENT)
