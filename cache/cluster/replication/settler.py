@@ -37,11 +37,22 @@ acknowledged write is at stake, so the limit is `CONFIRM_TIMEOUT`. The owner che
 attempts. Once a replica has sent its digests, each further request may take `CALL_TIMEOUT`.
 """
 
+FETCH_TIMEOUT: Final = 60.0
+"""Seconds without progress after which an owner with a lower `write_quorum` gives up on a replica that has
+sent its digests. That replica may have acknowledged writes, and a narrow link may need long to carry them.
+"""
+
 SETTLES_AT_ONCE: Final = 16
-"""Partitions that a new owner queries from one holder concurrently. Each takes several round trips."""
+"""Partitions that a new owner queries from one holder concurrently. Each takes several round trips.
+
+Each failed attempt divides the number by four, because the replies may have delayed each other.
+"""
 
 _Unsettled = tuple[Ownership, Settling]
 """A partition and one comparison of it. The queries end when another comparison replaces this one."""
+
+_Queue = Iterator[tuple[Ownership, Settling, bool]]
+"""Unsettled partitions to query from one holder, each with whether its digest differs."""
 
 
 class Settler:
@@ -91,10 +102,14 @@ class Settler:
             )
 
     async def _query_with_retries(self, holder: MemberId, taken: Sequence[_Unsettled]) -> None:
-        """Fetch later versions from `holder`. Retry until the limit that `SETTLE_TIMEOUT` describes."""
+        """Fetch later versions from `holder`. Retry until `SETTLE_TIMEOUT` or `FETCH_TIMEOUT` has passed."""
         timeout = SETTLE_TIMEOUT if self._replication.has_lower_quorum else CONFIRM_TIMEOUT
         give_up_at = self._clock.monotonic() + timeout
+        has_responded, at_once, last_progress = False, SETTLES_AT_ONCE, None
         while todo := [one for one in taken if self._waits_for(*one, holder)]:
+            progress = len(todo), sum(settling.fetched_count for _, settling in todo)
+            if has_responded and self._replication.has_lower_quorum and progress != last_progress:
+                last_progress, give_up_at = progress, self._clock.monotonic() + FETCH_TIMEOUT
             if self._clock.monotonic() >= give_up_at:
                 self._timeouts.add(len(todo))
                 logger.warning(
@@ -108,9 +123,13 @@ class Settler:
                 return
             try:
                 for start in range(0, len(todo), DIGEST_BATCH):
-                    await self._query(holder, todo[start : start + DIGEST_BATCH], timeout)
+                    queue = await self._compare(holder, todo[start : start + DIGEST_BATCH], timeout)
+                    has_responded = True
+                    await self._query(holder, queue, at_once)
             except CacheError as error:
                 logger.debug("repair.settling_failed holder=%s error=%s", holder, error)
+                if has_responded:
+                    at_once = max(1, at_once // 4)
                 await asyncio.sleep(RETRY_INTERVAL)
 
     def _waits_for(self, ownership: Ownership, settling: Settling, holder: MemberId) -> bool:
@@ -125,11 +144,17 @@ class Settler:
         if self._replication.has_lower_quorum:
             self._replication.request_repair(ownership.partition)
 
-    async def _query(self, holder: MemberId, batch: Sequence[_Unsettled], timeout: float) -> None:
+    def _address_of(self, holder: MemberId) -> Address:
         address = self._replication.address_of(holder)
         if address is None:
             raise UnavailableError(f"the table has no address of {holder}")
-        owned = [ownership for ownership, _ in batch]
+        return address
+
+    async def _compare(
+        self, holder: MemberId, batch: Sequence[_Unsettled], timeout: float
+    ) -> _Queue:
+        """Compare the digests of `batch`, and return the partitions that need further queries."""
+        address, owned = self._address_of(holder), [ownership for ownership, _ in batch]
         found = await self._comparer.compare(address, owned, timeout=min(timeout, CALL_TIMEOUT))
         unequal = {one.ownership: one for one in found}
         todo: list[tuple[Ownership, Settling, bool]] = []
@@ -143,16 +168,17 @@ class Settler:
                 todo.append((ownership, settling, differs))
             else:
                 self._mark_queried(ownership, settling, holder)
-        queue = iter(todo)
-        workers = (self._query_each(holder, address, queue) for _ in range(SETTLES_AT_ONCE))
+        return iter(todo)
+
+    async def _query(self, holder: MemberId, queue: _Queue, at_once: int) -> None:
+        address = self._address_of(holder)
+        workers = (self._query_each(holder, address, queue) for _ in range(at_once))
         for error in await asyncio.gather(*workers, return_exceptions=True):
             if error is not None:
                 raise error
 
-    async def _query_each(
-        self, holder: MemberId, address: Address, queue: Iterator[tuple[Ownership, Settling, bool]]
-    ) -> None:
-        """Query `holder` for each partition in `queue`, which also says whether its digest differs."""
+    async def _query_each(self, holder: MemberId, address: Address, queue: _Queue) -> None:
+        """Query `holder` for each partition in `queue`."""
         for ownership, settling, differs in queue:
             if not self._waits_for(ownership, settling, holder):
                 continue

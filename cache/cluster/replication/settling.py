@@ -56,6 +56,11 @@ class Settling:
         """The keys of which the owner has a later version than a complete replica."""
         self._fetched: dict[Key, Version] = {}
 
+    @property
+    def fetched_count(self) -> int:
+        """The number of keys that other holders have sent. It counts only with a lower `write_quorum`."""
+        return len(self._fetched)
+
     def gone(self, members: Collection[MemberId]) -> list[MemberId]:
         """Return the awaited holders that have died or left.
 

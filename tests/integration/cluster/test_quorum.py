@@ -23,7 +23,7 @@ from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.settler import SETTLE_TIMEOUT
 from cache.cluster.wire.messages import NEVER
 from cache.codec import encode_key, encode_value
-from cache.errors import BatchError, CacheError, NoQuorumError
+from cache.errors import BatchError, CacheError, NoQuorumError, NotOwnerError, UnavailableError
 from cache.testing import RecordingStore, TestCluster, cluster_test, run_cluster
 from tests.integration.inside import forbid_tunnels, node_of, replicas_of_first, run_on
 
@@ -1311,3 +1311,30 @@ async def test_writes_wait_for_a_backup_that_lags_by_the_send_buffer(cluster: Te
         await cluster.resume(1 - owner)
         await writing
         await cluster.sleep(0.2)
+
+
+@pytest.mark.slow
+def test_a_promoted_backup_behind_a_narrow_link_fetches_every_acknowledged_write() -> None:
+    """The fetch outlasts `SETTLE_TIMEOUT`, and its concurrent requests time out."""
+
+    async def read(users: DistributedMap[bytes], key: int) -> int:
+        while True:
+            with suppress(UnavailableError, NotOwnerError):
+                return len(await users.get(key) or b"")
+
+    async def scenario(cluster: TestCluster) -> None:
+        users = node_of(cluster, 0).map("users")
+        keys = [key for key in range(500) if users.owner_of(key) == cluster.member(1).id][:60]
+        await cluster.member(0).map("users").set_many(dict.fromkeys(keys, b"old"))
+        await cluster.sleep(15.0)
+        for source in (0, 1):
+            cluster.link(source, 2, bandwidth=200_000)
+        for key in keys:
+            await cluster.member(0).map("users").set(key, bytes(300_000))
+
+        await cluster.kill(1)
+
+        reads = (run_on(cluster, 0, partial(read, users, key)) for key in keys)
+        assert {300_000} == set(await asyncio.gather(*reads))
+
+    run_cluster(scenario, size=3, partition_count=32, replica_count=3, write_quorum=2)
