@@ -1,6 +1,6 @@
 """Estimates how many members the entries of a cluster need. Pure.
 
-Entries that exceed a limit of one member stay where they are, on a closing member or in a dump, until enough
+Entries that nearly fill one member stay where they are, on a closing member or in a dump, until enough
 members are there to take them. The memory limit and the limits of maps count alike.
 """
 
@@ -15,6 +15,7 @@ from cache.cluster.config import ClusterConfig
 from cache.cluster.config.maps import Policies
 from cache.cluster.ids import MemberId
 from cache.cluster.partitions.table import Table
+from cache.cluster.replication.budget import NEARLY_FULL
 from cache.cluster.replication.replica import PartitionReplica
 
 
@@ -37,7 +38,7 @@ class Footprint(msgspec.Struct, frozen=True, array_like=True):
         for name, (count, size_bytes) in self.maps.items():
             rules = policies.of(name)
             fill = max(fill, count / rules.max_entries, size_bytes / rules.max_bytes)
-        if fill <= 1 or self.member_count <= config.replica_count:
+        if fill <= NEARLY_FULL or self.member_count <= config.replica_count:
             return 1
         return min(self.member_count, max(replaced, math.ceil(fill * config.replica_count)))
 

@@ -5,6 +5,10 @@ Every partition has the same *share* of a limit. The partitions that one owner k
 *pool* and use their shares together. The pools on a member add up to at most its limit.
 
 An owner never evicts its latest write, so a pool that is smaller than one value exceeds its shares.
+
+A pool of few partitions overflows by chance, and a deploy creates many such pools. Each pool may therefore
+exceed its shares by a *margin* while its owner has room. The margins take a member over its limit only if
+other pools on it are nearly full meanwhile; see `MARGIN_SHARE`.
 """
 
 from __future__ import annotations
@@ -14,7 +18,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
 from heapq import heappop, heappush, heapreplace
-from typing import Final
+from typing import Final, NamedTuple
 
 from cache.cluster.config.maps import Policies
 from cache.cluster.hlc import creation_timestamp
@@ -29,6 +33,15 @@ EVICTED_MAX: Final = 256
 
 TURN_SHARE: Final = 0.125
 """Fraction of its share that a partition loses in one turn. Smaller turns would need more messages."""
+
+MARGIN_SHARE: Final = 0.25
+"""Fraction of a limit that is divided equally among the members, to give the margin of a pool.
+
+It doubles while partitions move, because the largest partitions move last and so share pools.
+"""
+
+NEARLY_FULL: Final = 0.75
+"""Fraction of a limit above which the differences between partitions may cause evictions."""
 
 FULL_FACTOR: Final = 1.5
 """Multiple of the limit above which writes are rejected, because eviction does not keep up."""
@@ -59,6 +72,7 @@ class MemoryBudget:
         self.full_bytes = math.inf if limit is None else FULL_FACTOR * limit
         """Memory use above which writes are rejected."""
         self._held: Counter[MemberId] = Counter()
+        self._margin = _Margin()
         self.replicas_per_member = 1
         """The largest number of replicas that any member holds."""
         self.share = math.inf
@@ -78,7 +92,14 @@ class MemoryBudget:
             for row, count in Counter([table.rows[p] for p in changed]).items():
                 self._held.update(dict.fromkeys(row.holders, sign * count))
         self._held = +self._held  # Removes members without replicas.
+        size = len(new.rows[0].replicas)
+        is_moving = any(row.joining or len(row.replicas) != size for row in new.rows)
         self.expect(max(self._held.values(), default=1))
+        member_count = max(len(self._held), 1)
+        shares = MARGIN_SHARE * self.replicas_per_member / member_count
+        self._margin = (
+            _Margin(2 * shares, len(new.rows) / member_count) if is_moving else _Margin(shares)
+        )
 
     def expect(self, replicas_per_member: int) -> None:
         """Assume that this member holds `replicas_per_member` replicas, until the next table arrives."""
@@ -121,8 +142,9 @@ class MemoryBudget:
             if account is None:
                 if _load(replica, scope, is_count=is_count) * self.replicas_per_member <= limit:
                     continue
+                share = limit / self.replicas_per_member
                 account = _Account(
-                    scope, limit / self.replicas_per_member, placed(), partition, is_count=is_count
+                    scope, share, placed(), partition, margin=self._margin, is_count=is_count
                 )
                 self.accounts[scope, is_count] = account
             for other in evicted:
@@ -134,6 +156,14 @@ class MemoryBudget:
             for victim in victims:
                 self.usage.of(victim.map).evicted += 1
         return evicted
+
+
+class _Margin(NamedTuple):
+    """The extra room of each pool."""
+
+    shares: float = 0.0
+    owned_min: float = 0.0
+    """The number of partitions that an owner counts at least, because a joining or leaving one has few."""
 
 
 @dataclass(slots=True)
@@ -152,9 +182,17 @@ class _Account:
     """Counts the use of one limit in each pool: that of the map `name`, or the member's for None."""
 
     def __init__(
-        self, name: str | None, share: float, placed: Placed, changed: int, *, is_count: bool
+        self,
+        name: str | None,
+        share: float,
+        placed: Placed,
+        changed: int,
+        *,
+        margin: _Margin,
+        is_count: bool,
     ) -> None:
         self._name, self._share, self._is_count = name, share, is_count
+        self._margin = margin
         self._places: dict[int, tuple[PartitionReplica, list[_Pool]]] = {}
         self._loads: dict[int, int] = {}
         self._protected: Collection[tuple[str, bytes]] = ()
@@ -193,6 +231,8 @@ class _Account:
         replica, pools = self._places[partition]
         for pool in pools:
             allowed = pool.partition_count * self._share
+            if pool.load > allowed and self._has_room():
+                allowed += self._margin.shares * self._share
             if pool.load <= allowed:
                 continue
             most = 2 * max(growth, 0) + TURN_SHARE * self._share
@@ -205,6 +245,11 @@ class _Account:
                 if (entry := replica.entry(name, key)) is not None:
                     self._latest = max(self._latest, creation_timestamp(entry.hlc, entry.origin))
             self._evict_oldest(pool, goal, evicted)
+
+    def _has_room(self) -> bool:
+        """Return whether the owner's partitions are well within their shares, apart from one margin."""
+        owned = max(len(self._places), self._margin.owned_min)
+        return self.total <= (NEARLY_FULL * owned + self._margin.shares) * self._share
 
     def _evict_oldest(self, pool: _Pool, goal: float, evicted: Evicted) -> None:
         spared: dict[int, int] = {}

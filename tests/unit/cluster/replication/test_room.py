@@ -9,9 +9,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from cache.cluster.config.maps import MapPolicy, Policies
 from cache.cluster.ids import MemberId
 from cache.cluster.partitions.table import Row, Table, TableVersion, empty_table
 from cache.cluster.replication.budget import MemoryBudget
+from cache.cluster.replication.entries import Entry
+from cache.cluster.replication.replica import PartitionReplica
 
 MEMBERS = [MemberId(f"n{number}#1") for number in range(3)]
 PARTITIONS = 4
@@ -51,3 +54,27 @@ def test_without_a_limit_a_share_has_no_end() -> None:
     room.follow(empty_table(1), table)
 
     assert math.inf == room.share
+
+
+@pytest.mark.parametrize(
+    ("is_moving", "others", "kept"), [(False, 0, 9), (True, 0, 17), (False, 1, 1), (True, 1, 1)]
+)
+def test_a_small_pool_may_use_its_margin_while_its_owner_has_room(
+    is_moving: bool, others: int, kept: int
+) -> None:
+    """Each share is one entry. Partition 0 has a pool of its own, and the rest have `others` entries."""
+    owner, usual, rare = MEMBERS
+    rows = (Row(1, (owner, rare), (usual,) * is_moving), *[Row(1, (owner, usual), ())] * 99)
+    budget = MemoryBudget(None, Policies({"m": MapPolicy(max_entries=100)}))
+    budget.follow(empty_table(100), Table(TableVersion(1, owner), (), rows, {}))
+    replicas = [PartitionReplica(tombstone_lifetime=60.0, usage=budget.usage) for _ in rows]
+    placed = [(number, replicas[number], row.holders) for number, row in enumerate(rows)]
+    for replica in replicas[1:] * others:
+        replica.apply("m", b"key", Entry(b"value", 1, 1, math.inf))
+
+    for number in range(40):
+        key = b"%d" % number
+        replicas[0].apply("m", key, Entry(b"value", 2 + number, 1, math.inf))
+        budget.evict(0, replicas[0], lambda: placed, names=["m"], written=[("m", key)])
+
+    assert kept == replicas[0].entry_count
