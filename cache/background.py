@@ -24,7 +24,6 @@ from types import FrameType
 from typing import Any, Final, Protocol, TypeVar
 from weakref import WeakKeyDictionary, WeakSet
 
-from cache.asyncio_cleanup import time_limit
 from cache.errors import ClosedError, ConfigError, IndeterminateError, WrongLoopError
 from cache.exits.celery import is_celery_child_exiting
 from cache.exits.children import (
@@ -35,6 +34,7 @@ from cache.exits.children import (
     is_from_fork_server,
     is_pool_child,
 )
+from cache.exits.deadline import EXIT_TIMEOUT, ExitDeadline
 from cache.exits.hooks import call_at_child_exit, call_before_thread_pools_stop
 from cache.exits.pools import call_after_parent, wait_for_children
 from cache.exits.uwsgi import check_thread_can_run, running_uwsgi
@@ -53,13 +53,8 @@ logger = logging.getLogger(__name__)
 R = TypeVar("R")
 C = TypeVar("C", bound="Closable")
 
-EXIT_TIMEOUT: Final = 25.0
-"""Seconds that caches may take to close at exit, while members migrate their entries or write dumps. It is
-below the 30 s after which gunicorn and Kubernetes kill a process. A busy worker of gunicorn has only 15 s.
-"""
-
 STOP_MARGIN: Final = 1.0
-"""Seconds that the loop may take to stop after `EXIT_TIMEOUT`."""
+"""Seconds that the loop may take to stop after its `ExitDeadline`."""
 
 DEADLOCK_CHECK_INTERVAL: Final = 0.25
 """Seconds between checks whether the loop waits for a lock of a thread that waits for the loop."""
@@ -371,7 +366,7 @@ class LoopThread:
         with contextlib.suppress(RuntimeError):  # The loop was closed already.
             loop.call_soon_threadsafe(stopping.set)
         # Python 3.11 takes a thread for finished once its `join` was interrupted (bpo-45274).
-        delay_exit(functools.partial(self._stopped.exception, EXIT_TIMEOUT + STOP_MARGIN))
+        _wait_until_closed(self._stopped)
         thread.join(STOP_MARGIN)
         with self._lock():
             self._loop = self._thread = self._stopping = self._unfinished = None
@@ -439,18 +434,33 @@ def _pin_clock(loop: asyncio.AbstractEventLoop) -> None:
 
 def _close_on(loop: asyncio.AbstractEventLoop, caches: Sequence[Closable]) -> None:
     with contextlib.suppress(ClosedError):
-        call = submit(loop, _close_all, caches)
-        delay_exit(lambda: call.exception(EXIT_TIMEOUT + STOP_MARGIN))
+        _wait_until_closed(submit(loop, _close_all, caches))
+
+
+def _wait_until_closed(closing: concurrent.futures.Future[None]) -> None:
+    deadline = ExitDeadline(STOP_MARGIN)
+
+    def wait() -> None:
+        while not closing.done() and (seconds := deadline.seconds_left()):
+            with contextlib.suppress(TimeoutError):
+                closing.exception(seconds)
+
+    delay_exit(wait)
 
 
 async def _close_all(caches: Sequence[Closable]) -> None:
-    try:
-        async with time_limit(EXIT_TIMEOUT), asyncio.TaskGroup() as group:
-            for cache in caches:
-                group.create_task(_close(cache))
-    except TimeoutError:
+    deadline = ExitDeadline()
+    async with asyncio.TaskGroup() as group:
+        pending = {group.create_task(_close(cache)) for cache in caches}
+        while pending and (seconds := deadline.seconds_left()):
+            _, pending = await asyncio.wait(pending, timeout=seconds)
+        for task in pending:
+            task.cancel()
+    if pending:
         logger.warning(
-            "cache.not_closed: entries may be lost, closing took over %.0f s", EXIT_TIMEOUT
+            "cache.not_closed: entries may be lost, because closing took over %.0f s and made no progress."
+            " Call close() before the exit to wait longer",
+            EXIT_TIMEOUT,
         )
 
 

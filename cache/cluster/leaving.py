@@ -27,6 +27,7 @@ from cache.cluster.replication.repair import Repair
 from cache.cluster.replication.service import ReplicationService
 from cache.coroutines import run_at_once
 from cache.errors import CacheError
+from cache.exits.deadline import ExitDeadline
 
 logger = logging.getLogger(__name__)
 
@@ -178,6 +179,7 @@ class Leaving:
         keys = sum(replica.live_total(started_at) for replica in held) - self._behind.queued()
         timeout = self._replication.config.leave_timeout if self.has_tasks else 0.0
         deadline = started_at + timeout
+        ExitDeadline.postpone(timeout)
         self._dumps.is_closing = True
         # Flush the write-behind queues for up to half of the time. The rest moves with its partition.
         await self._behind.flush((started_at + deadline) / 2, is_last_chance=False)

@@ -10,6 +10,7 @@ import threading
 import traceback
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 from types import FrameType, SimpleNamespace
 from unittest.mock import Mock
 
@@ -337,3 +338,48 @@ def test_the_first_calls_of_two_threads_share_one_loop() -> None:
     ended = subprocess.run(command, capture_output=True, text=True, timeout=15, check=True)
 
     assert (ended.stdout, ended.stderr) == ("1\n", "")
+
+
+SLOW_DUMP = """
+import sys
+from cache import SyncCache
+from cache.clock import FrozenClock
+from cache.cluster.dumps import writing
+from cache.exits import deadline
+
+clock = deadline.SystemClock = FrozenClock()
+append, seconds_left = writing.append, deadline.ExitDeadline.seconds_left
+writing.append = lambda *args: (clock.advance(2), append(*args))
+deadline.ExitDeadline.seconds_left = lambda self: min(1e-6, seconds_left(self))
+
+shop = SyncCache.open(sys.argv[1])
+print(len(shop.get_many(range(1000))))
+shop.set_many(dict.fromkeys(range(1000), 1))
+"""
+"""Prints the number of entries that its last run has left. Each block of its dump takes two seconds."""
+
+
+@pytest.mark.slow
+@pytest.mark.sockets
+def test_the_exit_waits_for_a_dump_that_keeps_growing(tmp_path: Path) -> None:
+    url = f"cluster://127.0.0.1:0/shop?partitions=128&dump_dir={tmp_path}"
+    command = [sys.executable, "-c", SLOW_DUMP, url]
+
+    counts = [int(subprocess.check_output(command, timeout=120)) for _ in range(2)]
+
+    assert [0, 1000] == counts
+
+
+def test_the_exit_gives_up_on_a_close_without_progress(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr("cache.exits.deadline.EXIT_TIMEOUT", 0.01)
+    monkeypatch.setattr("cache.exits.deadline.ExitDeadline._postponed_to", 0.0)
+    monkeypatch.setattr("cache.background.STOP_MARGIN", 60.0)
+    thread, hanging = LoopThread(), Mock(close=asyncio.Event().wait)
+    thread.loop()
+    thread.adopt(hanging)
+
+    thread.stop()
+
+    assert "cache.not_closed" in caplog.text

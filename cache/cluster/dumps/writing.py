@@ -25,6 +25,7 @@ from cache.cluster.replication.operations import with_keys
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.timekeeping import Timekeeping
+from cache.exits.deadline import ExitDeadline
 from cache.metrics import Metrics
 
 logger = logging.getLogger(__name__)
@@ -189,6 +190,7 @@ class DumpWriter:
                         append(file, block)
                         count += len(block.keys)
                         self._replication.note_transfer()
+                        ExitDeadline.postpone()
                         if not self.is_urgent:
                             await asyncio.sleep(0)
                     # An incomplete replica also lacks entries that were never evicted.

@@ -25,7 +25,6 @@ import anyio
 import pytest
 from msgspec import structs
 
-from cache.background import EXIT_TIMEOUT
 from cache.clock import SystemClock
 from cache.cluster import (
     BEGINNING,
@@ -63,6 +62,7 @@ from cache.codec import encode_key
 from cache.durable import App
 from cache.durable.locations import OnCluster
 from cache.errors import CacheError, ClosedError, ConfigError
+from cache.exits.deadline import EXIT_TIMEOUT
 from cache.keys import Key
 from tests.integration.waiting import eventually
 from tests.ports import free_port

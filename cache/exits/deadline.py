@@ -1,0 +1,40 @@
+"""Limits the time for which an exit waits for its caches. A member that makes progress postpones the limit.
+
+A fixed limit would cut a large dump short. Without any limit, a close that hangs would keep the process.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Final
+
+from cache.clock import SystemClock
+
+EXIT_TIMEOUT: Final = 25.0
+"""Seconds that caches may take to close at exit, unless a member postpones the deadline. It is below the 30 s
+after which gunicorn and Kubernetes kill a process. A busy worker of gunicorn has only 15 s.
+"""
+
+STEP_TIMEOUT: Final = 10.0
+"""Seconds from one step of a leave to the next one, such as the next block of a dump."""
+
+
+class ExitDeadline:
+    """The deadline of a close that begins now, plus `margin` seconds. Any thread may use it."""
+
+    _postponed_to = -math.inf
+    """The instant until which the members of this process need time."""
+
+    def __init__(self, margin: float = 0.0) -> None:
+        self._earliest = SystemClock.monotonic() + EXIT_TIMEOUT
+        self._margin = margin
+
+    @classmethod
+    def postpone(cls, seconds: float = 0.0) -> None:
+        """Let all deadlines of this process leave time for a wait of `seconds`, and for the step after it."""
+        cls._postponed_to = max(cls._postponed_to, SystemClock.monotonic() + seconds + STEP_TIMEOUT)
+
+    def seconds_left(self) -> float:
+        """Return the seconds until the deadline, or 0 after it. Call this again after that time."""
+        deadline = max(self._earliest, self._postponed_to) + self._margin
+        return max(0.0, deadline - SystemClock.monotonic())
