@@ -335,7 +335,7 @@ class DumpFolder:
         ]
 
     def members_needed(self) -> int:
-        """Return the number of members that held the dumped entries, or 1 if they fit into this one."""
+        """Return the number of members that held the dumped entries, or 1 if this one has room to spare."""
         sizes = [dump.header.footprint for dump in self.found]
         needs = [one.members_needed(self._config, replaced=one.member_count) for one in sizes]
         return max(needs, default=1)

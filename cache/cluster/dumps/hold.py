@@ -89,6 +89,8 @@ class CallHold:
         if any(one.is_loading for one in responses) or not self.lost_holders.isdisjoint(members):
             extended = self._patience.extended(self._first_deadline, responses, now)
             self._deadline = max(self._deadline, extended)
+        if any(self.awaited.intersection(one.dumps) for one in responses if one.is_loading):
+            self._host_deadline = now + self._patience.host_timeout  # The reader may be killed.
         waits = self._is_round_outdated or self._waits(members, dumps)
         awaits_host = bool(self.awaited)
         if (waits or (awaits_host and now < self._host_deadline)) and now < self._deadline:

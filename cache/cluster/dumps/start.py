@@ -79,6 +79,8 @@ class Start:
         """The addresses of the data members that are known to be dead or paused."""
         self._has_paused_sibling = False
         """Whether a dead data member still has a process. That member may have the only replicas."""
+        self._is_restart = False
+        """Whether a member has written or expected a dump. This stays true if that member is gone."""
         self._saw_migrating = False
         """Whether a companion migrates its entries here, so that this cluster is the one that has them."""
         self._version_at_leave: float = math.inf
@@ -179,7 +181,8 @@ class Start:
         self.starters = {one for one, it in self._responses.items() if it.stage is Stage.STARTING}
         members, self._responses = {**self._responses, self._me: mine}, {}
         lacks_response = any(other not in members for other in others)
-        if self.saw_entries or any(one.expects_dumps for one in members.values()):
+        self._is_restart |= self.saw_dumping or any(one.expects_dumps for one in members.values())
+        if self.saw_entries or self._is_restart:
             self.absent_peers = []  # Members or dumps say which hosts are needed.
         self.phase = self._next(
             members, lacks_response=lacks_response, is_folder_busy=is_folder_busy
@@ -215,7 +218,6 @@ class Start:
     ) -> Phase:
         stages = {one.stage for one in members.values()}
         versions = {one.settled_version for one in members.values()}
-        is_restart = self.saw_dumping or any(one.expects_dumps for one in members.values())
         is_moving = len(versions) > 1 or UNSETTLED in versions
         rules = (
             (any(one.is_loading or one.awaits_time for one in members.values()), Phase.LOADING),
@@ -224,7 +226,7 @@ class Start:
             (Stage.MIGRATING in stages and not self.saw_dumping, Phase.COMPLETE),
             (self._has_paused_sibling, Phase.LOADING),
             (bool(self.absent_peers), Phase.AWAITING_HOST),
-            (not is_restart, Phase.AWAITING_MEMBER if is_folder_busy else Phase.COMPLETE),
+            (not self._is_restart, Phase.AWAITING_MEMBER if is_folder_busy else Phase.COMPLETE),
             (len(recovered(members)) < self._partition_count, Phase.AWAITING_HOST),
             (any(members[self._me].awaited.values()), Phase.AWAITING_HOST),
             (is_moving and self._may_merge, Phase.MERGING),

@@ -22,6 +22,7 @@ PROGRESS: Final = {
     "receiving": replace(IDLE, since_transfer=0.0),
     "loading": replace(IDLE, is_loading=True),
     "loaded": replace(IDLE, kept=("dump",)),
+    "bringing": replace(IDLE, is_loading=True, dumps=("remote",)),
     "brought": replace(IDLE, loaded=("remote",)),
     "moving": replace(IDLE, kept=("dump",), settled_version=UNSETTLED),
     "behind": replace(IDLE, kept=("dump",), settled_version=6),
@@ -136,3 +137,12 @@ def test_a_hold_continues_while_the_entries_arrive(members: str) -> None:
 
 def test_other_transfers_do_not_extend_the_wait_for_a_paused_reader() -> None:
     assert not play(holding(), "me=receiving", DEADLINE)
+
+
+def test_the_wait_for_a_host_restarts_when_its_reader_is_gone() -> None:
+    hold, killed_at = holding(), 2 * HOST_TIMEOUT
+    hold.expect(["remote"], 0.0)
+    assert play(hold, "me=loaded other=bringing", killed_at)
+
+    assert play(hold, "me=loaded", killed_at + HOST_TIMEOUT - 0.1)
+    assert not play(hold, "me=loaded", killed_at + HOST_TIMEOUT)

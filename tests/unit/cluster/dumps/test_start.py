@@ -260,3 +260,11 @@ def test_the_wait_for_a_host_restarts_when_its_reader_is_gone() -> None:
     assert Phase.AWAITING_HOST is play(start, "half", BUSY)
     assert Phase.AWAITING_HOST is play(start, "half", BUSY + ABSENT - 0.1)
     assert Phase.INCOMPLETE is play(start, "half", BUSY + ABSENT)
+
+
+def test_a_host_without_a_dump_waits_when_the_only_reader_is_gone() -> None:
+    start = begin(OTHER)
+    assert Phase.AWAITING_HOST is play(start, "empty half")
+
+    assert Phase.AWAITING_HOST is play(start, "empty", 1.0)
+    assert Phase.INCOMPLETE is play(start, "empty", 1.0 + ABSENT)
