@@ -63,6 +63,9 @@ CONFIRM_TIMEOUT: Final = 1.0
 RESEND_INTERVAL: Final = 0.05
 """Seconds before a write is sent again to a replica that did not confirm it."""
 
+BACKOFF_MAX: Final = 30.0
+"""Maximum seconds by which the age of a write extends its timeout. A silent link fails much earlier."""
+
 UNSENDABLE: Final = (CodecError, RemoteProtocolError)
 """Errors for a message that is too large or malformed. The holder is healthy and would reject it again.
 Anti-entropy later sends the missing entries in smaller messages.
@@ -349,13 +352,12 @@ class Sender:
     ) -> None:
         """Send a write in a message of its own, with its times to live shortened by `transit` seconds.
 
-        The holders evict `victims` together with the write's own evictions. If the write has its outcome,
-        the timeout grows with its size, because repetitions that all time out would fill a narrow link.
+        The holders evict `victims` together with the write's own evictions.
         """
         message = self._message(pending, self._clock.monotonic() + transit, victims)
         if message.operations:
             message.operations[:] = fitted(message.operations, message.entries, self._bytes_max)
-        extra = size_of_entries(message.entries) / BANDWIDTH_MIN if pending.is_over else 0.0
+        extra = self._backoff(pending, message) if pending.is_over or pending.error else 0.0
         for holder in list(holders):
             if self._gathered or self._bundles:
                 self._flush(holder)
@@ -365,6 +367,14 @@ class Sender:
                 self._missed(holder, pending)
             else:
                 self._call(holder, address, message, (pending,), (message.epoch,), extra)
+
+    def _backoff(self, pending: PendingWrite, message: Replicate) -> float:
+        """Return the additional timeout of a write that is overdue or has its outcome.
+
+        It grows with the size and the age, because repetitions that all time out would fill a narrow link.
+        """
+        overdue_seconds = max(0.0, self._clock.monotonic() - pending.deadline)
+        return size_of_entries(message.entries) / BANDWIDTH_MIN + min(overdue_seconds, BACKOFF_MAX)
 
     def _message(
         self, pending: PendingWrite, now: float, victims: Sequence[KeyVersion] = ()

@@ -8,7 +8,7 @@ from contextlib import suppress
 import pytest
 
 from cache.asyncio_cleanup import cancel_and_wait
-from cache.cluster import StoreConfig
+from cache.cluster import GossipConfig, StoreConfig
 from cache.codec import encode_key
 from cache.errors import BatchError, CacheError, IndeterminateError, UnavailableError
 from cache.testing import RecordingStore, TestCluster, run_cluster
@@ -289,3 +289,21 @@ def test_the_rollback_of_a_flushed_repetition_keeps_the_record_of_its_operation(
 
     stores = {"m": StoreConfig(store=store, write="behind", delay=0.5)}
     run_cluster(scenario, size=3, seed=1, partition_count=1, operation_timeout=SHORT, stores=stores)
+
+
+def test_resent_writes_do_not_keep_a_narrow_link_full() -> None:
+    """The backup is the coordinator, so the owner's reports about it wait behind the writes."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        owner, local = node_of(cluster, 1), cluster.member(1).map("m")
+        keys = [key for key in range(600) if owner.map("m").owner_of(key) == owner.id]
+        cluster.link(1, 0, bandwidth=100_000)
+
+        await asyncio.gather(*(local.set(key, bytes(8000)) for key in keys), return_exceptions=True)
+
+        async def is_confirmed() -> bool:
+            return not any(one.pending for one in owner._services.replication.owned.values())
+
+        await cluster.eventually(is_confirmed, within=60.0)
+
+    run_cluster(scenario, size=2, seed=1, partition_count=128, gossip=GossipConfig())
