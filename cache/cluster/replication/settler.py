@@ -30,16 +30,12 @@ from cache.metrics import Metrics
 
 logger = logging.getLogger(__name__)
 
-SETTLE_TIMEOUT: Final = 10.0
-"""Seconds after which the owner of a new epoch serves although a live replica has not responded.
-Members that cannot reach each other for longer are treated as split. Without a lower `write_quorum` no
-acknowledged write is at stake, so the limit is `CONFIRM_TIMEOUT`. The owner checks the limit only between
-attempts. Once a replica has sent its digests, each further request may take `CALL_TIMEOUT`.
-"""
+SETTLE_TIMEOUT: Final = 60.0
+"""Seconds without progress after which the owner of a new epoch gives up on a live replica, and serves.
 
-FETCH_TIMEOUT: Final = 60.0
-"""Seconds without progress after which an owner with a lower `write_quorum` gives up on a replica that has
-sent its digests. That replica may have acknowledged writes, and a narrow link may need long to carry them.
+That replica may have acknowledged writes, and each request to it may wait behind a backlog. Without a lower
+`write_quorum` no acknowledged write is at stake, so the limit is `CONFIRM_TIMEOUT`, regardless of progress.
+The owner checks the limit only between attempts.
 """
 
 SETTLES_AT_ONCE: Final = 16
@@ -102,14 +98,14 @@ class Settler:
             )
 
     async def _query_with_retries(self, holder: MemberId, taken: Sequence[_Unsettled]) -> None:
-        """Fetch later versions from `holder`. Retry until `SETTLE_TIMEOUT` or `FETCH_TIMEOUT` has passed."""
+        """Fetch later versions from `holder`. Retry until `SETTLE_TIMEOUT` has passed."""
         timeout = SETTLE_TIMEOUT if self._replication.has_lower_quorum else CONFIRM_TIMEOUT
         give_up_at = self._clock.monotonic() + timeout
         has_responded, at_once, last_progress = False, SETTLES_AT_ONCE, None
         while todo := [one for one in taken if self._waits_for(*one, holder)]:
             progress = len(todo), sum(settling.fetched_count for _, settling in todo)
             if has_responded and self._replication.has_lower_quorum and progress != last_progress:
-                last_progress, give_up_at = progress, self._clock.monotonic() + FETCH_TIMEOUT
+                last_progress, give_up_at = progress, self._clock.monotonic() + timeout
             if self._clock.monotonic() >= give_up_at:
                 self._timeouts.add(len(todo))
                 logger.warning(

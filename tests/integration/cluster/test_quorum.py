@@ -954,7 +954,7 @@ async def test_a_copy_that_cannot_be_asked_holds_up_nothing_for_ever(cluster: Te
     await cluster.kill(owner)
 
     with patch("cache.cluster.replication.settler.logger") as logger:
-        await cluster.sleep(2 * SETTLE_TIMEOUT)
+        await cluster.sleep(SETTLE_TIMEOUT + 10.0)
 
     assert 10 == await users.get(key)
     assert cluster.members[other].id in [call.args[1] for call in logger.warning.call_args_list]
@@ -1313,14 +1313,16 @@ async def test_writes_wait_for_a_backup_that_lags_by_the_send_buffer(cluster: Te
         await cluster.sleep(0.2)
 
 
+async def read_size(users: DistributedMap[bytes], key: int) -> int:
+    """Return the size of a value as soon as its partition is served."""
+    while True:
+        with suppress(UnavailableError, NotOwnerError):
+            return len(await users.get(key) or b"")
+
+
 @pytest.mark.slow
 def test_a_promoted_backup_behind_a_narrow_link_fetches_every_acknowledged_write() -> None:
-    """The fetch outlasts `SETTLE_TIMEOUT`, and its concurrent requests time out."""
-
-    async def read(users: DistributedMap[bytes], key: int) -> int:
-        while True:
-            with suppress(UnavailableError, NotOwnerError):
-                return len(await users.get(key) or b"")
+    """The fetch takes long, and its concurrent requests time out."""
 
     async def scenario(cluster: TestCluster) -> None:
         users = node_of(cluster, 0).map("users")
@@ -1334,7 +1336,33 @@ def test_a_promoted_backup_behind_a_narrow_link_fetches_every_acknowledged_write
 
         await cluster.kill(1)
 
-        reads = (run_on(cluster, 0, partial(read, users, key)) for key in keys)
+        reads = (run_on(cluster, 0, partial(read_size, users, key)) for key in keys)
         assert {300_000} == set(await asyncio.gather(*reads))
 
     run_cluster(scenario, size=3, partition_count=32, replica_count=3, write_quorum=2)
+
+
+@pytest.mark.slow
+def test_a_promoted_backup_waits_for_a_replica_whose_link_has_a_backlog() -> None:
+    """Even the first request for digests times out several times."""
+    keys = range(600)
+
+    async def scenario(cluster: TestCluster) -> None:
+        users = node_of(cluster, 0).map("users")
+        await cluster.member(0).map("users").set_many(dict.fromkeys(keys, b"old"))
+        await cluster.sleep(15.0)
+        cluster.link(1, 2, bandwidth=200_000)
+        cluster.link(2, 0, bandwidth=200_000)
+
+        async def write_owned(index: int) -> None:
+            for key in keys:
+                if users.owner_of(key) == cluster.member(index).id:
+                    await cluster.member(index).map("users").set(key, bytes(20_000))
+
+        await asyncio.gather(*map(write_owned, range(3)))
+        await cluster.kill(1)
+
+        reads = (run_on(cluster, 0, partial(read_size, users, key)) for key in keys[-100:])
+        assert {20_000} == set(await asyncio.gather(*reads))
+
+    run_cluster(scenario, size=3, seed=1, partition_count=32, replica_count=3, write_quorum=2)
