@@ -218,6 +218,10 @@ class Cache(ABC, Generic[V]):
         """Like `get`, but leave the load from a store to a `get_or_set`, which has a `ttl` and tags."""
         return await self.get(key, default)
 
+    async def _peek_briefly(self, key: Key, default: object) -> object:
+        """Like `_peek`, but wait for an unresponsive owner only as long as `get_or_set` does."""
+        return await self._peek(key, default)
+
     async def _peek_again(self, key: Key, default: object) -> object:
         """Like `_peek`, but count neither a hit nor a miss. A custom cache counts the read."""
         return await self._peek(key, default)
@@ -365,6 +369,9 @@ class NamespacedCache(Cache[V]):
 
     async def _peek(self, key: Key, default: object) -> object:
         return await self._cache._peek(self._outer(key), default)
+
+    async def _peek_briefly(self, key: Key, default: object) -> object:
+        return await self._cache._peek_briefly(self._outer(key), default)
 
     async def _peek_again(self, key: Key, default: object) -> object:
         return await self._cache._peek_again(self._outer(key), default)

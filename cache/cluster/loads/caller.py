@@ -82,7 +82,7 @@ class Loader:
         self, key: Key, factory: Factory[Any], ttl: float, tags: tuple[str, ...], min_ttl: float
     ) -> object:
         """Return the value of a key. If it is absent, one caller in the cluster loads it."""
-        until = _wait_deadline(self._access)
+        until = owner_deadline(self._access)
         # `cached` has just read the key. It reads again only if a store may have the row.
         if min_ttl < math.inf and (is_counted(factory) or self._access.is_loaded):
             # A row from a store gets `ttl` and `tags` only if it is loaded under this call's lease.
@@ -99,7 +99,7 @@ class Loader:
                     self._counts.hits += is_counted(factory)
                     return value
             if self._access.is_loaded:
-                until = _wait_deadline(self._access)  # The read may have waited for the store.
+                until = owner_deadline(self._access)  # The read may have waited for the store.
         remaining = until - self._access.now()
 
         async def load() -> object:
@@ -164,7 +164,7 @@ class Loader:
                         f"other callers load values for a key of {access.name!r} that are unreadable here;"
                         " give all callers the same serializer"
                     )
-            until = _wait_deadline(access)
+            until = owner_deadline(access)
         if result is None:
             self._counts.misses += is_counted(factory)
             loaded = await new_attempt(until=until).load_without_lease()
@@ -262,7 +262,7 @@ class OwnerAttempt(Attempt):
         ttl = wire_ttl(loaded.ttl, self._ttl)
         grant = (self._grant.epoch, self._grant.replaces, self._grant.granted_at)
         request = EndLoad(*self._lease, outcome, loaded.value, ttl, *grant)
-        until = _wait_deadline(self._access)
+        until = owner_deadline(self._access)
         reply = await self._router.call_owner(
             self._partition, request, until, timeout_name=OWNER_TIMEOUT_NAME
         )
@@ -280,6 +280,6 @@ def _limit_before_lease(access: MapAccess, factory: Factory[Any]) -> RequestLimi
     return unlimited if access.is_loaded else limit_of(factory)
 
 
-def _wait_deadline(access: MapAccess) -> float:
+def owner_deadline(access: MapAccess) -> float:
     """Return the deadline for the owner's response. After it, the caller goes on without the owner."""
     return min(access.router.deadline(), access.now() + UNRESPONSIVE_OWNER_TIMEOUT)

@@ -55,15 +55,17 @@ class LoadService:
         replication.on_table(self._on_table)
 
     def _on_table(self, old: Table, new: Table) -> None:
-        """End the leases of partitions that stay here under a new epoch.
+        """End the leases of partitions that stay here under a new epoch, and wake callers that wait in vain.
 
         Another member may have owned such a partition in between. Its deletes of absent keys and its tag
         invalidations have left no entry that could outdate a lease.
         """
-        for key in list(self.leases.granted):
+        for key, lease in list(self.leases.granted.items()):
             row = new.rows[key[0]]
             if row.owner == self._replication.member and row.epoch != old.rows[key[0]].epoch:
                 self.leases.outdate(key)
+            elif not self._may_store(key, lease):
+                lease.notify_waiters(LOAD_BUSY, b"")
 
     def sweep(self, now: float) -> None:
         """End the leases that a dead holder or a moved partition has left behind."""

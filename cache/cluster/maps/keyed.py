@@ -8,7 +8,7 @@ from datetime import datetime
 from typing import Any, TypeVar, cast, overload
 
 from cache.cluster.hlc import made_at
-from cache.cluster.loads.caller import Loader
+from cache.cluster.loads.caller import OWNER_TIMEOUT_NAME, Loader, owner_deadline
 from cache.cluster.maps.messages import (
     Found,
     GetEntry,
@@ -54,11 +54,12 @@ class KeyOperations(OwnedReads[V]):
     def _peek(self, key: Key, default: object) -> Coroutine[None, None, object]:
         # Not async: a second coroutine would slow every hit of `@cached`.
         if self._access.is_loaded:
-            return self._get_without_load(key, default)
+            return self._peek_briefly(key, default)
         return self.get(key, default)
 
-    async def _get_without_load(self, key: Key, default: object) -> object:
-        if (value := await self._peek_again(key, ABSENT)) is ABSENT:
+    async def _peek_briefly(self, key: Key, default: object) -> object:
+        raw = await self._access.peek(key, owner_deadline(self._access))
+        if (value := self._unusable.read(self._access.decode, raw)) is ABSENT:
             self._counts.misses += 1
             return default
         self._counts.hits += 1
@@ -77,7 +78,15 @@ class KeyOperations(OwnedReads[V]):
         reply: Reply | None = self._access.shared_entry(partition, encoded)
         if reply is None:
             request = GetEntry(self._access.name, partition, encoded, loads)
-            reply = await self._access.requests.call_owner(partition, request)
+            if loads:
+                reply = await self._access.requests.call_owner(partition, request)
+            else:
+                reply = await self._access.router.call_owner(
+                    partition,
+                    request,
+                    owner_deadline(self._access),
+                    timeout_name=OWNER_TIMEOUT_NAME,
+                )
         assert isinstance(reply, Found)
         value = self._unusable.read(self._access.decode, reply.value)
         if reply.value is None or value is ABSENT:

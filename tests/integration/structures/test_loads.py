@@ -14,9 +14,10 @@ from unittest.mock import patch
 
 import pytest
 
-from cache.cluster import GossipConfig, LimitsConfig, MutableEntry, NearCache
+import cache
+from cache.cluster import ClusterConfig, GossipConfig, LimitsConfig, MutableEntry, NearCache, Node
 from cache.cluster.loads.caller import LOADS_MAX, UNRESPONSIVE_OWNER_TIMEOUT
-from cache.cluster.maps.messages import Execute
+from cache.cluster.maps.messages import Execute, Get, GetEntry
 from cache.cluster.replication.entries import Entry
 from cache.cluster.routing.access import MapAccess
 from cache.cluster.transport.rpc import Peer
@@ -121,6 +122,30 @@ async def test_when_the_loaders_member_dies_one_other_takes_over(cluster: TestCl
     # The lease itself would have lasted longer.
     assert cluster.now() - killed_at < LEASE_SECONDS / 2
     lost.cancel()
+
+
+@pytest.mark.parametrize("delay", [0.1, 0.6])
+def test_a_waiter_takes_over_as_soon_as_the_table_drops_the_loader(delay: float) -> None:
+    """One of the delays puts the table far from the end of a long poll."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        _, owner, (first, second) = await _placed(cluster)
+        dying, replication = Loads(released=False), node_of(cluster, owner)._services.replication
+        lost, loader = _get(cluster, first, dying), cluster.member(first).id
+        await _begun(cluster, dying)
+        waiting = _get(cluster, second, Loads())
+        await cluster.sleep(delay)
+
+        await cluster.kill(first)
+        while replication.is_alive(loader):
+            await cluster.sleep(0.01)
+        dropped_at = cluster.now()
+
+        assert "loaded" == await waiting
+        assert cluster.now() - dropped_at <= 0.3
+        lost.cancel()
+
+    run_cluster(scenario, size=3, partition_count=8, replica_count=1)
 
 
 @pytest.mark.slow
@@ -357,6 +382,26 @@ async def test_a_silent_owner_holds_up_no_load_for_long(cluster: TestCluster) ->
     assert cluster.now() - began_at <= UNRESPONSIVE_OWNER_TIMEOUT + 0.01
     assert 2 == len(loads.started)
     await cluster.resume(owner)
+
+
+@pytest.mark.slow
+@pytest.mark.sockets
+@pytest.mark.parametrize("stale", [None, 60])
+async def test_a_blocking_cached_function_runs_although_the_owner_is_silent(
+    stale: int | None,
+) -> None:
+    """The read would otherwise last for `operation_timeout`."""
+
+    def ignore(*args: object, **kwargs: object) -> asyncio.Future[None]:
+        return asyncio.get_running_loop().create_future()
+
+    async with Node(ClusterConfig.local()) as node:
+        url = f"client://{node.address}/users?operation_timeout=60"
+        async with cache.open(url) as users:
+            function = cache.SyncCache(users).cached(key="{x}", ttl=60, stale=stale)(lambda x: x)
+            assert 1 == await asyncio.to_thread(function, 1)
+            with patch.dict(node._rpc._handlers, {Get: ignore, GetEntry: ignore}):
+                assert 2 == await asyncio.wait_for(asyncio.to_thread(function, 2), 30)
 
 
 @cluster_test("simulated", size=3, partition_count=8, gossip=GossipConfig())
