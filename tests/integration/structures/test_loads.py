@@ -148,6 +148,24 @@ def test_a_waiter_takes_over_as_soon_as_the_table_drops_the_loader(delay: float)
     run_cluster(scenario, size=3, partition_count=8, replica_count=1)
 
 
+@cluster_test("simulated", size=2, partition_count=16)
+async def test_waiters_follow_a_partition_that_moves(cluster: TestCluster) -> None:
+    loads, keys = Loads(released=False), range(40)
+
+    def load_all(index: int, loads: Loads) -> asyncio.Future[list[Any]]:
+        load = partial(node_of(cluster, index).map("users").get_or_set, factory=loads.on(index))
+        return asyncio.gather(*(run_on(cluster, index, partial(load, key)) for key in keys))
+
+    loading = load_all(1, loads)
+    await _begun(cluster, loads, len(keys))
+    waiting = load_all(0, Loads())
+    await asyncio.gather(cluster.add_member(), cluster.sleep(0.2))
+
+    loads.released.set()
+
+    await asyncio.wait_for(asyncio.gather(loading, waiting), 0.3)
+
+
 @pytest.mark.slow
 @cluster_test("simulated", size=3, partition_count=8)
 async def test_the_lease_of_a_dead_loader_ends_without_another_request(
