@@ -11,9 +11,7 @@ from typing import Final
 from cache.clock import SystemClock
 
 EXIT_TIMEOUT: Final = 25.0
-"""Seconds that caches may take to close at exit, unless a member postpones the deadline. It is below the 30 s
-after which gunicorn and Kubernetes kill a process. A busy worker of gunicorn has only 15 s.
-"""
+"""Seconds that caches may take to close at exit, unless a member postpones the deadline."""
 
 STEP_TIMEOUT: Final = 10.0
 """Seconds from one step of a leave to the next one, such as the next block of a dump."""

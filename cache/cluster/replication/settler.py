@@ -98,7 +98,7 @@ class Settler:
             )
 
     async def _query_with_retries(self, holder: MemberId, taken: Sequence[_Unsettled]) -> None:
-        """Fetch later versions from `holder`. Retry until `SETTLE_TIMEOUT` has passed."""
+        """Fetch later versions from `holder`. Retry until it times out, see `SETTLE_TIMEOUT`."""
         timeout = SETTLE_TIMEOUT if self._replication.has_lower_quorum else CONFIRM_TIMEOUT
         give_up_at = self._clock.monotonic() + timeout
         has_responded, at_once, last_progress = False, SETTLES_AT_ONCE, None
