@@ -102,3 +102,7 @@ class StartProgress(WireMessage, frozen=True, tag=56):
     """Names of the dumps whose writers may have run long enough since to outlive this member's dumps."""
     since_transfer: SecondsRemaining = math.inf
     """Seconds since the member last dumped, loaded, copied or merged entries."""
+    lacks_members: bool = False
+    """Whether the member's dumps need the memory of further members."""
+    is_late: bool = False
+    """Whether the member's start no longer waits for further members."""

@@ -224,6 +224,16 @@ class Dumps:
             and all(len(row.replicas) <= replica_count for row in table.rows)
         )
 
+    def _lacks_members(self) -> bool:
+        """Return whether the found dumps need more members than the starting cluster has."""
+        is_join = self._start is not None and self._start.is_ordinary_join
+        return not is_join and len(self._others()) + 1 < self.folder.members_needed()
+
+    def _is_late(self) -> bool:
+        """Return whether a start in progress no longer waits for absent processes and hosts."""
+        start = self._start
+        return start is not None and self._clock.monotonic() >= start.absent_deadline + start.grace
+
     def _warn_of_few_members(self) -> None:
         logger.warning(
             "dumps.few_members members=%d before=%d: entries beyond their limits are evicted."
@@ -254,7 +264,7 @@ class Dumps:
                 return
             start = await self._until_quorum(start)
             await self._run_round(start)
-            if self._is_stuck(start):
+            if self._is_stuck():
                 await self.give_up_start()
                 raise ClosedError(f"node {self._replication.member} was closed during its start")
         self._serve(start)
@@ -332,12 +342,16 @@ class Dumps:
         self._loop_ran_at = self._clock.monotonic()
         is_in_time = self._clock.monotonic() < start.absent_deadline
         start.grace = JOIN_GRACE if is_in_time or await self._is_any_joining() else 0.0
-        is_late = self._clock.monotonic() >= start.absent_deadline + start.grace
-        await self._query_others(is_late=is_late)
+        is_late = self._is_late()
+        responses = await self._query_others(is_late=is_late)
         self.folder.find()  # After the requests, because members that are gone by now have dumped.
+        if (
+            self._lacks_members()
+        ):  # A member that has started earlier would serve without the dumps.
+            is_late = is_late or any(one.is_late for one in responses.values())
         if start.is_ordinary_join or self._has_capacity():
             await self._send_found()
-        elif is_late and not self._is_stuck(start):
+        elif is_late and not self._is_stuck():
             self._warn_of_few_members()
             await self._send_found()
         if not start.saw_entries:
@@ -448,10 +462,9 @@ class Dumps:
         joiners = [name for one in (self._progress(), *responses) if one for name in one.joiners]
         return not all(one and one.holds_data for one in map(self._membership.member, joiners))
 
-    def _is_stuck(self, start: Start) -> bool:
+    def _is_stuck(self) -> bool:
         """Return whether this member closes, and too few members are left to take its dumps."""
-        is_short = len(self._others()) + 1 < self.folder.members_needed()
-        return self.is_closing and is_short and not start.is_ordinary_join
+        return self.is_closing and self._lacks_members()
 
     def _serve(self, start: Start) -> None:
         """End the start, and open the partitions."""
@@ -582,6 +595,8 @@ class Dumps:
             wall=self._vote(),
             awaits_time=self.folder.awaits_time,
             since_transfer=self._clock.monotonic() - self._replication.transferred_at,
+            lacks_members=self._lacks_members(),
+            is_late=self._is_late(),
         )
 
     def _on_fetch_progress(self, message: FetchProgress, peer: Peer) -> Reply:

@@ -251,9 +251,10 @@ def knows_last_run(members: Sequence[StartProgress]) -> bool:
     """Return whether these members may decide which dumps are valid without waiting for another host.
 
     A host that did not stop last cannot know whether another one has run since. Nor can several, while one
-    of their `successors` is missing. Dumps can be compared only once their ages are final.
+    of their `successors` is missing. Dumps can be compared only once their ages are final. A history that
+    began during a wait for further members would outlive the dumps.
     """
-    if any(one.awaits_time for one in members):
+    if any(one.awaits_time or one.lacks_members for one in members):
         return False
     found = [one for one in members if one.is_loading or one.expects_dumps]
     names = {name for one in members for name in one.dumps}

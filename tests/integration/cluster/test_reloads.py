@@ -16,7 +16,7 @@ from unittest.mock import AsyncMock, patch
 
 import pytest
 
-from cache.cluster import ClusterConfig, Node
+from cache.cluster import ClusterConfig, LimitsConfig, Node
 from cache.cluster.dumps.file import dumps_in
 from cache.cluster.dumps.folder import Dump, DumpFolder
 from cache.cluster.dumps.loading import DumpLoader
@@ -1964,3 +1964,32 @@ def test_entries_expire_during_a_reboot_that_corrects_a_fast_clock(tmp_path: Pat
         assert await shop.get_many(list(COUNTERS))
 
     run_cluster(scenario, size=0, partition_count=16)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("delays", [(0, 20, 20), (0, 1, 20), (0, 25)], ids=str)
+@pytest.mark.parametrize("folders", ["aaa", "abb"])
+def test_dumps_stay_valid_while_they_wait_for_enough_members(
+    delays: tuple[int, ...], folders: str, tmp_path: Path
+) -> None:
+    """The wait outlasts `tombstone_lifetime`. The entries need the memory of two members."""
+    values = dict.fromkeys(range(2700), bytes(1000))
+
+    async def scenario(cluster: TestCluster) -> None:
+        peers = [
+            (await cluster.add_member(dump_dir=str(tmp_path / one))).address for one in folders
+        ]
+        await cluster.wait_for_convergence()
+        await cluster.member(0).map("shop").set_many(values)
+        await asyncio.gather(*map(cluster.remove_member, range(3)))
+
+        async def start(index: int) -> None:
+            await cluster.sleep(delays[index])
+            await cluster.restart(index, peers=tuple(peers), join_timeout=30.0)
+
+        await asyncio.gather(*map(start, range(len(delays))))
+
+        assert len(values) == len(await cluster.member(0).map("shop").get_many(values))
+
+    limits = LimitsConfig(memory_bytes_max=4 * 1024 * 1024)
+    run_cluster(scenario, size=0, partition_count=16, tombstone_lifetime=10.0, limits=limits)

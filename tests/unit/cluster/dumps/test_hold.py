@@ -146,3 +146,14 @@ def test_the_wait_for_a_host_restarts_when_its_reader_is_gone() -> None:
 
     assert play(hold, "me=loaded", killed_at + HOST_TIMEOUT - 0.1)
     assert not play(hold, "me=loaded", killed_at + HOST_TIMEOUT)
+
+
+def test_a_load_that_precedes_the_latest_loss_does_not_end_the_wait_for_its_dump() -> None:
+    hold = holding()
+    hold.begin(DEADLINE, [READER])
+    hold.expect(["remote"], 0.0)
+    assert play(hold, "me=loaded other=brought")
+
+    hold.begin_round()
+
+    assert play(hold, "me=loaded")
