@@ -204,7 +204,9 @@ class Leaving:
         await self._consensus.close_sessions(SESSIONS_TIMEOUT)
         remaining = max(remaining, relied_on, await self._until_replicated(deadline))
         if (remaining or queued) and not is_last:
-            in_time = f"within leave_timeout={timeout:g} s"
+            in_time = f"within leave_timeout={timeout:g} s. Raise that timeout"
+            if dumped:
+                in_time += ". The rest is in a dump, which a member on this host must load"
             logger.warning(
                 "leaving.incomplete partitions=%d queued=%d: not handed over %s",
                 *(remaining, queued, in_time if self.has_tasks else "before the event loop ended"),
