@@ -1,6 +1,6 @@
 """Limits the time for which an exit waits for its caches. A member that makes progress postpones the limit.
 
-A fixed limit would cut a large dump short. Without any limit, a close that hangs would keep the process.
+A fixed limit would cut a large dump short. Without any limit, a close that hangs would block the exit.
 """
 
 from __future__ import annotations
@@ -29,10 +29,10 @@ class ExitDeadline:
 
     @classmethod
     def postpone(cls, seconds: float = 0.0) -> None:
-        """Let all deadlines of this process leave time for a wait of `seconds`, and for the step after it."""
+        """Move all deadlines of this process to at least `seconds` plus `STEP_TIMEOUT` from now."""
         cls._postponed_to = max(cls._postponed_to, SystemClock.monotonic() + seconds + STEP_TIMEOUT)
 
     def seconds_left(self) -> float:
-        """Return the seconds until the deadline, or 0 after it. Call this again after that time."""
+        """Return the seconds until the deadline, or 0 after it. A member may still postpone it."""
         deadline = max(self._earliest, self._postponed_to) + self._margin
         return max(0.0, deadline - SystemClock.monotonic())

@@ -346,7 +346,7 @@ class Dumps:
         responses = await self._query_others(is_late=is_late)
         self.folder.find()  # After the requests, because members that are gone by now have dumped.
         if self._lacks_members():
-            # A member that has started earlier would serve without the dumps.
+            # The first member's timeout applies, or that member would serve before the dumps are loaded.
             is_late = is_late or any(one.is_late for one in responses.values())
         if start.is_ordinary_join or self._has_capacity():
             await self._send_found()

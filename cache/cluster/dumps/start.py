@@ -251,8 +251,10 @@ def knows_last_run(members: Sequence[StartProgress]) -> bool:
     """Return whether these members may decide which dumps are valid without waiting for another host.
 
     A host that did not stop last cannot know whether another one has run since. Nor can several, while one
-    of their `successors` is missing. Dumps can be compared only once their ages are final. A history that
-    began during a wait for further members would outlive the dumps.
+    of their `successors` is missing. Dumps can be compared only once their ages are final.
+
+    The decision also waits until enough members have started, because it begins the delete history. Dumps
+    that are not loaded within `tombstone_lifetime` after that are removed.
     """
     if any(one.awaits_time or one.lacks_members for one in members):
         return False

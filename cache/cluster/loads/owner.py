@@ -55,10 +55,12 @@ class LoadService:
         replication.on_table(self._on_table)
 
     def _on_table(self, old: Table, new: Table) -> None:
-        """End the leases of partitions that stay here under a new epoch, and wake callers that wait in vain.
+        """End the leases of partitions that stay here under a new epoch.
 
         Another member may have owned such a partition in between. Its deletes of absent keys and its tag
         invalidations have left no entry that could outdate a lease.
+
+        The waiters of a lease also wake if its holder is gone or its partition has moved.
         """
         for key, lease in list(self.leases.granted.items()):
             row = new.rows[key[0]]
