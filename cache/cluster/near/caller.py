@@ -168,7 +168,6 @@ class NearMap(NearReads):
     def readings(self) -> dict[str, int]:
         """Return the near cache fields of `MapStats`."""
         entries = self._entries
-        entries.count_peeked(self._router.clock.monotonic())
         return {
             "near_hits": entries.hits,
             "near_misses": entries.misses,

@@ -58,7 +58,7 @@ shortened by it. Clocks that NTP disciplines stay within half of it.
 
 
 PEEKED_MAX: Final = 4096
-"""Maximum number of reads by other threads that wait to be counted. The oldest are dropped."""
+"""Maximum number of hits of `peek` that wait for the eviction policy. The oldest are dropped."""
 
 
 class Source:
@@ -195,6 +195,7 @@ class MapEntries:
         stored = entries.get(key)
         if not is_fresh or stored is None or stored[0] is not entry:
             return None
+        self.hits += 1
         self._peeked.append(key)
         return entry.value
 
@@ -253,7 +254,7 @@ class MapEntries:
 
     def keep(self, key: bytes, entry: NearEntry, expires_at: float, now: float) -> bool:
         """Replace the entry of a key; return whether the new entry was stored."""
-        self.count_peeked(now)
+        self._report_peeked(now)
         self.drop(key)
         self._store.sweep(now)
         try:
@@ -267,10 +268,9 @@ class MapEntries:
         self._store.put(key, entry, expires_at=expires_at, now=now, tags=tags, value_bytes=size)
         return True
 
-    def count_peeked(self, now: float) -> None:
-        """Count the reads of other threads as hits, and report them to the eviction policy."""
+    def _report_peeked(self, now: float) -> None:
+        """Report the hits of `peek` to the eviction policy, which only the event loop may change."""
         while self._peeked:
-            self.hits += 1
             self._store.get(self._peeked.popleft(), now)
 
     def digest(self, key: bytes) -> int:

@@ -159,14 +159,13 @@ def test_another_thread_sees_what_a_read_would_see(near: Near) -> None:
     assert near.users.peek(OTHER, 0.4) is None
 
 
-def test_what_another_thread_read_counts_as_used_with_the_next_copy(near: Near) -> None:
-    """It changes nothing by itself."""
+def test_a_peek_counts_at_once_and_reaches_the_eviction_policy_later(near: Near) -> None:
     near.fill(sent_at=0.0)
     before = dict(near.users._store.entries)
 
     values = [near.users.peek(KEY, 0.1) for _ in range(3)]
 
-    assert ([b"one"] * 3, before, 0) == (values, near.users._store.entries, near.users.hits)
+    assert ([b"one"] * 3, before, 3) == (values, near.users._store.entries, near.users.hits)
     near.fill(key=OTHER, sent_at=0.1)
     assert 3 == near.users.hits
     assert before[KEY] != near.users._store.entries[KEY]
