@@ -377,7 +377,7 @@ class LoopEngine:
                 value = read_here(cache._locate(key)[1] if is_view else key, ABSENT)
                 if value is not ABSENT:
                     return value
-            return self.run(cache.get if loads else cache._peek_briefly, key, default)
+            return self.run(cache.get if loads else cache._peek, key, default)
 
         return get
 

@@ -215,12 +215,11 @@ class Cache(ABC, Generic[V]):
         """
 
     async def _peek(self, key: Key, default: object) -> object:
-        """Like `get`, but leave the load from a store to a `get_or_set`, which has a `ttl` and tags."""
-        return await self.get(key, default)
+        """Like `get`, but leave the load from a store to a `get_or_set`, which has a `ttl` and tags.
 
-    async def _peek_briefly(self, key: Key, default: object) -> object:
-        """Like `_peek`, but wait for an unresponsive owner only as long as `get_or_set` does."""
-        return await self._peek(key, default)
+        It waits for an unresponsive owner only as long as `get_or_set` does.
+        """
+        return await self.get(key, default)
 
     async def _peek_again(self, key: Key, default: object) -> object:
         """Like `_peek`, but count neither a hit nor a miss. A custom cache counts the read."""
@@ -369,9 +368,6 @@ class NamespacedCache(Cache[V]):
 
     async def _peek(self, key: Key, default: object) -> object:
         return await self._cache._peek(self._outer(key), default)
-
-    async def _peek_briefly(self, key: Key, default: object) -> object:
-        return await self._cache._peek_briefly(self._outer(key), default)
 
     async def _peek_again(self, key: Key, default: object) -> object:
         return await self._cache._peek_again(self._outer(key), default)

@@ -56,7 +56,6 @@ BOUND: Final = (
     "_drop_cached",
     "_invalidate_cached",
     "_peek",
-    "_peek_briefly",
     "_peek_again",
     "_peek_entry",
 )
@@ -410,7 +409,6 @@ class OpenedCache(ConnectedCache[V], Generic[V, L]):
     _drop_cached = _after_opening(Cache._drop_cached)
     _invalidate_cached = _after_opening(Cache._invalidate_cached)
     _peek = _after_opening(Cache._peek)
-    _peek_briefly = _after_opening(Cache._peek_briefly)
     _peek_again = _after_opening(Cache._peek_again)
     _peek_entry = _after_opening(Cache._peek_entry)
     add = _after_opening(Cache.add)

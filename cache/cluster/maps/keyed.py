@@ -51,15 +51,10 @@ class KeyOperations(OwnedReads[V]):
         """Return the value of `key` with its time left, version, age and size, None if it is absent."""
         return await self._entry(key, loads=True)
 
-    def _peek(self, key: Key, default: object) -> Coroutine[None, None, object]:
-        # Not async: a second coroutine would slow every hit of `@cached`.
-        if self._access.is_loaded:
-            return self._peek_briefly(key, default)
-        return self.get(key, default)
-
-    async def _peek_briefly(self, key: Key, default: object) -> object:
-        raw = await self._access.peek(key, owner_deadline(self._access))
-        if (value := self._unusable.read(self._access.decode, raw)) is ABSENT:
+    async def _peek(self, key: Key, default: object) -> object:
+        if (value := self.read_here(key, ABSENT)) is not ABSENT:
+            return value
+        if (value := await self._peek_again(key, ABSENT)) is ABSENT:
             self._counts.misses += 1
             return default
         self._counts.hits += 1
@@ -67,7 +62,7 @@ class KeyOperations(OwnedReads[V]):
 
     async def _peek_again(self, key: Key, default: object) -> object:
         access = self._access
-        raw = await access.peek(key, access.router.deadline())
+        raw = await access.peek(key, owner_deadline(access))
         return self._unusable.read(access.decode, raw, default)
 
     def _peek_entry(self, key: Key) -> Coroutine[None, None, CacheEntry[V] | None]:

@@ -402,6 +402,25 @@ async def test_a_silent_owner_holds_up_no_load_for_long(cluster: TestCluster) ->
     await cluster.resume(owner)
 
 
+@cluster_test("simulated", size=3, partition_count=8, replica_count=1, gossip=GossipConfig())
+async def test_a_cached_function_with_a_long_timeout_does_not_wait_for_a_silent_owner(
+    cluster: TestCluster,
+) -> None:
+    _, owner, (first, _) = await _placed(cluster)
+    users = node_of(cluster, first).map("users")
+
+    @users.cached(key=KEY, ttl=60, timeout=60)
+    async def load() -> str:
+        return "loaded"
+
+    await cluster.pause(owner)
+    began_at = cluster.now()
+
+    assert "loaded" == await run_on(cluster, first, load)
+    assert cluster.now() - began_at == pytest.approx(UNRESPONSIVE_OWNER_TIMEOUT, abs=0.01)
+    await cluster.resume(owner)
+
+
 @pytest.mark.slow
 @pytest.mark.sockets
 @pytest.mark.parametrize("stale", [None, 60])
@@ -1165,7 +1184,7 @@ async def test_a_cached_call_that_misses_reads_once(cluster: TestCluster) -> Non
     users = node_of(cluster, caller).map("users")
     read = users.cached(key=lambda: KEY)(Loads().on(caller))
 
-    with patch.object(MapAccess, "read", autospec=True, side_effect=MapAccess.read) as second_read:
+    with patch.object(MapAccess, "read", autospec=True, side_effect=MapAccess.read) as reads:
         assert "loaded" == await run_on(cluster, caller, read)
 
-    assert (0, 1) == (second_read.call_count, users.stats().misses)
+    assert (1, 1) == (reads.call_count, users.stats().misses)

@@ -76,7 +76,6 @@ async def test_open_it_costs_nothing() -> None:
         "_invalidate_cached",
         "_peek",
         "_peek_again",
-        "_peek_briefly",
         "_peek_entry",
     } == {*BOUND}
 
