@@ -442,7 +442,7 @@ def _wait_until_closed(closing: concurrent.futures.Future[None]) -> None:
 
     def wait() -> None:
         while not closing.done() and (seconds := deadline.seconds_left()):
-            with contextlib.suppress(TimeoutError):
+            with contextlib.suppress(TimeoutError, concurrent.futures.CancelledError):
                 closing.exception(seconds)
 
     delay_exit(wait)
@@ -592,8 +592,7 @@ def delay_exit(wait: Callable[[], object]) -> None:
     An application that calls `sys.exit` at SIGTERM would otherwise end a member that is writing its dump.
     """
     try:
-        with contextlib.suppress(TimeoutError, concurrent.futures.CancelledError):
-            wait()
+        wait()
     except SystemExit:
         delay_exit(wait)
         raise

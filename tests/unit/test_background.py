@@ -18,8 +18,11 @@ import pytest
 
 from cache import SyncCache
 from cache.background import LoopThread, _Start
+from cache.clock import FrozenClock
 from cache.durable import App, SyncApp
 from cache.errors import ConfigError, WrongLoopError
+from cache.exits.deadline import STEP_TIMEOUT, ExitDeadline
+from cache.testing import TestCluster, run_cluster
 
 
 def test_eventlet_is_rejected_with_a_remedy(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -368,6 +371,19 @@ def test_the_exit_waits_for_a_dump_that_keeps_growing(tmp_path: Path) -> None:
     counts = [int(subprocess.check_output(command, timeout=120)) for _ in range(2)]
 
     assert [0, 1000] == counts
+
+
+def test_the_exit_waits_for_a_long_leave_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("cache.exits.deadline.SystemClock", FrozenClock())
+    monkeypatch.setattr(ExitDeadline, "_postponed_to", 0.0)
+    deadline = ExitDeadline()
+
+    async def scenario(cluster: TestCluster) -> None:
+        await cluster.remove_member(0)
+
+    run_cluster(scenario, size=2, partition_count=1, leave_timeout=100)
+
+    assert 100 + STEP_TIMEOUT == deadline.seconds_left()
 
 
 def test_the_exit_gives_up_on_a_close_without_progress(
