@@ -41,3 +41,18 @@ def test_a_block_examines_only_the_records_of_its_own_keys(monkeypatch: pytest.M
         assert sum(len(block.done) for block in blocks) == len(examined)
 
     run_cluster(scenario, size=1, partition_count=1)
+
+
+def test_a_record_is_dumped_although_its_entry_is_gone() -> None:
+    """A caller may repeat the operation after the restart."""
+    record = OperationRecord(1, "m", encode_key("evicted"), b"result")
+
+    async def scenario(cluster: TestCluster) -> None:
+        replica = node_of(cluster, 0)._services.replication.replicas[0]
+        replica.operations.remember(record)
+
+        blocks = writing._blocks(0, replica, 0.0)
+
+        assert [record.id] == [one.id for block in blocks for one in block.done]
+
+    run_cluster(scenario, size=1, partition_count=1)
