@@ -7,7 +7,7 @@ The steps, from start to shutdown:
    partition that is not loaded.
 3. `open`: every other node sends the entries of its dumps to their owners. All nodes then wait as `start.py`
    decides. Until some member serves, the partitions also reject clients and other members.
-   After a reboot, the hosts first compare their clocks, because the age of a dump depends on them.
+   After a reboot, the hosts first compare their clocks, see `vote.py`.
    A start pauses below the member quorum, see `_is_paused`. No other step depends on the quorum.
 4. A loaded dump is kept until this member serves and other members, if any, have replicas, or for
    `LOADED_LIFETIME`. It is loaded again if a partition is lost before. Serving members look for dumps whose
@@ -35,11 +35,12 @@ from cache.cluster.dumps.hold import CallHold
 from cache.cluster.dumps.loading import DumpLoader
 from cache.cluster.dumps.messages import UNSETTLED, FetchProgress, Stage, StartProgress
 from cache.cluster.dumps.patience import Patience
-from cache.cluster.dumps.rules import DeleteHistory, clock_error
+from cache.cluster.dumps.rules import DeleteHistory
 from cache.cluster.dumps.start import Phase, Start, common_history, history_of, knows_last_run
+from cache.cluster.dumps.vote import ClockVote
 from cache.cluster.dumps.writing import DumpWriter, dump_name, other_data_members
 from cache.cluster.hlc import wall_of
-from cache.cluster.ids import Address, MemberId, parse_address
+from cache.cluster.ids import Address, MemberId
 from cache.cluster.membership.members import Member, MemberState
 from cache.cluster.membership.service import JOIN_SECONDS, MembershipService
 from cache.cluster.partitions.service import QUORUM_WARNING_INTERVAL
@@ -115,7 +116,7 @@ class Dumps:
         self._replication = replication
         self._repair = repair
         self._finder = finder
-        self._timekeeping = timekeeping
+        self._vote = ClockVote(folder, membership, replication, timekeeping, self._fetch_progress)
         self._worker = worker
         self._clock = folder.clock
         self._history = DeleteHistory()
@@ -131,10 +132,6 @@ class Dumps:
         self._missed_siblings: set[Address] = set()
         """Addresses of running siblings that the cluster did not know at this member's join."""
         self._has_warned_of_host = self._has_warned_of_load = False
-        self._queried: set[MemberId] = set()
-        """The members at the last comparison of clocks."""
-        self._third_host_deadline: float | None = None
-        """The end of the wait for a majority, counted from the join of a second host."""
         self._served_at = -math.inf
         self._starters: set[MemberId] = set()
         """Members that were still starting at `_served_at`. Siblings without other hosts need no wait."""
@@ -564,10 +561,11 @@ class Dumps:
         saw_dumping = self._start is not None and self._start.saw_dumping
         # Members that left together with this one may have dumped all replicas of a partition.
         lacks_entries = is_leaving and self._last_loss() > self.writer.version_at_leave
+        expects_vote = stage is Stage.SERVING and self._vote.expects_host()
         reports_dead = stage is Stage.STARTING or not self._config.data
         return StartProgress(
             stage=Stage.DUMPING if lacks_entries else stage,
-            is_loading=bool(self.folder.found) or may_dump or self._expects_vote(),
+            is_loading=bool(self.folder.found) or may_dump or expects_vote,
             lived=self._clock.monotonic() - self._history.began_at,
             before=history.before,
             downtime=history.downtime,
@@ -591,7 +589,7 @@ class Dumps:
             worker=self._worker,
             loaded=self.folder.loaded_since(self._clock.monotonic() - LOADED_LIFETIME),
             hold_dumps=tuple(sorted(self._hold.awaited)),
-            wall=self._vote(),
+            wall=self._vote.own_time(),
             awaits_time=self.folder.awaits_time,
             since_transfer=self._clock.monotonic() - self._replication.transferred_at,
             lacks_members=self._lacks_members(),
@@ -622,7 +620,7 @@ class Dumps:
         It first settles the time, which can remove dumps. If `is_late`, absent hosts are no longer awaited.
         """
         if self.folder.needs_vote:
-            await self._compare_clocks(is_late=is_late)
+            await self._vote.compare_clocks(is_late=is_late)
         others, mine, queried_at = self._others(), self._progress(), self._clock.monotonic()
         pairs = zip(others, await asyncio.gather(*map(self._query, others)), strict=True)
         by_member = {member.id: one for member, one in pairs if one is not None}
@@ -637,53 +635,6 @@ class Dumps:
             if is_late or (knows_last_run(members) and not awaits_peers):
                 self._history = common_history(members, queried_at)
         return by_member
-
-    async def _compare_clocks(self, *, is_late: bool) -> None:
-        """Settle the time if most hosts agree on it, if the wait is over, or if others have begun to serve.
-
-        Lite members have a vote, as in `Timekeeping`.
-        """
-        host = parse_address(self._membership.local().address)[0]
-        ahead: dict[str, float] = {}
-
-        async def compare(member: Member) -> StartProgress | None:
-            response = await self._fetch_progress(member)
-            if response is not None and (theirs := parse_address(member.address)[0]) != host:
-                ahead[theirs] = self._clock.wall() - response.wall
-            return response
-
-        members = self._membership.members()
-        others = [one for one in members if one.id != self._replication.member]
-        responses = await asyncio.gather(*map(compare, others))
-        self._queried = {one.id for one in members}
-        has_served = None not in responses and any(
-            member.holds_data and one is not None and one.stage is not Stage.STARTING
-            for member, one in zip(others, responses, strict=True)
-        )
-        if not ahead:
-            self._third_host_deadline = None
-        elif self._third_host_deadline is None:
-            self._third_host_deadline = self._clock.monotonic() + self._config.join_timeout
-        error = clock_error(ahead.values())
-        if error is not None or (self.folder.awaits_time and (has_served or is_late)):
-            self.folder.settle_time(error)
-
-    def _vote(self) -> float:
-        """Return the time that this member reports when hosts date a dump.
-
-        The agreed time is preferred, because it follows clocks that are set after the start.
-        """
-        return (
-            self._replication.clock.wall() if self._timekeeping.has_majority else self.folder.wall()
-        )
-
-    def _expects_vote(self) -> bool:
-        """Return whether joiners must wait, because a further host may make an unconfirmed dump valid."""
-        if self._stage is not Stage.SERVING or not self.folder.needs_vote:
-            return False
-        deadline = self._third_host_deadline
-        is_in_time = deadline is not None and self._clock.monotonic() < deadline
-        return is_in_time or any(one.id not in self._queried for one in self._membership.members())
 
     async def _fetch_progress(self, member: Member) -> StartProgress | None:
         return await self._fetch_from(member.address, anybody=False)
