@@ -39,7 +39,7 @@ from cache.cluster.consistent.log_witness import LogWitness
 from cache.folders import sync_data, sync_folder
 
 READ_BYTES: Final = 64 * 1024
-"""Bytes that one `read` consumes. A process applies that much in one iteration of its event loop."""
+"""Bytes that one `read` consumes. A process applies them without yielding to its event loop."""
 
 NOT_LOCAL: Final = frozenset(
     {"nfs", "nfs4", "cifs", "smb3", "smbfs", "9p", "afs", "ceph", "fuse.sshfs"}

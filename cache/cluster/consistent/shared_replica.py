@@ -19,6 +19,7 @@ import asyncio
 import errno
 import itertools
 import logging
+import math
 import secrets
 from collections.abc import Callable, Coroutine, Iterable, Iterator
 from contextlib import contextmanager, suppress
@@ -83,6 +84,11 @@ OPERATION_BYTES: Final = 40
 INLINE_BYTES_MAX: Final = 512 * 1024
 """Size of the largest state that is written or read without a thread, which takes a few milliseconds."""
 
+OUTRUN_FACTOR: Final = 32
+"""Factor by which `INLINE_BYTES_MAX` grows if the writers have ended a file while this process loaded it.
+A thread's result takes several iterations of the event loop, in which they could fill the next file, too.
+"""
+
 SUCCESSOR_TIMEOUT: Final = 0.25
 """Seconds that processes wait for the one that ended a file to create a large successor."""
 
@@ -97,6 +103,13 @@ TOUCH_INTERVAL: Final = 3600.0
 
 LOOK_INTERVAL: Final = 0.03
 """Seconds between polls for a file that another process is creating."""
+
+SLICE_FACTOR: Final = 4
+"""Ratio of the time that a lagging process spends on the log to the time of its other work."""
+
+SLICE_SECONDS_MAX: Final = 0.2
+SLICE_STEPS_MAX: Final = 1024
+"""Limits on the work of one `_advance`, which blocks the event loop."""
 
 CLOCK_SLACK: Final = 0.001
 """Seconds by which rounding may put the log's time ahead of `now`."""
@@ -114,6 +127,16 @@ class _Phase(Enum):
     OPEN = "it is read and written"
     ENDED = "it was applied to its end and needs a successor"
     DAMAGED = "something in it is missing"
+
+
+@dataclass(slots=True)
+class _Slice:
+    """The outcome of one call of `SharedReplica._advance`."""
+
+    is_at_end: bool = False
+    """Whether it has reached the end of the log. A state before the end may come from a sealed file."""
+    yielded_at: float = math.inf
+    """The instant at which it returned with work left; infinity if it did not."""
 
 
 @dataclass(slots=True)
@@ -202,6 +225,7 @@ class SharedReplica:
         """The result of `_latest_file` when the damage was found."""
         self._is_prepared = False
         self._touched_at = -TOUCH_INTERVAL
+        self._last_slice = _Slice()
         self._moving: FutureWaiters[CacheError | None] | None = None
         """Pending while a thread writes or reads a large state; otherwise None."""
 
@@ -363,7 +387,8 @@ class SharedReplica:
     # -- reading ---------------------------------------------------------------------------------
 
     async def catch_up(self) -> None:
-        """Apply everything that was written before this call."""
+        """Apply everything that was written before this call. Another task may do the work."""
+        earlier = self._last_slice
         while True:
             while self._moving is not None:  # Another move may begin before this task resumes.
                 if (failure := await self._moving.result()) is not None:
@@ -371,7 +396,9 @@ class SharedReplica:
             if self._closed:
                 raise self._closed_error()
             try:
-                if self._advance():
+                if (
+                    self._last_slice is not earlier and self._last_slice.is_at_end
+                ) or self._advance():
                     return
             except OSError as error:
                 raise self._error_of(error) from error
@@ -381,10 +408,29 @@ class SharedReplica:
     def _advance(self) -> bool:
         """Apply a part of the log; return whether its end was reached.
 
+        The part grows with the time that the event loop has spent elsewhere. Nothing slows the writers, so a
+        busy process would never reach the end with a fixed number of bytes per iteration.
+
         Raises:
             OSError: a file cannot be created or read.
             UnavailableError: the log is damaged.
         """
+        now = self._clock.monotonic
+        began_at = now()
+        other_seconds = began_at - self._last_slice.yielded_at
+        deadline = began_at + min(SLICE_FACTOR * other_seconds, SLICE_SECONDS_MAX)
+        outcome = self._last_slice = _Slice()
+        for _ in range(SLICE_STEPS_MAX):
+            if self._step():
+                outcome.is_at_end = True
+                return True
+            if self._moving is not None or now() >= deadline:
+                break
+        outcome.yielded_at = now()
+        return False
+
+    def _step(self) -> bool:
+        """Read once, or proceed to the next file; return whether the end of the log was reached."""
         match self._phase:
             case _Phase.OPEN:
                 return self._read()
@@ -566,11 +612,15 @@ class SharedReplica:
             self._report_beginning()
         if has_ended and not self._leaps and head.before == self.mark:
             self._go_on(beginning, head)
-        elif beginning.state_bytes > INLINE_BYTES_MAX:
+        elif beginning.state_bytes > self._inline_bytes_max():
             self._run_exclusively(self._restore_slowly(beginning, head))
         elif self._restore(beginning):
             self._is_read = False
             self._go_on(beginning, head)
+
+    def _inline_bytes_max(self) -> int:
+        is_outrun = self.mark and not (self._is_read or self._is_old)
+        return INLINE_BYTES_MAX * (OUTRUN_FACTOR if is_outrun else 1)
 
     async def _restore_slowly(self, beginning: Beginning, head: Head) -> None:
         if await in_thread(self._restore, beginning):
@@ -624,7 +674,7 @@ class SharedReplica:
     def _make_next(self) -> None:
         """Create the next file, unless another process is faster."""
         self._prepare_folder()
-        is_small = self.state.machine.used_bytes <= INLINE_BYTES_MAX
+        is_small = self.state.machine.used_bytes <= self._inline_bytes_max()
         if self._is_end_ours or self._is_old:
             timeout = 0.0
         elif self._log.has_name():

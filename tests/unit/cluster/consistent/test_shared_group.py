@@ -13,7 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from cache.clock import Clock
+from cache.background import LoopThread, submit, wait_for
+from cache.clock import Clock, FrozenClock
 from cache.cluster.consistent import shared_replica
 from cache.cluster.consistent.consistent import Consistent
 from cache.cluster.consistent.machine import ConsistentMachine
@@ -653,3 +654,38 @@ def test_a_loop_of_reads_lets_other_tasks_run(tmp_path: Path) -> None:
             assert 1 in [await counter.get() for _ in range(20)]
 
     play(tmp_path, scene)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("inline_bytes", [100_000, 500], ids=["small_state", "large_state"])
+async def test_a_busy_process_keeps_up_with_a_fast_writer(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, inline_bytes: int
+) -> None:
+    """The writer has its own loop, and fills two files during each iteration of the reader's loop."""
+    monkeypatch.setattr(shared_replica, "FILE_BYTES_MAX", 4000)
+    monkeypatch.setattr(shared_replica, "INLINE_BYTES_MAX", inline_bytes)
+    monkeypatch.setattr(shared_replica, "SUCCESSOR_TIMEOUT", 0.0)
+    clock, other_loop = FrozenClock(), LoopThread()
+    here, there = Machine(tmp_path, clock), Machine(tmp_path, clock)
+    busy, bulk = here.process().map("m"), there.process().map("bulk")
+    blocking: asyncio.Handle
+
+    async def fill_files() -> None:
+        for _ in range(9):
+            await bulk.set("k", bytes(1000))
+
+    def block() -> None:
+        nonlocal blocking
+        wait_for(submit(other_loop.loop(), fill_files))
+        clock.advance(0.001)
+        blocking = asyncio.get_running_loop().call_soon(block)
+
+    blocking = asyncio.get_running_loop().call_soon(block)
+    try:
+        await busy.set("a", 1)
+        assert 1 == await busy.get("a")
+    finally:
+        blocking.cancel()
+        await here.stop_all()
+        wait_for(submit(other_loop.loop(), there.stop_all))
+        other_loop.stop()
