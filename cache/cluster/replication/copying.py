@@ -10,8 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Final
+from collections.abc import Callable, Mapping, Sequence
 
 from cache.cluster.ids import Address
 from cache.cluster.replication.chunks import OVERHEAD_BYTES, Cutter
@@ -27,95 +26,17 @@ from cache.cluster.replication.operations import in_chunks
 from cache.cluster.replication.ownership import Ownership
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.replication.transit import TRANSIT_MAX, expiring_keys, is_expiring
+from cache.cluster.replication.window import Window
 from cache.cluster.wire.messages import NEVER
 from cache.cluster.wire.registry import Reply
 from cache.errors import CacheError, UnavailableError
 from cache.metrics import Metrics
-
-CHUNK_TIMEOUT: Final = 5.0
-"""Seconds for one chunk; copying is repeated, so this only bounds a wait."""
-
-BANDWIDTH_MIN: Final = 10_000
-"""Bytes per second of the slowest supported link. The timeout of a chunk grows with the bytes in flight."""
-
-QUEUE_SECONDS: Final = 1.0
-"""Seconds of data that may be in flight to one member. Writes queue behind that data."""
-
-URGENT: Final = 8
-"""Factor by which the window grows for partitions that lack replicas."""
 
 Newer = Callable[[Ownership, Sequence[EntryRecord], Sequence[OperationRecord], float], object]
 """Receives a holder's later versions, and the instant at which the request was sent."""
 
 _Sent = tuple[float, CopyEntries | None, asyncio.Future[Reply]]
 """The instant at which a chunk was sent, the chunk unless none of its entries expires, and its response."""
-
-
-class Window:
-    """Limits the data in flight to one member to `chunks` chunks, or as many bytes in smaller messages.
-
-    A small partition does not fill a chunk. Many small messages are sent concurrently, because each waits
-    long for its response under load.
-
-    Args:
-        chunks: how many chunks may be in flight.
-        chunk_bytes: the approximate size of a chunk.
-        bytes_max: no further message is sent while this many bytes are in flight.
-    """
-
-    def __init__(self, chunks: int, chunk_bytes: int, bytes_max: float) -> None:
-        self.chunks = chunks
-        self._chunk_bytes = chunk_bytes
-        self._bytes_max = bytes_max
-        # A chunk may be slightly smaller than `chunk_bytes`.
-        self._full_bytes = chunks * chunk_bytes - chunk_bytes // 2
-        self._bytes = 0
-        self._in_flight = 0
-        """Bytes in flight, with large messages counted in full."""
-        self._in_flight_max = 4.0 * chunk_bytes
-        """Bytes that the link delivers in `QUEUE_SECONDS`, as measured by the last response."""
-        self._gate = asyncio.Lock()
-        """Held by the next sender. It stays locked after the last sender while the window is full."""
-        self._is_full = False
-
-    async def open(self) -> None:
-        """Wait for permission to send. The caller must then call `add` or `pass_on` without awaiting."""
-        await self._gate.acquire()
-
-    def pass_on(self) -> None:
-        """Pass the permission to the next sender without sending."""
-        self._gate.release()
-
-    def add(self, size: int, response: asyncio.Future[Reply]) -> None:
-        """Count a message of `size` bytes as in flight until `response` is done."""
-        self._count(size, 1)
-        self._is_full = not self._has_capacity()
-        if not self._is_full:
-            self._gate.release()
-        now = response.get_loop().time
-        sent_at, queued = now(), self._in_flight
-        response.add_done_callback(
-            lambda _: self._remove(size, queued / max(now() - sent_at, 1e-6))
-        )
-
-    def timeout(self, size: int) -> float:
-        """Return the seconds that a further message of `size` bytes may take."""
-        return CHUNK_TIMEOUT + (self._in_flight + size) / BANDWIDTH_MIN
-
-    def _count(self, size: int, sign: int) -> None:
-        self._bytes += sign * min(size, self._chunk_bytes)
-        self._in_flight += sign * size
-
-    def _has_capacity(self) -> bool:
-        in_flight_max = min(self._in_flight_max, self._bytes_max)
-        return self._bytes < self._full_bytes and self._in_flight < in_flight_max
-
-    def _remove(self, size: int, bandwidth: float) -> None:
-        self._count(size, -1)
-        self._in_flight_max = max(self._chunk_bytes, bandwidth * QUEUE_SECONDS)
-        if self._is_full and self._has_capacity():
-            self._is_full = False
-            self._gate.release()
 
 
 class Copier:
@@ -129,13 +50,7 @@ class Copier:
         self._replication = replication
         self._clock = replication.clock
         self._on_newer = on_newer
-        self._windows: dict[tuple[Address, bool], Window] = {}
         self._keys_sent = metrics.counter("repair.keys_sent")
-
-    def keep(self, addresses: Iterable[Address]) -> None:
-        """Discard the windows of all other addresses."""
-        known = dict.fromkeys(addresses)
-        self._windows = {key: window for key, window in self._windows.items() if key[0] in known}
 
     async def send(
         self,
@@ -232,15 +147,8 @@ class Copier:
 
     def _window_to(self, address: Address, ownership: Ownership) -> Window:
         """Return the window for a transfer. It is larger while the partition lacks replicas."""
-        config = self._replication.config
         is_urgent = len(ownership.row.replicas) < self._replication.partitions.replica_count()
-        chunks = config.chunk_window * (URGENT if is_urgent else 1)
-        if (address, is_urgent) not in self._windows:
-            # An address has two windows. Together they stop at half of the send buffer, because
-            # `Link._admit` accepts a message of any size up to that level.
-            bytes_max = config.limits.send_buffer_bytes_max / 4
-            self._windows[address, is_urgent] = Window(chunks, config.chunk_bytes, bytes_max)
-        return self._windows[address, is_urgent]
+        return self._replication.windows.to(address, is_urgent=is_urgent)
 
     async def send_operations(self, ownership: Ownership, address: Address) -> None:
         """Send the records of operations that callers may retry. A replica is incomplete without them.

@@ -111,7 +111,7 @@ class Repair:
 
     def _on_table(self, old: Table, new: Table) -> None:
         self._delayed_ttls.keep(self._replication.owned)
-        self._copier.keep(new.addresses.values())
+        self._replication.windows.keep(new.addresses.values())
         self._replication.round_trips.keep(new.addresses.values())
         self._table_changed.set()
         self._offers_due.set()

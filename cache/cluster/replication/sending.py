@@ -19,7 +19,6 @@ from typing import Final
 
 from cache.cluster.config.limits import payload_bytes_max
 from cache.cluster.ids import Address, MemberId
-from cache.cluster.replication.copying import BANDWIDTH_MIN
 from cache.cluster.replication.entries import Entry, remaining, to_record
 from cache.cluster.replication.handover import Handover
 from cache.cluster.replication.messages import (
@@ -45,6 +44,7 @@ from cache.cluster.replication.ownership import (
     apart,
 )
 from cache.cluster.replication.service import ReplicationService
+from cache.cluster.replication.window import BANDWIDTH_MIN
 from cache.cluster.transport.failures import failure_to_exception
 from cache.cluster.transport.link import ReroutedError
 from cache.cluster.wire.registry import Reply
@@ -58,7 +58,7 @@ from cache.errors import (
 from cache.metrics import Metrics
 
 CONFIRM_TIMEOUT: Final = 1.0
-"""Seconds beyond the round trip for a holder to confirm, before the owner reports it as unreachable."""
+"""Seconds for a holder to confirm, beyond the round trip and the queued chunks, before it is reported."""
 
 RESEND_INTERVAL: Final = 0.05
 """Seconds before a write is sent again to a replica that did not confirm it."""
@@ -405,7 +405,10 @@ class Sender:
     ) -> None:
         """Send `message`, which has the writes `sent` in their `epochs`, and handle the response later."""
         now = self._clock.monotonic()
-        timeout = CONFIRM_TIMEOUT + self._replication.round_trips.to(address) + extra_seconds
+        transit = self._replication.round_trips.to(address) + self._replication.windows.delay(
+            address
+        )
+        timeout = CONFIRM_TIMEOUT + transit + extra_seconds
         call = self._rpc.call(address, message, timeout=timeout)
         if call.done():
             for write in apart(sent):

@@ -38,6 +38,7 @@ from cache.cluster.replication.recent import RecentReads
 from cache.cluster.replication.replica import PartitionReplica, apply_plain
 from cache.cluster.replication.transit import DelayedTtls, RoundTrips
 from cache.cluster.replication.usage import RESULT_BYTES_MIN, MapUsage
+from cache.cluster.replication.window import Windows
 from cache.cluster.scope import Scope
 from cache.cluster.transport.rpc import RpcEndpoint
 from cache.errors import (
@@ -87,6 +88,7 @@ class ReplicationService:
         self.hlc = HybridClock()
         self.delayed_ttls = DelayedTtls()
         self.round_trips = RoundTrips()
+        self.windows = Windows(self.config)
         self.origin = shared_origin(origin_hash(member))
         self.policies = Policies(config.maps)
         self.budget = MemoryBudget(

@@ -13,7 +13,6 @@ import pytest
 
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.partitions.table import TableVersion
-from cache.cluster.replication.copying import URGENT
 from cache.cluster.replication.entries import Entry
 from cache.cluster.replication.messages import (
     CopyEntries,
@@ -25,6 +24,7 @@ from cache.cluster.replication.messages import (
 )
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.transit import RoundTrips
+from cache.cluster.replication.window import URGENT
 from cache.cluster.transport.rpc import Peer, RpcEndpoint
 from cache.cluster.wire.messages import NEVER
 from cache.cluster.wire.registry import Reply, Request

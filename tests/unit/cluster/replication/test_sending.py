@@ -35,6 +35,7 @@ from cache.cluster.replication.ownership import (
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.sending import LATE_SECONDS, Sender
 from cache.cluster.replication.transit import DelayedTtls, RoundTrips
+from cache.cluster.replication.window import Windows
 from cache.cluster.transport.failures import exception_to_failure
 from cache.cluster.wire.messages import NEVER
 from cache.cluster.wire.registry import Reply
@@ -104,6 +105,7 @@ class Scene:
             ),
         )
         replication.config = ClusterConfig.local()
+        replication.windows = Windows(replication.config)
         self.sender = Sender(replication, Handover(replication), Metrics())
 
     def register(self, kind: type, handler: object) -> None:
