@@ -19,7 +19,7 @@ from cache.cluster.wire.messages import PROTOCOL_VERSION
 from cache.errors import RemoteProtocolError
 from cache.metrics import Metrics
 
-UNFINISHED: Final = ("under_replicated", "migrating", "unsettled", "orphans")
+UNFINISHED: Final = ("under_replicated", "migrating", "unsettled", "orphans", "awaiting_dumps")
 """The counts of `NodeStats` that are 0 on a settled member."""
 
 
@@ -52,6 +52,8 @@ class NodeStats:
     """Owned partitions whose replicas are being compared; on the coordinator, also those still to move."""
     orphans: int
     """Partitions held here that are still to be handed to their owner."""
+    awaiting_dumps: int
+    """Owned partitions that reject calls until a dump is loaded; 0 below the member quorum."""
     entries: int
     """Live entries held here, including backups, locks, queued writes and messages.
 
@@ -112,6 +114,7 @@ class Inspection:
         replicas = self._replication.replicas.values()
         now = self._replication.clock.monotonic()
         settling = sum(one.only_settles for one in self._replication.owned.values())
+        awaits_dumps = self._replication.awaits_dumps and self._membership.standing().has_quorum
         return NodeStats(
             name=member_name(me),
             address=self._membership.local().address,
@@ -126,6 +129,7 @@ class Inspection:
             migrating=sum(bool(row.joining) for row in rows),
             unsettled=self._partitions.unsettled() + settling,
             orphans=len(self._repair.orphans()),
+            awaiting_dumps=len(self._replication.owned) if awaits_dumps else 0,
             entries=sum(replica.live_total(now) for replica in replicas),
             bytes=sum(replica.size_bytes for replica in replicas),
             readings=readings,

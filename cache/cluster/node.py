@@ -415,11 +415,13 @@ class Node:
         return node
 
     def _awaits_worker(self) -> bool:
-        """Return whether this is a host member whose worker still starts, or is not yet in its view."""
+        """Return whether this is a host member whose worker does not serve yet, or is not in its view."""
         if (worker := self._worker) is None:
             return False
         is_in_view = any(one.id == worker.id for one in self._services.membership.members())
-        return worker._state is _State.STARTING or not is_in_view
+        if worker._state is _State.STARTING or not is_in_view:
+            return True
+        return worker._services.replication.awaits_dumps
 
     def _is_host_missing(self, config: ClusterConfig) -> bool:
         """Return whether the host member has not been in view for longer than a start takes."""

@@ -1385,6 +1385,8 @@ async def _count_during_restart(survivor: Node, gone: Node, restarted: Node) -> 
     await eventually(has_taken_over, within=20, what="a table without the other host")
     counting = asyncio.ensure_future(survivor.map("shop").incr("count"))
     await asyncio.wait([counting], timeout=0.5)
+    status = survivor.inspect("status")  # `cache ready` reads this.
+    assert (False, status["owned"]) == (status["settled"], status["awaiting_dumps"])
     async with restarted:
         assert KEYS == await survivor.map("shop").get_many(KEYS)
         return await counting

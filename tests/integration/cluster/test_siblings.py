@@ -12,6 +12,7 @@ import sys
 import tempfile
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -314,7 +315,9 @@ async def test_calls_wait_for_the_merge_with_the_paused_reader_of_a_dump(
         async def are_settled() -> bool:
             owners = {one.id for one in node.members()}
             is_spread = owners == set(node.partition_table().owners)
-            return is_spread and all(one.stats().settled for one in nodes)
+            return is_spread and all(
+                replace(one.stats(), awaiting_dumps=0).settled for one in nodes
+            )
 
         async def has_lost_the_reader() -> bool:
             return {node.id} == set(node.partition_table().owners)

@@ -24,6 +24,7 @@ def report(
         "under_replicated": under_replicated,
         "migrating": 0,
         "orphans": 0,
+        "awaiting_dumps": 0,
         "unsettled": 0,
     }
     return NodeReport(
