@@ -28,6 +28,7 @@ from cache.cluster.replication.service import ReplicationService
 from cache.coroutines import run_at_once
 from cache.errors import CacheError
 from cache.exits.deadline import ExitDeadline
+from cache.exits.supervisor import migration_seconds_max
 
 logger = logging.getLogger(__name__)
 
@@ -170,14 +171,12 @@ class Leaving:
         4. Stop serving. Flush the write-behind queues again if no member or dump has taken them.
         5. Wait until the backups have all acknowledged writes.
         6. In a full stop with stores, send the table to the others. Withdraw from discovery, and leave.
-
-        A migration needs the member's tasks. If they were cancelled, the leave has no time and dumps at once.
         """
         clock, replicas = self._replication.clock, self._replication.replicas
         started_at = clock.monotonic()
         held = [replica for replica in replicas.values() if replica.entry_count]
         keys = sum(replica.live_total(started_at) for replica in held) - self._behind.queued()
-        timeout = self._replication.config.leave_timeout if self.has_tasks else 0.0
+        timeout = self._migration_timeout()
         deadline = started_at + timeout
         ExitDeadline.postpone(timeout)
         self._dumps.is_closing = True
@@ -204,7 +203,9 @@ class Leaving:
         await self._consensus.close_sessions(SESSIONS_TIMEOUT)
         remaining = max(remaining, relied_on, await self._until_replicated(deadline))
         if (remaining or queued) and not is_last:
-            in_time = f"within leave_timeout={timeout:g} s. Raise that timeout"
+            in_time = (
+                f"within {timeout:.3g} s. Raise leave_timeout, and the server's time for a stop"
+            )
             if dumped:
                 in_time += ". The rest is in a dump, which a member on this host must load"
             logger.warning(
@@ -230,6 +231,14 @@ class Leaving:
             voting=voting,
             dumped=dumped or 0,
         )
+
+    def _migration_timeout(self) -> float:
+        """Return the seconds before the dump: `leave_timeout`, unless the server's kill comes too soon.
+
+        A migration needs the member's tasks. If they were cancelled, the leave has no time and dumps at once.
+        """
+        timeout = self._replication.config.leave_timeout if self.has_tasks else 0.0
+        return min(timeout, migration_seconds_max())
 
     def _announce(self) -> None:
         self._has_announced = True

@@ -69,7 +69,9 @@ from cache.cluster.transport.base import Transport
 from cache.cluster.work_link import WorkLink
 from cache.durations import DEFAULT
 from cache.errors import ClosedError, ConfigError
+from cache.exits.gunicorn import attach_to_master
 from cache.exits.hypercorn import defer_sigterm_under_hypercorn
+from cache.exits.supervisor import send_heartbeats_during
 from cache.file_locks import HAS_FILE_LOCKS
 from cache.file_owners import make_folders
 from cache.forks import watch
@@ -248,8 +250,10 @@ class Node:
         self._guard = LoopGuard(self._name)
         watch(self, Node._forked)
         defer_sigterm_under_hypercorn()
+        attach_to_master()
         errors: list[Exception] = []
         task = self._scope.spawn(self._try_start(errors), name="start")
+        send_heartbeats_during(task, self.config.tombstone_lifetime)  # No load takes longer.
         self._starting[task] = None
         task.add_done_callback(self._starting.pop)
         try:

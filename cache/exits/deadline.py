@@ -9,6 +9,7 @@ import math
 from typing import Final
 
 from cache.clock import SystemClock
+from cache.exits.supervisor import send_heartbeat
 
 EXIT_TIMEOUT: Final = 25.0
 """Seconds that caches may take to close at exit, unless a member postpones the deadline."""
@@ -29,8 +30,9 @@ class ExitDeadline:
 
     @classmethod
     def postpone(cls, seconds: float = 0.0) -> None:
-        """Move all deadlines of this process to at least `seconds` plus `STEP_TIMEOUT` from now."""
+        """Move this process's deadlines and heartbeat to at least `seconds` plus `STEP_TIMEOUT` from now."""
         cls._postponed_to = max(cls._postponed_to, SystemClock.monotonic() + seconds + STEP_TIMEOUT)
+        send_heartbeat(seconds + STEP_TIMEOUT)
 
     def seconds_left(self) -> float:
         """Return the seconds until the deadline, or 0 after it. A member may still postpone it."""

@@ -16,6 +16,7 @@ import traceback
 from collections.abc import Hashable
 from typing import Any, Final, NoReturn, Protocol
 
+from cache.exits import supervisor
 from cache.forks import watch
 from cache.threads import end_pipe_for_signal, pipe_for_signal, thread_library, wait_readable
 
@@ -41,6 +42,7 @@ def call_before_kill(leave: Leave) -> bool:
     aborter = signal.getsignal(signal.SIGABRT)
     worker: Any = getattr(aborter, "__self__", None)  # Any: an object of gunicorn
     if callable(signal.getsignal(signal.SIGTERM)) and hasattr(worker, "max_requests"):
+        supervisor.attach(worker)
         _leave_before_kill(leave, worker, pid=os.getpid(), timeout=worker.cfg.graceful_timeout)
         return True
     if hasattr(worker, "app_paths") and worker.pid == os.getpid():  # a dirty worker
@@ -49,6 +51,13 @@ def call_before_kill(leave: Leave) -> bool:
         _leave_before_os_exit(leave, pid=os.getpid())
         return True
     return False
+
+
+def attach_to_master() -> None:
+    """Apply `supervisor.py` to this process, if it is a worker of gunicorn."""
+    _, worker = _find_gunicorn()
+    if worker is not None:
+        supervisor.attach(worker)
 
 
 def repeat_missed_sigterm() -> None:
@@ -109,6 +118,7 @@ def _leave_before_kill(
             is_used_up = hasattr(worker, "max_requests") and worker.nr >= worker.max_requests
             if not (worker.alive or is_used_up or getattr(worker, STOPPED_BEFORE_FORK, False)):
                 break
+        supervisor.note_stop()
         time.sleep(timeout / 2)
         # A start that still uses the cache will fail, and a boot error would halt the master.
         worker.booted = True

@@ -790,12 +790,13 @@ os.kill(forkserver._forkserver._forkserver_pid, signal.SIGKILL)
 """
 
 GUNICORN_CHILD_TERMINATED_AT_BIRTH: Final = """
-import types
+import tempfile, types
 import cache.exits.gunicorn
 from cache.forks import watch
 
 class Worker:
     alive, max_requests, cfg = True, 1, types.SimpleNamespace(graceful_timeout=30)
+    pid, tmp = os.getpid(), tempfile.TemporaryFile()
 
     def handle(self, *_): ...
 
@@ -816,12 +817,12 @@ threading.Event().wait()
 """
 
 GUNICORN_CHILD_BEFORE_FIRST_CALL: Final = """
-import types
+import tempfile, types
 import cache.exits.gunicorn
 
 class Worker:
     pid, alive, nr, max_requests = os.getpid(), {alive}, 0, 1
-    cfg = types.SimpleNamespace(graceful_timeout=0)
+    cfg, tmp = types.SimpleNamespace(graceful_timeout=0), tempfile.TemporaryFile()
 
     def handle(self, *_):
         self.alive = False

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import signal
 import sys
 import tempfile
@@ -46,6 +47,29 @@ def pre_request(worker, request):
         pair = socket.socketpair()
         pathlib.Path(__file__).with_name("held").touch()
         pair[0].recv(1)
+"""
+SLOW_DISK_HOOK: Final = """
+import threading
+from cache.cluster.dumps import loading, writing
+
+timeout, graceful_timeout = 4, 1
+
+def slowly(function):
+    return lambda *args: (threading.Event().wait(0.2), function(*args))[1]
+
+writing.append, loading._expire_large = slowly(writing.append), slowly(loading._expire_large)
+"""
+STUCK_MIGRATION_HOOK: Final = """
+import asyncio
+from cache.cluster.replication.repair import Repair
+
+graceful_timeout = 3
+Repair._bring_up = lambda *args, **kwargs: asyncio.Event().wait()
+
+def post_worker_init(worker):
+    from flask_app import shop
+    shop.set(worker.pid, 1)
+    print("joined", worker.age, flush=True)
 """
 QUITTING_HOOK: Final = """
 import os, signal, sys, threading
@@ -448,3 +472,45 @@ async def test_gunicorn_survives_a_leave_during_the_start_of_a_worker(runtime: P
         await server.ask("GET", "/health")
 
         assert "ClosedError" in server.log.read_text()
+
+
+async def until_logged(server: Server, text: str) -> None:
+    async def is_logged() -> bool:
+        return text in server.log.read_text()
+
+    await eventually(is_logged, within=90, what=f"{text!r} in the log")
+
+
+@pytest.mark.processes
+async def test_a_reload_of_gunicorn_may_outlast_its_timeout(runtime: Path) -> None:
+    """The dump and its load each take twice the timeout."""
+    config = runtime / "hooks.py"
+    config.write_text(SLOW_DISK_HOOK)
+
+    async with serving(SERVERS["gunicorn"], runtime, "--workers=1", f"--config={config}") as server:
+        for number in range(KEYS):
+            await server.ask("PUT", f"/prices/k{number}?price={number}")
+        config.write_text(SLOW_DISK_HOOK.partition("def ")[0])  # The master keeps its patches.
+        server.process.send_signal(signal.SIGHUP)
+        await until_logged(server, "Worker exiting")
+        found = [(await server.ask("GET", f"/prices/k{number}"))["price"] for number in range(KEYS)]
+
+        assert found == list(range(KEYS))
+        assert "WORKER TIMEOUT" not in server.log.read_text()
+
+
+@pytest.mark.processes
+async def test_a_hand_over_ends_before_the_graceful_timeout_of_gunicorn(runtime: Path) -> None:
+    """Only the first worker stops, so no kill by its master races with the dump."""
+    config = runtime / "hooks.py"
+    config.write_text(STUCK_MIGRATION_HOOK)
+
+    async with serving(SERVERS["gunicorn"], runtime, "--workers=1", f"--config={config}") as server:
+        await until_logged(server, "joined 1")
+        server.process.send_signal(signal.SIGTTIN)
+        await until_logged(server, "joined 2")
+        server.process.send_signal(signal.SIGTTOU)
+        await until_logged(server, "leaving.incomplete")
+
+        (seconds,) = re.findall(r"not handed over within (\S+) s", server.log.read_text())
+        assert float(seconds) <= 2

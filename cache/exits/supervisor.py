@@ -1,0 +1,79 @@
+"""Fits a member's start and leave to the two timeouts after which gunicorn's master kills a worker.
+
+* `--timeout` counts from the worker's last heartbeat, and a worker sends none while it starts or exits.
+  A reload would thus kill all holders of a large cache at once, so the member sends heartbeats, too.
+* `--graceful-timeout` counts from a stop, and nothing extends it. A migration ends in time for a dump.
+
+Under any other server, these functions have no effect.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import os
+import time
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any, Final
+
+HEARTBEAT_INTERVAL: Final = 1.0
+"""Seconds between two heartbeats of a starting member."""
+
+MIGRATION_SHARE: Final = 2 / 3
+"""The share of the time until the kill that a migration may take. The dump gets the rest."""
+
+
+@dataclass(slots=True)
+class _Master:
+    heartbeat_file: int
+    """The modification time of this file is the instant of the last heartbeat."""
+    graceful_timeout: float
+    stopped_at: float = math.inf
+
+
+_masters: Final[dict[int, _Master]] = {}
+"""The master of this process by the worker's process id, so that a forked child has none."""
+
+
+def attach(worker: Any) -> None:  # Any: an object of gunicorn
+    """Record the master of `worker`, if this process is that worker. Idempotent."""
+    if worker.pid == os.getpid() and worker.pid not in _masters:
+        with suppress(OSError, ValueError):  # gunicorn closes its own descriptor before `atexit`.
+            _masters[worker.pid] = _Master(os.dup(worker.tmp.fileno()), worker.cfg.graceful_timeout)
+
+
+def note_stop() -> None:
+    """Record that this worker has just been told to stop."""
+    if master := _masters.get(os.getpid()):
+        master.stopped_at = min(master.stopped_at, _now())
+
+
+def send_heartbeat(seconds: float) -> None:
+    """Make `--timeout` count from `seconds` after now, unless it counts from a later instant already."""
+    if master := _masters.get(os.getpid()):
+        with suppress(OSError):
+            instant = max(_now() + seconds, os.fstat(master.heartbeat_file).st_mtime)
+            os.utime(master.heartbeat_file, (instant, instant))
+
+
+def send_heartbeats_during(work: asyncio.Future[None], seconds: float) -> None:
+    """Send heartbeats from the event loop until `work` is done, for approximately `seconds` at most."""
+    if os.getpid() in _masters and seconds > 0 and not work.done():
+        send_heartbeat(HEARTBEAT_INTERVAL)
+        rest = seconds - HEARTBEAT_INTERVAL
+        work.get_loop().call_later(HEARTBEAT_INTERVAL, send_heartbeats_during, work, rest)
+
+
+def migration_seconds_max() -> float:
+    """Return the seconds that a migration may take from now, or infinity."""
+    if (master := _masters.get(os.getpid())) is None:
+        return math.inf
+    seconds_left = master.graceful_timeout - max(0.0, _now() - master.stopped_at)
+    # A worker that has outlived the timeout is part of a reload, which ends with no such kill.
+    return MIGRATION_SHARE * seconds_left if seconds_left > 0 else math.inf
+
+
+def _now() -> float:
+    """Return the instant by the master's clock. Unlike `SystemClock`, it stops during a suspension."""
+    return time.monotonic()
