@@ -64,7 +64,7 @@ RESEND_INTERVAL: Final = 0.05
 """Seconds before a write is sent again to a replica that did not confirm it."""
 
 BACKOFF_MAX: Final = 30.0
-"""Maximum seconds by which the age of a write extends its timeout. A silent link fails much earlier."""
+"""Maximum seconds by which age or a queue extends a write's timeout. A silent link fails much earlier."""
 
 UNSENDABLE: Final = (CodecError, RemoteProtocolError)
 """Errors for a message that is too large or malformed. The holder is healthy and would reject it again.
@@ -161,6 +161,8 @@ class Sender:
         self._clock = replication.clock
         self._bytes_max = payload_bytes_max(replication.config.limits)
         self._reported_at: dict[MemberId, float] = {}
+        self._drained_at: dict[MemberId, float] = {}
+        """The instant at which the slowest link would have carried the writes of `_backoff` to a holder."""
         self._gathered: dict[MemberId, dict[str, _Batch]] = {}
         self._bundles: dict[MemberId, _Bundle] = {}
         self._is_due = False
@@ -357,7 +359,7 @@ class Sender:
         message = self._message(pending, self._clock.monotonic() + transit, victims)
         if message.operations:
             message.operations[:] = fitted(message.operations, message.entries, self._bytes_max)
-        extra = self._backoff(pending, message) if pending.is_over or pending.error else 0.0
+        backs_off = pending.merging or pending.is_over or pending.error
         for holder in list(holders):
             if self._gathered or self._bundles:
                 self._flush(holder)
@@ -366,15 +368,21 @@ class Sender:
             elif (address := self._replication.address_of(holder)) is None:
                 self._missed(holder, pending)
             else:
+                extra = self._backoff(holder, pending, message) if backs_off else 0.0
                 self._call(holder, address, message, (pending,), (message.epoch,), extra)
 
-    def _backoff(self, pending: PendingWrite, message: Replicate) -> float:
-        """Return the additional timeout of a write that is overdue or has its outcome.
+    def _backoff(self, holder: MemberId, pending: PendingWrite, message: Replicate) -> float:
+        """Return the additional timeout of a merge, or of a write that is overdue or has its outcome.
 
-        It grows with the size and the age, because repetitions that all time out would fill a narrow link.
+        A write that has timed out stays in its stream, so repetitions that all time out would fill a narrow
+        link. The timeout therefore grows with the write's size and age, and with such writes before it.
+        Other writes keep the short timeout, so that they complete in time without a slow holder.
         """
-        overdue_seconds = max(0.0, self._clock.monotonic() - pending.deadline)
-        return size_of_entries(message.entries) / BANDWIDTH_MIN + min(overdue_seconds, BACKOFF_MAX)
+        now, own_seconds = self._clock.monotonic(), size_of_entries(message.entries) / BANDWIDTH_MIN
+        self._drained_at = {one: at for one, at in self._drained_at.items() if at > now}
+        queued_seconds = self._drained_at.get(holder, now) - now
+        self._drained_at[holder] = now + min(queued_seconds + own_seconds, BACKOFF_MAX)
+        return own_seconds + min(max(queued_seconds, now - pending.deadline), BACKOFF_MAX)
 
     def _message(
         self, pending: PendingWrite, now: float, victims: Sequence[KeyVersion] = ()
@@ -551,7 +559,8 @@ class Sender:
             self._schedule_backlog(holder)
             return
         self._flush(holder)  # The writes of this loop iteration belong behind the backlog.
-        for pending in self._backlog.pop(holder):
+        # Timeouts differ, so a later write may have failed first.
+        for pending in sorted(self._backlog.pop(holder), key=lambda write: write.deadline):
             self._resend(holder, pending)
 
     def _resend(self, holder: MemberId, pending: PendingWrite, transit: float = 0.0) -> None:

@@ -542,3 +542,17 @@ async def test_a_write_that_is_no_longer_pending_is_not_resent_without_end() -> 
     await scene.answer(1, ConnectionLostError("lost"))
 
     assert ({}, [0]) == (pending.waiting, list(scene.doubtful))
+
+
+async def test_writes_are_resent_in_their_order_although_the_later_one_failed_first() -> None:
+    scene = Scene()
+    for key in (b"a", b"b"):
+        scene.write(key)
+        await turn()
+        scene.now += 0.01
+
+    scene.calls[1][1].set_exception(OperationTimeoutError("late"))
+    await scene.answer(0, ConnectionLostError("lost"))
+    await scene.wait_for_calls(4)
+
+    assert [[b"a"], [b"b"]] == scene.sent_keys()[2:]
