@@ -441,7 +441,7 @@ def _wait_until_closed(closing: concurrent.futures.Future[None]) -> None:
     deadline = ExitDeadline(STOP_MARGIN)
 
     def wait() -> None:
-        while not closing.done() and (seconds := deadline.seconds_left()):
+        while not closing.done() and (seconds := deadline.next_wait()):
             with contextlib.suppress(TimeoutError, concurrent.futures.CancelledError):
                 closing.exception(seconds)
 
@@ -452,7 +452,7 @@ async def _close_all(caches: Sequence[Closable]) -> None:
     deadline = ExitDeadline()
     async with asyncio.TaskGroup() as group:
         pending = {group.create_task(_close(cache)) for cache in caches}
-        while pending and (seconds := deadline.seconds_left()):
+        while pending and (seconds := deadline.next_wait()):
             _, pending = await asyncio.wait(pending, timeout=seconds)
         for task in pending:
             task.cancel()

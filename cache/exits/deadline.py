@@ -17,6 +17,9 @@ EXIT_TIMEOUT: Final = 25.0
 STEP_TIMEOUT: Final = 10.0
 """Seconds from one step of a leave to the next one, such as the next block of a dump."""
 
+CHECK_INTERVAL: Final = 1.0
+"""Maximum seconds between two checks of a deadline, unless the process is paused."""
+
 
 class ExitDeadline:
     """The deadline of a close that begins now, plus `margin` seconds. Any thread may use it."""
@@ -26,6 +29,7 @@ class ExitDeadline:
 
     def __init__(self, margin: float = 0.0) -> None:
         self._earliest = SystemClock.monotonic() + EXIT_TIMEOUT
+        self._checked_at = SystemClock.monotonic()
         self._margin = margin
 
     @classmethod
@@ -38,3 +42,14 @@ class ExitDeadline:
         """Return the seconds until the deadline, or 0 after it. A member may still postpone it."""
         deadline = max(self._earliest, self._postponed_to) + self._margin
         return max(0.0, deadline - SystemClock.monotonic())
+
+    def next_wait(self) -> float:
+        """Return the seconds to wait before the next call, or 0 after the deadline.
+
+        A pause of the process gives the members time for another step, because they could take none in it.
+        """
+        now = SystemClock.monotonic()
+        if now - self._checked_at > STEP_TIMEOUT / 2:
+            self._earliest = max(self._earliest, now + STEP_TIMEOUT)
+        self._checked_at = now
+        return min(self.seconds_left(), CHECK_INTERVAL)

@@ -386,6 +386,18 @@ def test_the_exit_waits_for_a_long_leave_timeout(monkeypatch: pytest.MonkeyPatch
     assert 100 + STEP_TIMEOUT == deadline.seconds_left()
 
 
+def test_a_pause_does_not_end_the_wait_of_an_exit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("cache.exits.deadline.SystemClock", clock := FrozenClock())
+    monkeypatch.setattr(ExitDeadline, "_postponed_to", 0.0)
+    deadline = ExitDeadline()
+
+    clock.advance(100)
+    while seconds := deadline.next_wait():
+        clock.advance(seconds)
+
+    assert 100 + STEP_TIMEOUT == clock.monotonic()
+
+
 def test_the_exit_gives_up_on_a_close_without_progress(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
