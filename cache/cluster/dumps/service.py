@@ -119,6 +119,8 @@ class Dumps:
         self._vote = ClockVote(folder, membership, replication, timekeeping, self._fetch_progress)
         self._worker = worker
         self._clock = folder.clock
+        self._awake = replication.partitions.stalls.awake_instant
+        """The clock of all instants in `Start` and `CallHold`."""
         self._history = DeleteHistory()
         self._early_history = DeleteHistory()
         """The result of `learn_history`. Only a dump uses it, because it may be outdated by `open`."""
@@ -229,7 +231,7 @@ class Dumps:
     def _is_late(self) -> bool:
         """Return whether a start in progress no longer waits for absent processes and hosts."""
         start = self._start
-        return start is not None and self._clock.monotonic() >= start.absent_deadline + start.grace
+        return start is not None and self._awake() >= start.absent_deadline + start.grace
 
     def _warn_of_few_members(self) -> None:
         logger.warning(
@@ -282,7 +284,7 @@ class Dumps:
 
     def _begin_start(self, known: Sequence[MemberId]) -> Start:
         """Return a start whose timeouts count from now."""
-        config, now = self._config, self._clock.monotonic()
+        config, now = self._config, self._awake()
         self._start = Start(
             self._replication.member,
             known=known,
@@ -337,7 +339,7 @@ class Dumps:
     async def _run_round(self, start: Start) -> None:
         """Request the others' progress, send the found dumps, and advance the start."""
         self._loop_ran_at = self._clock.monotonic()
-        is_in_time = self._clock.monotonic() < start.absent_deadline
+        is_in_time = self._awake() < start.absent_deadline
         start.grace = JOIN_GRACE if is_in_time or await self._is_any_joining() else 0.0
         is_late = self._is_late()
         responses = await self._query_others(is_late=is_late)
@@ -356,7 +358,7 @@ class Dumps:
         if not self._is_paused():
             start.advance(
                 self._progress(),
-                self._clock.monotonic(),
+                self._awake(),
                 others=[member.id for member in self._others()],
                 is_folder_busy=self.folder.is_busy(),
                 last_loss=self._last_loss(),
@@ -401,7 +403,7 @@ class Dumps:
         start.note_siblings(
             running=running,
             live=self._membership.other_addresses(),
-            absent_deadline=self._clock.monotonic() + self._config.join_timeout,
+            absent_deadline=self._awake() + self._config.join_timeout,
         )
 
     def _warn_of_dead_members(self, start: Start) -> None:
@@ -433,7 +435,7 @@ class Dumps:
 
     def _warn_of_long_load(self, start: Start) -> None:
         """Log once if transfers have extended the start, because a supervisor may soon kill the process."""
-        is_extended = self._clock.monotonic() > start.busy_deadline + start.grace
+        is_extended = self._awake() > start.busy_deadline + start.grace
         if is_extended and not self._has_warned_of_load:
             self._has_warned_of_load = True
             logger.warning(
@@ -444,7 +446,7 @@ class Dumps:
 
     def _elapsed(self, start: Start) -> float:
         """Return the seconds since `_begin_start` created `start`."""
-        return self._clock.monotonic() - start.absent_deadline + self._config.join_timeout
+        return self._awake() - start.absent_deadline + self._config.join_timeout
 
     async def _is_any_joining(self) -> bool:
         """Return whether a node has just requested to join any member, and is no data member here yet.
@@ -546,7 +548,7 @@ class Dumps:
             else:
                 dumps += self._readers.pop(holder, ())
         if dumps or self.folder.found or self.folder.is_busy():
-            now = self._clock.monotonic()
+            now = self._awake()
             self._hold.begin(now + self._patience.timeout, holders)
             self._hold.expect(dumps, now)
             self._apply_hold()
@@ -584,7 +586,7 @@ class Dumps:
             uptime=self._replication.partitions.stalls.uptime,
             dead=tuple(sorted(self._dead_holders())) if reports_dead else (),
             kept=tuple(dump.path.stem for _, dump in self.folder.kept),
-            hold_seconds=self._hold.seconds_left(self._clock.monotonic()),
+            hold_seconds=self._hold.seconds_left(self._awake()),
             lost_holders=tuple(sorted(self._hold.lost_holders)),
             worker=self._worker,
             loaded=self.folder.loaded_since(self._clock.monotonic() - LOADED_LIFETIME),
@@ -666,7 +668,7 @@ class Dumps:
         if self._start is not None:
             self._readers[member.id] = response.kept
             if self.folder.path is not None:
-                self._hold.follow(response, self._clock.monotonic())
+                self._hold.follow(response, self._awake())
                 self._apply_hold()
             version = epoch_of(self._replication.partitions.table.id)
             self._start.receive(member.id, response, version=version)
@@ -712,7 +714,7 @@ class Dumps:
             members = {one.id: responses.get(one.id) for one in self._others()}
             members[self._replication.member] = self._progress()
             dumps, remote = self.folder.other_names(), set(self._hold.awaited)
-            has_timed_out = self._hold.advance(members, self._clock.monotonic(), dumps=dumps)
+            has_timed_out = self._hold.advance(members, self._awake(), dumps=dumps)
             if has_timed_out:
                 logger.warning(
                     "dumps.reader_absent dumps=%s: serving although their entries may still be missing."

@@ -32,6 +32,7 @@ class ClockVote:
     ) -> None:
         self._folder = folder
         self._clock = folder.clock
+        self._awake = replication.partitions.stalls.awake_instant
         self._membership = membership
         self._replication = replication
         self._timekeeping = timekeeping
@@ -66,9 +67,7 @@ class ClockVote:
         if not ahead:
             self._third_host_deadline = None
         elif self._third_host_deadline is None:
-            self._third_host_deadline = (
-                self._clock.monotonic() + self._replication.config.join_timeout
-            )
+            self._third_host_deadline = self._awake() + self._replication.config.join_timeout
         error = clock_error(ahead.values())
         if error is not None or (self._folder.awaits_time and (has_served or is_late)):
             self._folder.settle_time(error)
@@ -89,5 +88,5 @@ class ClockVote:
         if not self._folder.needs_vote:
             return False
         deadline = self._third_host_deadline
-        is_in_time = deadline is not None and self._clock.monotonic() < deadline
+        is_in_time = deadline is not None and self._awake() < deadline
         return is_in_time or any(one.id not in self._queried for one in self._membership.members())

@@ -48,7 +48,19 @@ class Stalls:
         """The length of a stall after which the tombstones of missed deletes may be gone at the merge."""
         self._holds_data = config.data
         self._now = now
-        self._running_since = now()
+        self._running_since = self._seen_at = now()
+        self._paused_seconds = 0.0
+
+    def awake_instant(self) -> float:
+        """Return the instant on a clock that stops while this member is paused or its event loop is blocked.
+
+        A wait for other members uses it, because they may have been paused together with this one.
+        `Upkeep` reads it regularly, so a gap of over `STALL_LIMIT` between two readings is a pause.
+        """
+        now = self._now()
+        self._paused_seconds += max(0.0, now - self._seen_at - STALL_LIMIT)
+        self._seen_at = now
+        return now - self._paused_seconds
 
     @property
     def seconds(self) -> float:

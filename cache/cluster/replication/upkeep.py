@@ -128,6 +128,7 @@ class Upkeep:
         # One reading serves both the check and the extension, so that no stall fits between them.
         while (now := self._replication.clock.monotonic()) <= validity.until:
             validity.until = now + STALL_LIMIT
+            self._replication.partitions.stalls.awake_instant()  # Records that the loop runs.
             on_valid(validity.until)
             await asyncio.sleep(VALID_INTERVAL)
 

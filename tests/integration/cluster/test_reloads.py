@@ -764,6 +764,43 @@ def test_no_host_serves_while_a_long_load_makes_progress(
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    ("count", "seconds", "delay"), [(2, 45.0, 4.0), (1, 5.0, 17.0)], ids=["all", "the_reader"]
+)
+def test_a_pause_during_a_load_over_a_narrow_link_restarts_no_counter(
+    count: int, seconds: float, delay: float, tmp_path: Path
+) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        await add_hosts(cluster, tmp_path, 2)
+        await cluster.member(0).map("shop").set_many(COUNTERS)
+        await cluster.member(0).map("ballast").set_many(dict.fromkeys(range(300), bytes(5000)))
+        peers = tuple(member.address for member in cluster.members)
+        for index in range(2):
+            await cluster.remove_member(index)
+        for source, target in permutations(range(2)):
+            cluster.link(source, target, bandwidth=30_000)
+
+        async def increment(index: int) -> None:
+            shop = (await cluster.restart(index, peers=peers)).map("shop")
+            await asyncio.gather(*map(shop.incr, COUNTERS))
+
+        async def pause() -> None:
+            await cluster.sleep(delay)
+            processes = cluster._world.world._processes[-count:]  # type: ignore[attr-defined]  # Simulated.
+            for process in processes:
+                process.pause()
+            await cluster.sleep(seconds)
+            for process in processes:
+                process.resume()
+
+        await asyncio.gather(increment(0), increment(1), pause())
+
+        assert dict.fromkeys(COUNTERS, 3) == await cluster.member(0).map("shop").get_many(COUNTERS)
+
+    run_cluster(scenario, size=0, partition_count=16, join_timeout=10.0, seed=102)
+
+
+@pytest.mark.slow
 def test_a_dump_is_loaded_again_if_a_partition_is_lost_during_its_load(tmp_path: Path) -> None:
     send = DumpLoader.send
 
