@@ -27,8 +27,8 @@ from cache.cluster.replication.repair import Repair
 from cache.cluster.replication.service import ReplicationService
 from cache.coroutines import run_at_once
 from cache.errors import CacheError
-from cache.exits.deadline import ExitDeadline
-from cache.exits.supervisor import migration_seconds_max
+from cache.exits.deadline import STEP_TIMEOUT, ExitDeadline
+from cache.exits.supervisor import migration_seconds_max, send_heartbeats_during
 
 logger = logging.getLogger(__name__)
 
@@ -176,9 +176,8 @@ class Leaving:
         started_at = clock.monotonic()
         held = [replica for replica in replicas.values() if replica.entry_count]
         keys = sum(replica.live_total(started_at) for replica in held) - self._behind.queued()
-        timeout = self._migration_timeout()
+        timeout = self._reserve_time()
         deadline = started_at + timeout
-        ExitDeadline.postpone(timeout)
         self._dumps.is_closing = True
         # Flush the write-behind queues for up to half of the time. The rest moves with its partition.
         await self._behind.flush((started_at + deadline) / 2, is_last_chance=False)
@@ -232,13 +231,20 @@ class Leaving:
             dumped=dumped or 0,
         )
 
-    def _migration_timeout(self) -> float:
-        """Return the seconds before the dump: `leave_timeout`, unless the server's kill comes too soon.
+    def _reserve_time(self) -> float:
+        """Return the seconds for the migration, and make the exit and the server wait that long.
 
+        That is `leave_timeout`, or less if this member can dump and the server's kill would prevent that.
         A migration needs the member's tasks. If they were cancelled, the leave has no time and dumps at once.
         """
         timeout = self._replication.config.leave_timeout if self.has_tasks else 0.0
-        return min(timeout, migration_seconds_max())
+        if self._dumps.folder.path is not None:
+            timeout = min(timeout, migration_seconds_max())
+        ExitDeadline.postpone(timeout)
+        # A worker that still serves requests resets a postponed heartbeat.
+        if task := asyncio.current_task():
+            send_heartbeats_during(task, timeout + STEP_TIMEOUT)
+        return timeout
 
     def _announce(self) -> None:
         self._has_announced = True

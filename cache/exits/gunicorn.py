@@ -54,7 +54,7 @@ def call_before_kill(leave: Leave) -> bool:
 
 
 def attach_to_master() -> None:
-    """Apply `supervisor.py` to this process, if it is a worker of gunicorn."""
+    """Record the heartbeat file and the graceful timeout, if this process is a worker of gunicorn."""
     _, worker = _find_gunicorn()
     if worker is not None:
         supervisor.attach(worker)

@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 HEARTBEAT_INTERVAL: Final = 1.0
-"""Seconds between two heartbeats of a starting member."""
+"""Seconds between two heartbeats of a starting or leaving member."""
 
 MIGRATION_SHARE: Final = 2 / 3
 """The share of the time until the kill that a migration may take. The dump gets the rest."""
@@ -44,7 +44,7 @@ def attach(worker: Any) -> None:  # Any: an object of gunicorn
 
 
 def note_stop() -> None:
-    """Record that this worker has just been told to stop."""
+    """Record that this worker has just received SIGTERM."""
     if master := _masters.get(os.getpid()):
         master.stopped_at = min(master.stopped_at, _now())
 

@@ -68,7 +68,7 @@ Repair._bring_up = lambda *args, **kwargs: asyncio.Event().wait()
 
 def post_worker_init(worker):
     from flask_app import shop
-    shop.set(worker.pid, 1)
+    shop.start()
     print("joined", worker.age, flush=True)
 """
 QUITTING_HOOK: Final = """
@@ -506,7 +506,7 @@ async def test_a_hand_over_ends_before_the_graceful_timeout_of_gunicorn(runtime:
     config.write_text(STUCK_MIGRATION_HOOK)
 
     async with serving(SERVERS["gunicorn"], runtime, "--workers=1", f"--config={config}") as server:
-        await until_logged(server, "joined 1")
+        await server.ask("PUT", "/prices/apple?price=3")
         server.process.send_signal(signal.SIGTTIN)
         await until_logged(server, "joined 2")
         server.process.send_signal(signal.SIGTTOU)
@@ -514,3 +514,4 @@ async def test_a_hand_over_ends_before_the_graceful_timeout_of_gunicorn(runtime:
 
         (seconds,) = re.findall(r"not handed over within (\S+) s", server.log.read_text())
         assert float(seconds) <= 2
+        assert 3 == (await server.ask("GET", "/prices/apple"))["price"]
