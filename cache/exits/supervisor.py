@@ -40,7 +40,20 @@ def attach(worker: Any) -> None:  # Any: an object of gunicorn
     """Record the master of `worker`, if this process is that worker. Idempotent."""
     if worker.pid == os.getpid() and worker.pid not in _masters:
         with suppress(OSError, ValueError):  # gunicorn closes its own descriptor before `atexit`.
-            _masters[worker.pid] = _Master(os.dup(worker.tmp.fileno()), worker.cfg.graceful_timeout)
+            _masters[worker.pid] = _Master(os.dup(worker.tmp.fileno()), _reserve_time(worker))
+
+
+def _reserve_time(worker: Any) -> float:  # Any: an object of gunicorn
+    """Return the seconds that this worker has for its stop. An `asgi` worker keeps half for the leave.
+
+    That worker would wait for its connections until the kill, and only then end the lifespan.
+    The master has its own copy of the settings, so the time of the kill stays the same.
+    """
+    timeout: int = worker.cfg.graceful_timeout
+    if not hasattr(worker, "handle_winch_signal"):  # Only the `asgi` worker has this method.
+        return timeout
+    worker.cfg.set("graceful_timeout", timeout // 2)
+    return timeout - timeout // 2
 
 
 def note_stop() -> None:

@@ -515,3 +515,20 @@ async def test_a_hand_over_ends_before_the_graceful_timeout_of_gunicorn(runtime:
         (seconds,) = re.findall(r"not handed over within (\S+) s", server.log.read_text())
         assert float(seconds) <= 2
         assert 3 == (await server.ask("GET", "/prices/apple"))["price"]
+
+
+@pytest.mark.processes
+async def test_an_asgi_worker_of_gunicorn_dumps_despite_an_open_connection(runtime: Path) -> None:
+    command = ["-m", "gunicorn", "-k", "asgi", "--bind", "127.0.0.1:{port}", "fastapi_app:app"]
+
+    async with serving(command, runtime, "--graceful-timeout=16") as server:
+        await server.ask("PUT", "/prices/apple?price=3")
+        async with server.session.get("/health") as response:
+            _, silent = await asyncio.open_connection("127.0.0.1", response.url.port)
+        await server.ask("GET", "/health")  # The worker has then accepted the earlier connection.
+        server.process.terminate()
+        await server.process.wait()
+        silent.close()
+
+    async with serving(command, runtime) as server:
+        assert 3 == (await server.ask("GET", "/prices/apple"))["price"]
