@@ -236,8 +236,6 @@ class Commits:
         replication = self._replication
         wall = self._clock.wall()  # Before `admit_batch`; see `replication.next_timestamp`.
         replication.admit_batch()
-        deadline = self._clock.monotonic() + self._timeout
-        common = (expires_at, deadline, self._confirmed, self._split, first)
         timestamps = replication.hlc.next_timestamps(wall, len(keys))
         origin, serving, owned = replication.origin, replication.serving, replication.owned
         written, count, seed = Written(len(keys)), len(serving), seed_of(map_name)
@@ -276,7 +274,9 @@ class Commits:
                 if (batch := batches.get(held_by)) is None or batch.is_full:
                     if batch is not None:
                         self._send_batches(batches)
-                    batch = batches[held_by] = PendingBatch(map_name, held_by, *common)
+                    deadline = self._clock.monotonic() + self._timeout  # It orders resent writes.
+                    rest = (expires_at, deadline, self._confirmed, self._split, first)
+                    batch = batches[held_by] = PendingBatch(map_name, held_by, *rest)
                     written.batches.append(batch)
                 batch.add(place, ownership, key, entry, before)
         finally:  # Applied writes must be sent even if a later one raises.
