@@ -236,7 +236,8 @@ class Dumps:
     def _warn_of_few_members(self) -> None:
         logger.warning(
             "dumps.few_members members=%d before=%d: entries beyond their limits are evicted."
-            " Start all members within join_timeout=%g s, or raise it",
+            " Start all members within join_timeout=%g s, or raise it."
+            " A script needs data=false, or it takes the dumps of the stopped workers",
             *(len(self._others()) + 1, self.folder.members_needed(), self._config.join_timeout),
         )
 
@@ -350,7 +351,8 @@ class Dumps:
         if start.is_ordinary_join or self._has_capacity():
             await self._send_found()
         elif is_late and not self._is_stuck():
-            self._warn_of_few_members()
+            if self._lacks_members():
+                self._warn_of_few_members()
             await self._send_found()
         if not start.saw_entries:
             start.note_peers(await self._find_peers(start.absent_peers))
