@@ -56,6 +56,10 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 def pytest_collection_finish() -> None:
-    """Exempt the modules and the collected tests from garbage collection, which would scan them often."""
+    """Exempt the modules and the collected tests from garbage collection, which would scan them often.
+
+    Rarer collections also speed up the simulations.
+    """
     gc.collect()
     gc.freeze()
+    gc.set_threshold(50_000)
