@@ -45,7 +45,9 @@ def source(project: str, version: str) -> Path:
             subprocess.run([*pip, *options, f"{project}=={version}"], check=True)
             (archive,) = Path(scratch).iterdir()
             with tarfile.open(archive) as opened:
-                opened.extractall(Path(scratch, "unpacked"), filter="data")
+                # Python has no filters before 3.11.4. pip has already run the archive's build code.
+                opened.extraction_filter = getattr(tarfile, "data_filter", None)
+                opened.extractall(Path(scratch, "unpacked"))
             (unpacked,) = Path(scratch, "unpacked").iterdir()
             if not target.exists():  # A parallel test may have been faster.
                 unpacked.rename(target)
