@@ -46,7 +46,7 @@ class ExitDeadline:
     def next_wait(self) -> float:
         """Return the seconds to wait before the next call, or 0 after the deadline.
 
-        A pause of the process gives the members time for another step, because they could take none in it.
+        After a pause of the process, at least `STEP_TIMEOUT` is left, because its members were paused, too.
         """
         now = SystemClock.monotonic()
         if now - self._checked_at > STEP_TIMEOUT / 2:

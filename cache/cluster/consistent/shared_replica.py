@@ -395,10 +395,10 @@ class SharedReplica:
                     raise failure
             if self._closed:
                 raise self._closed_error()
+            if self._last_slice is not earlier and self._last_slice.is_at_end:
+                return
             try:
-                if (
-                    self._last_slice is not earlier and self._last_slice.is_at_end
-                ) or self._advance():
+                if self._advance():
                     return
             except OSError as error:
                 raise self._error_of(error) from error

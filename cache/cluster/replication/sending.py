@@ -413,9 +413,8 @@ class Sender:
     ) -> None:
         """Send `message`, which has the writes `sent` in their `epochs`, and handle the response later."""
         now = self._clock.monotonic()
-        transit = self._replication.round_trips.to(address) + self._replication.windows.delay(
-            address
-        )
+        transit = self._replication.round_trips.to(address)
+        transit += self._replication.windows.delay(address)
         timeout = CONFIRM_TIMEOUT + transit + extra_seconds
         call = self._rpc.call(address, message, timeout=timeout)
         if call.done():
