@@ -351,9 +351,10 @@ from cache.cluster.dumps import writing
 from cache.exits import deadline
 
 clock = deadline.SystemClock = FrozenClock()
-append, seconds_left = writing.append, deadline.ExitDeadline.seconds_left
+append = writing.append
 writing.append = lambda *args: (clock.advance(2), append(*args))
-deadline.ExitDeadline.seconds_left = lambda self: min(1e-6, seconds_left(self))
+# This omits the grace after a pause, which the jumps of the clock would trigger.
+deadline.ExitDeadline.next_wait = lambda self: min(1e-6, self.seconds_left())
 
 shop = SyncCache.open(sys.argv[1])
 print(len(shop.get_many(range(1000))))
