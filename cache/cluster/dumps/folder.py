@@ -32,6 +32,7 @@ from cache.cluster.dumps.file import (
     open_locked,
     records,
 )
+from cache.cluster.dumps.footprint import Footprint
 from cache.cluster.dumps.messages import Share
 from cache.cluster.dumps.rules import DeleteHistory, Stop, history_at_start
 from cache.cluster.environment import Environment
@@ -149,6 +150,8 @@ class DumpFolder:
         """Shares of the dumps that were loaded. `Dumps` clears them while this member serves."""
         self.owned: set[int] = set()
         """Partitions that the writers of the dumps owned."""
+        self.footprint = Footprint()
+        """The footprint of the loaded dump that counts the most members."""
         self.awaited = AwaitedDumps()
         self.last_run: list[str] = []
         """Names of the other dumps that the found ones mention."""
@@ -399,6 +402,8 @@ class DumpFolder:
         self.found.remove(dump)
         self._loaded.add(count)
         self.shares += dump.shares
+        if dump.header.footprint.member_count > self.footprint.member_count:
+            self.footprint = dump.header.footprint
         age = self.clock.monotonic() - dump.written_at
         logger.info("dumps.loaded path=%s entries=%d age=%.1f", dump.path, count, age)
         ours, theirs = history.span, dump.header.known_span()

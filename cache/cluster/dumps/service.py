@@ -237,7 +237,7 @@ class Dumps:
         logger.warning(
             "dumps.few_members members=%d before=%d: entries beyond their limits are evicted."
             " Start all members within join_timeout=%g s, or raise it."
-            " A script needs data=false, or it takes the dumps of the stopped workers",
+            " Give a script that runs between a stop and a start no limits",
             *(len(self._others()) + 1, self.folder.members_needed(), self._config.join_timeout),
         )
 

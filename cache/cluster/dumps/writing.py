@@ -73,8 +73,9 @@ class DumpWriter:
         """Estimate the size of the cluster's entries, and keep the result for this member's dump."""
         replication = self._replication
         table = replication.partitions.table
-        self._footprint = footprint_of(replication.member, table, replication.replicas)
-        return self._footprint
+        measured = footprint_of(replication.member, table, replication.replicas)
+        self._footprint = measured.inherit(self._folder.footprint, self._config)
+        return measured
 
     def begin_leave(self) -> None:
         """Follow the table from now on."""

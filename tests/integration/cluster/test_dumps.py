@@ -2420,6 +2420,36 @@ async def test_a_restart_keeps_more_entries_than_one_worker_can_hold(
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("limit", LIMITED)
+async def test_scripts_without_a_limit_evict_nothing_between_a_stop_and_a_start(
+    folder: Path, limit: str
+) -> None:
+    """Their dumps pass on the number of workers, so the first new worker still waits for the others."""
+    old = await five_with_more_than_one_holds(folder, limit)
+    await asyncio.gather(*(one.close() for one in old))
+
+    for _ in range(2):
+        async with worker(folder, partition_count=20) as script:
+            assert len(KEYS) == await script.map("shop").size()
+
+    assert len(KEYS) == await size_after_a_start(folder, limit)
+
+
+@pytest.mark.slow
+async def test_a_lone_worker_waits_for_its_missing_siblings_only_once(
+    folder: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    old = await five_with_more_than_one_holds(folder, "memory")
+    await asyncio.gather(*(one.close() for one in old))
+
+    for _ in range(2):
+        async with limited(folder, "memory", join_timeout=0.2):
+            pass
+
+    assert 1 == caplog.text.count("dumps.few_members")
+
+
+@pytest.mark.slow
 async def test_hosts_with_a_lower_replica_count_load_their_dumps_once_all_have_started(
     folder: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
