@@ -676,6 +676,27 @@ async def test_a_host_is_not_ready_while_its_worker_waits_for_dumps(folder: Path
     assert not was_ready
 
 
+async def test_a_host_is_not_ready_while_its_worker_rejects_calls_for_a_lost_dump(
+    folder: Path,
+) -> None:
+    port = free_port()
+    peers = (f"127.0.0.1:{port}", f"127.0.0.2:{port}")
+    worker = partial(worker_on, folder=folder, peers=peers, dump_lifetime=None)
+
+    async def is_ready() -> bool:
+        async with member_at(peers[0], secret=SECRET) as host:
+            return bool((await host.inspect("status"))["settled"])
+
+    async with worker(0) as waiting, worker(1):
+        await eventually(is_ready, within=20, what="a host that is ready")
+
+        waiting._services.replication.set_awaiting_lost_dump(awaits=True)
+        was_ready = await is_ready()
+        waiting._services.replication.set_awaiting_lost_dump(awaits=False)
+
+    assert not was_ready
+
+
 async def test_a_lite_member_with_the_name_of_a_host_becomes_ready() -> None:
     """Only a host member waits for a worker. The name and the tags do not show which member that is."""
     port = free_port()

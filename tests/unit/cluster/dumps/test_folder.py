@@ -1,0 +1,40 @@
+"""A folder decides whether a found dump could restore deleted keys."""
+
+from __future__ import annotations
+
+from unittest.mock import Mock
+
+import pytest
+
+from cache.cluster.config import ClusterConfig
+from cache.cluster.dumps.file import Header
+from cache.cluster.dumps.folder import DumpFolder
+from cache.cluster.dumps.rules import AgreedTime, DeleteHistory, Span
+from cache.metrics import Metrics
+
+
+@pytest.mark.parametrize(("age", "is_outlived"), [(500.0, False), (700.0, True)])
+def test_a_lower_bound_of_the_time_keeps_no_dump_beyond_the_tombstones(
+    age: float, *, is_outlived: bool
+) -> None:
+    """The cluster has run for 1,000 s after a reboot, and no majority has confirmed its time.
+
+    The dump is later than the bound for the oldest tombstone, which proves nothing. Its age decides.
+    """
+    clock = Mock(monotonic=lambda: 1000.0, wall=lambda: 9000.0)
+    folder = DumpFolder(
+        config=ClusterConfig(tombstone_lifetime=600.0),
+        locate=tuple,
+        is_only_host=False,
+        boot="this boot",
+        clock=clock,
+        replication=Mock(clock=clock),
+        metrics=Metrics(),
+    )
+    last_stop = AgreedTime(5000.0)
+    history = DeleteHistory(began_at=0.0, span=Span(last_stop, last_stop, last_stop))
+    written = clock.wall() - age
+    header = Header("cache", 8, "last boot", 0.0, written, 0.0, agreed=written, has_majority=True)
+    dump = Mock(header=header, written_at=clock.monotonic() - age)
+
+    assert is_outlived == folder.is_outlived(dump, history)
