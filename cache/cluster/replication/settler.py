@@ -42,6 +42,7 @@ SETTLES_AT_ONCE: Final = 16
 """Partitions that a new owner queries from one holder concurrently. Each takes several round trips.
 
 Each failed attempt divides the number by four, because the replies may have delayed each other.
+That only shortens the fetch over a narrow link. Its result is the same.
 """
 
 _Unsettled = tuple[Ownership, Settling]
