@@ -13,7 +13,7 @@ timeout does not end that, because a caller may have a longer one; see `Sender._
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from functools import partial
 from typing import Final
 
@@ -162,13 +162,15 @@ class Sender:
         self._bytes_max = payload_bytes_max(replication.config.limits)
         self._reported_at: dict[MemberId, float] = {}
         self._drained_at: dict[MemberId, float] = {}
-        """The instant at which the slowest link would have carried the writes of `_backoff` to a holder."""
+        """The instant at which the slowest link would have carried the writes of `_backoff` to a holder.
+        It is removed when the holder has responded to the last message in flight.
+        """
         self._gathered: dict[MemberId, dict[str, _Batch]] = {}
         self._bundles: dict[MemberId, _Bundle] = {}
         self._is_due = False
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._in_flight = 0
-        """Number of messages that await a response."""
+        self._in_flight: dict[MemberId, tuple[int, object | None]] = {}
+        """For each holder: the number of messages that await a response, and their `open_link`."""
         self._was_unbatched = True
         self._backlog = replication.backlog
         self._renewed_timestamps = metrics.counter("replication.restamped")
@@ -412,6 +414,11 @@ class Sender:
         extra_seconds: float = 0.0,
     ) -> None:
         """Send `message`, which has the writes `sent` in their `epochs`, and handle the response later."""
+        link = self._rpc.open_link(address)
+        if self._may_overtake(holder, link):
+            for write in apart(sent):
+                self._send_later(holder, write)
+            return
         now = self._clock.monotonic()
         transit = self._replication.round_trips.to(address)
         transit += self._replication.windows.delay(address)
@@ -420,8 +427,18 @@ class Sender:
         if call.done():
             for write in apart(sent):
                 self._send_later(holder, write)
-        self._in_flight += 1
+        count, _ = self._in_flight.get(holder, (0, None))
+        self._in_flight[holder] = count + 1, link
         call.add_done_callback(partial(self._on_response, holder, sent, epochs, now))
+
+    def _may_overtake(self, holder: MemberId, link: object | None) -> bool:
+        """Return whether a message on `link` could reach `holder` without an earlier one that is in flight.
+
+        Messages follow each other only on the same open link. On a link that is still connecting, the earlier
+        one can time out unsent. After a link has ended, its failures arrive in the next loop iteration.
+        """
+        earlier = self._in_flight.get(holder)
+        return earlier is not None and (link is None or link is not earlier[1])
 
     def _on_response(
         self,
@@ -431,10 +448,14 @@ class Sender:
         sent_at: float,
         call: asyncio.Future[Reply],
     ) -> None:
-        self._in_flight -= 1
+        count, link = self._in_flight.pop(holder)
+        if count > 1:
+            self._in_flight[holder] = count - 1, link
         if call.cancelled():
             return
         reply = call.exception() or call.result()
+        if self._drained_at and count == 1 and not isinstance(reply, BaseException):
+            self._drained_at.pop(holder, None)
         if reply in (STORED, ALL_STORED) and self._clock.monotonic() - sent_at <= LATE_SECONDS:
             for pending in sent:
                 pending.confirm(holder)
@@ -554,13 +575,17 @@ class Sender:
         if self._replication.scope.is_closed:
             return
         is_awaited = any(self._is_awaited(holder, one) for one in self._backlog[holder])
-        if is_awaited and self._replication.is_stranded(holder):
+        if is_awaited and (self._replication.is_stranded(holder) or self._awaits_link(holder)):
             self._schedule_backlog(holder)
             return
         self._flush(holder)  # The writes of this loop iteration belong behind the backlog.
-        # Timeouts differ, so a later write may have failed first.
-        for pending in sorted(self._backlog.pop(holder), key=lambda write: write.deadline):
+        for pending in _in_commit_order(self._backlog.pop(holder)):
             self._resend(holder, pending)
+
+    def _awaits_link(self, holder: MemberId) -> bool:
+        """Return whether `_call` would hold back a message to `holder`."""
+        address = self._replication.address_of(holder)
+        return address is not None and self._may_overtake(holder, self._rpc.open_link(address))
 
     def _resend(self, holder: MemberId, pending: PendingWrite, transit: float = 0.0) -> None:
         if self._is_awaited(holder, pending):
@@ -620,3 +645,16 @@ class Sender:
                 timestamp = self._replication.next_timestamp()
                 current = Entry(current.value, timestamp, origin, current.expires_at)
                 ownership.replica.apply(record.map, record.key, current)
+
+
+def _in_commit_order(writes: Collection[PendingWrite]) -> list[PendingWrite]:
+    """Sort a backlog, because a later write may have failed or been held back first.
+
+    Deadlines rise with each commit. If two are equal, the order in `Ownership.pending` decides.
+    """
+    places = {
+        pending: place
+        for ownership in dict.fromkeys(write.ownership for write in writes)
+        for place, pending in enumerate(ownership.pending)
+    }
+    return sorted(writes, key=lambda write: (write.deadline, places.get(write, -1)))

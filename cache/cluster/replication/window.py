@@ -116,8 +116,8 @@ class Windows:
     def delay(self, address: Address) -> float:
         """Return the seconds that a write to `address` may wait behind chunks.
 
-        This is twice the estimate, because speeds vary. It is at most half of `operation_timeout`, so that
-        the write can still complete without a holder that hangs.
+        This is twice the estimate, because speeds vary. It is at most half of `operation_timeout`. With the
+        default timeout, the write can then still complete without a holder that hangs.
         """
         pair = self._pairs.get(address)
         if pair is None or not (seconds := pair[0].queued_seconds + pair[1].queued_seconds):

@@ -309,6 +309,11 @@ class RpcEndpoint:
         """Return whether the link to `to` is open, and awaits no response to a ping."""
         return (link := self._links.get(to)) is not None and not link.is_unresponsive
 
+    def open_link(self, to: Address) -> object | None:
+        """Return the identity of the open link to `to`, or None. Only an open link keeps calls in order."""
+        link = self._links.get(to)
+        return link if link is not None and link.is_open else None
+
     def flush(self, to: Address) -> None:
         """Write the calls to `to` now, for a caller that has already batched an iteration's requests."""
         if (link := self._links.get(to)) is not None:

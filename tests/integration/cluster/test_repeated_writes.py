@@ -191,6 +191,34 @@ async def test_a_copy_that_missed_a_write_gets_no_later_one_first(cluster: TestC
     assert 9 == await caller.map("users").get(KEY)
 
 
+@cluster_test("simulated", size=2, partition_count=8)
+async def test_no_write_overtakes_one_that_timed_out_during_a_handshake(
+    cluster: TestCluster,
+) -> None:
+    """The link to the backup is reset, and the backup stalls until the first increment has timed out."""
+    first_caller, second_caller = await cluster.client(), await cluster.client()
+    for caller in (first_caller, second_caller):
+        await caller.map("users").set(KEY, 0)
+    await cluster.sleep(12.0)
+    owner = await cluster.owner_of(partition_of(cluster))
+
+    async def disconnect(node: Node) -> None:
+        node._rpc.disconnect(cluster.member(1 - owner).address)
+
+    await cluster.pause(1 - owner)
+    await cluster.member(owner).run(disconnect)
+    first = asyncio.ensure_future(first_caller.map("users").incr(KEY))
+    await cluster.sleep(0.5)
+    second = asyncio.ensure_future(second_caller.map("users").incr(KEY))
+    await cluster.sleep(0.52)
+    await cluster.resume(1 - owner)
+    await second
+    await cluster.kill(owner)
+
+    assert [1, 2] == [await first, await second]
+    assert 2 == await first_caller.map("users").get(KEY)
+
+
 @pytest.mark.parametrize("has_recovered", [False, True])
 @pytest.mark.parametrize("is_batched", [False, True])
 def test_a_stalled_backup_takes_no_write_before_one_that_it_rejected(

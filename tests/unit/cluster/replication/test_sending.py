@@ -17,6 +17,7 @@ from cache.cluster.partitions.table import Row
 from cache.cluster.replication.entries import Entry, to_record
 from cache.cluster.replication.handover import Handover
 from cache.cluster.replication.messages import (
+    STORED,
     OperationRecord,
     Replicate,
     ReplicateBundle,
@@ -67,6 +68,8 @@ class Scene:
         self.flushed: list[Address] = []
         self.calls: list[tuple[Any, asyncio.Future[Reply]]] = []  # Any: a request
         self.address: Address | None = ADDRESS
+        self.timeouts: list[float] = []
+        self.link: object | None = "first"
         self.struck: list[MemberId] = []
         self.late, self.doubtful = DelayedTtls(), dict[int, None]()
         self.owned: dict[int, Ownership] = {}
@@ -114,10 +117,14 @@ class Scene:
     def flush(self, to: Address) -> None:
         self.flushed.append(to)
 
+    def open_link(self, to: Address) -> object | None:
+        return self.link
+
     def call(self, to: Address, request: object, *, timeout: float) -> asyncio.Future[Reply]:
         """Replace `RpcEndpoint.call`: record the request and return a future for its response."""
         answer: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
         self.calls.append((request, answer))
+        self.timeouts.append(timeout)
         return answer
 
     def write(self, *keys: bytes, expires_at: float = math.inf) -> PendingBatch:
@@ -556,3 +563,40 @@ async def test_writes_are_resent_in_their_order_although_the_later_one_failed_fi
     await scene.wait_for_calls(4)
 
     assert [[b"a"], [b"b"]] == scene.sent_keys()[2:]
+
+
+@pytest.mark.parametrize(
+    ("first_link", "second_link"),
+    [(None, None), (None, "new"), ("old", None), ("old", "new")],
+    ids=["connecting", "opened", "ended", "replaced"],
+)
+async def test_a_write_follows_another_only_on_the_same_open_link(
+    first_link: str | None, second_link: str | None
+) -> None:
+    """On any other link, the second write could arrive although the first one does not."""
+    scene = Scene()
+    scene.link = first_link
+    scene.write(b"a")
+    await turn()
+    scene.link = second_link
+    scene.write(b"b")
+    await turn()
+
+    scene.link = "new"
+    await scene.answer(0, UnavailableError("not connected in time"))
+    await scene.wait_for_calls(3)
+
+    assert [[b"a"], [b"a"], [b"b"]] == scene.sent_keys()
+
+
+async def test_confirmed_merges_extend_no_later_timeout() -> None:
+    scene = Scene()
+    ownership, change = scene.owned[0], ("m", b"a", Entry(bytes(10_000), 10, 1, math.inf))
+
+    for number in range(3):
+        merge = PendingWrite(ownership, [change], [None], None, 105.0, lambda _: None, merging=True)
+        ownership.pending[merge] = None
+        scene.sender.send(merge, is_plain=False)
+        await scene.answer(number, STORED)
+
+    assert [scene.timeouts[0]] * 3 == scene.timeouts
