@@ -157,8 +157,7 @@ class Removals:
                 self._stores.queue_intents(message.map, ownership)
                 self._leases.invalidate(ownership.partition, message.map, message.tags)
                 keys = ownership.replica.tagged(message.map, tags, self._clock.monotonic())
-                with self._events.invalidating():
-                    count += self._remove(ownership, message, keys, confirmations)
+                count += self._remove(ownership, message, keys, confirmations)
                 looked += ownership.replica.entry_count
                 if looked > SLICE_KEYS:
                     looked = 0
@@ -188,8 +187,7 @@ class Removals:
             for key in self._keys(ownership, message)
             if is_certainly_before(*version(key), timestamp)
         ]
-        with self._events.invalidating() if isinstance(message, InvalidateTags) else nullcontext():
-            self._commit(ownership, message, _Removal(done, left, []), [], needs_quorum=False)
+        self._commit(ownership, message, _Removal(done, left, []), [], needs_quorum=False)
 
     def _keys(self, ownership: Ownership, message: ClearEntries | InvalidateTags) -> list[bytes]:
         """Return the live keys of a partition that `message` selects, sorted."""
@@ -310,20 +308,21 @@ class Removals:
         elif message.map in self._stores.through:
             gone = [self._through.below_intent(ownership, change) for change in gone]
         operations = [done]  # Sent with the first keys; replicas receive writes in order.
-        for changes, is_repeated in ((removed, True), (gone, False)):
-            for start in range(0, len(changes), self._batch):
-                batch = changes[start : start + self._batch]
-                pending = self._commits.commit(
-                    ownership,
-                    batch,
-                    operations,
-                    merging=is_repeated,
-                    needs_quorum=needs_quorum,
-                    bundled=True,
-                )
-                operations = []
-                if pending is not None:
-                    confirmations.append(pending)
+        with self._events.invalidating() if isinstance(message, InvalidateTags) else nullcontext():
+            for changes, is_repeated in ((removed, True), (gone, False)):
+                for start in range(0, len(changes), self._batch):
+                    batch = changes[start : start + self._batch]
+                    pending = self._commits.commit(
+                        ownership,
+                        batch,
+                        operations,
+                        merging=is_repeated,
+                        needs_quorum=needs_quorum,
+                        bundled=True,
+                    )
+                    operations = []
+                    if pending is not None:
+                        confirmations.append(pending)
 
     # -- a clear in steps --------------------------------------------------------------------
 
