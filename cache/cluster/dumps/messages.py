@@ -106,3 +106,5 @@ class StartProgress(WireMessage, frozen=True, tag=56):
     """Whether the member's dumps need the memory of further members."""
     is_late: bool = False
     """Whether the member's start no longer waits for further members."""
+    late_dumps_seconds: SecondsRemaining = 0.0
+    """Seconds for which a dump that the cluster has started without may still be loaded."""

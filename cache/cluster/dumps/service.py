@@ -482,6 +482,8 @@ class Dumps:
                 " use SyncCache.start() or `async with`",
                 self._elapsed(start),
             )
+        if self.folder.awaited.is_waiting(now) and not start.is_ordinary_join:
+            self._expect_late_dumps(self._config.tombstone_lifetime)
         self._stage, self._start, self._served_at = Stage.SERVING, None, now
         self._starters = set() if self.folder.is_only_host else start.starters
         self.folder.kept = [(now, dump) for _, dump in self.folder.kept]
@@ -494,6 +496,14 @@ class Dumps:
         """Let later starts wait for the dumps that this one has not seen."""
         seconds = dict.fromkeys(names, self._config.tombstone_lifetime)
         self.folder.awaited.merge(seconds, self._clock.monotonic())
+
+    def _expect_late_dumps(self, seconds: float) -> None:
+        """Let deletes of absent keys leave tombstones for `seconds`, or a late dump would undo them.
+
+        This outlasts the wait in `AwaitedDumps`, which ends when a dump is found and not yet loaded.
+        """
+        until = self._clock.monotonic() + seconds
+        self._replication.late_dumps_until = max(self._replication.late_dumps_until, until)
 
     def _has_entries(self) -> bool:
         return any(replica.entry_count for replica in self._replication.replicas.values())
@@ -598,6 +608,9 @@ class Dumps:
             since_transfer=self._clock.monotonic() - self._replication.transferred_at,
             lacks_members=self._lacks_members(),
             is_late=self._is_late(),
+            late_dumps_seconds=max(
+                0.0, self._replication.late_dumps_until - self._clock.monotonic()
+            ),
         )
 
     def _on_fetch_progress(self, message: FetchProgress, peer: Peer) -> Reply:
@@ -669,6 +682,7 @@ class Dumps:
         self.folder.awaited.mark_found(response.dumps)
         if self._start is not None:
             self._readers[member.id] = response.kept
+            self._expect_late_dumps(response.late_dumps_seconds)
             if self.folder.path is not None:
                 self._hold.follow(response, self._awake())
                 self._apply_hold()

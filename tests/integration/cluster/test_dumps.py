@@ -1321,6 +1321,26 @@ async def test_a_host_without_a_dump_waits_for_its_peers(
     assert [(True, 11), (True, 12), (True, 13)] == found
 
 
+async def test_a_late_dump_restores_no_key_that_was_deleted_while_it_was_missing(
+    folder: Path, ports: list[int]
+) -> None:
+    """The second member has not seen the incomplete start, but owns half of the keys by then."""
+    old = await filled([host(folder, ports[:2], index) for index in range(2)])
+    for node in old:
+        await node.drain()
+    first = host(folder, ports[:2], 0, join_timeout=0.5)
+
+    async def is_spread() -> bool:
+        return second.id in first.partition_table().owners and first.stats().settled
+
+    async with first, host(folder, ports, 2, peers=(first.address,)) as second:
+        await eventually(is_spread, within=20, what="partitions on the second member")
+        assert 0 == await first.map("shop").delete_many(KEYS)
+        async with host(folder, ports[:2], 1) as late:
+            assert 10 == await late.map("shop").get("count")
+            assert {} == await late.map("shop").get_many(KEYS)
+
+
 async def test_a_first_start_serves_without_a_peer_that_stays_away(
     folder: Path, ports: list[int], caplog: pytest.LogCaptureFixture
 ) -> None:
