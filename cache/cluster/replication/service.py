@@ -66,6 +66,9 @@ class ReplicationService:
     _doubts_table_until = -math.inf
     """The instant until which a former coordinator's last table may matter; see `may_have_lost_table`."""
 
+    late_dumps_until = -math.inf
+    """The instant until which an absent key may still arrive in the dump of a host that starts late."""
+
     def __init__(
         self,
         *,
@@ -109,8 +112,6 @@ class ReplicationService:
         """Decoded values of recently read keys in the served partitions."""
         self._has_quorum, self.has_retired, self.awaits_dumps = True, False, False
         self._awaits_last_run = self._awaits_lost_dump = False
-        self.late_dumps_until = -math.inf
-        """The instant until which an absent key may still arrive in the dump of a host that starts late."""
         self._replica_count_min = config.replica_count
         self.unconfirmed: dict[Unconfirmed, None] = {}
         """Writes that wait for other replicas. `Commits` maintains them."""
