@@ -154,7 +154,7 @@ class Leaving:
         self._has_dumped = True
 
     def dump_without_loop(self) -> None:
-        """Write the dump that the close of the event loop has prevented or interrupted."""
+        """Write the dump that the end of the event loop has prevented or interrupted."""
         self._is_unconfirmed = True
         if not self._has_dumped and self._needs_dump():
             self._replication.isolate()

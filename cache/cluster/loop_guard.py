@@ -28,9 +28,9 @@ class LoopGuard:
         """Return whether the caller runs in the node's thread and process."""
         return get_ident() == self._thread
 
-    def is_loop_closed(self) -> bool:
-        """Return whether the node's event loop was closed."""
-        return self._is_closed()
+    def is_loop_stopped(self) -> bool:
+        """Return whether the node's event loop has stopped. It may not be closed yet."""
+        return self._loop is not None and not self._loop.is_running()
 
     def check(self) -> None:
         """Reject a call from outside the node's thread or process.

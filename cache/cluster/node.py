@@ -7,7 +7,6 @@ Order of stop: migrate the data, leave the cluster, cancel the tasks, close the 
 from __future__ import annotations
 
 import asyncio
-import atexit
 import errno
 import importlib
 import logging
@@ -120,6 +119,7 @@ class Node:
     _http: HttpPort | None = None
     _http_port: Takeover[Address] | None = None
     _on_built: tuple[Callable[[Services], None], ...] = ()
+    _on_release: Callable[[], None] | None = None
     _is_founder = False
     """Whether this node has formed the cluster."""
     _has_used_consistent = False
@@ -665,7 +665,8 @@ class Node:
         # The steps run from the last to the first. Each runs even if another fails or is cancelled.
         async with AsyncExitStack() as steps:
             steps.callback(logger.info, "node.closed name=%s", self._name)
-            steps.callback(atexit.unregister, self._dump_at_exit)
+            if self._on_release is not None:
+                steps.callback(self._on_release)
             steps.push_async_callback(self._shutdown.close)
             steps.callback(self._closed.set)
             if self._storage is not None:
@@ -705,9 +706,9 @@ class Node:
             await self._host_member.held.abort()
 
     def _dump_at_exit(self) -> None:
-        """Keep the entries if the loop was closed first, as after a second `SystemExit` in `asyncio.run`."""
+        """Keep the entries if the loop has ended first, as after a second `SystemExit` in `asyncio.run`."""
         has_taken_over = self._state is _State.STARTING and self._holds_entries()
-        if (has_taken_over or self._state is _State.SERVING) and self._guard.is_loop_closed():
+        if (has_taken_over or self._state is _State.SERVING) and self._guard.is_loop_stopped():
             self._services.leaving.dump_without_loop()
 
     def _forked(self) -> None:

@@ -8,7 +8,6 @@ removed when the node stops, and the next call opens the cache again. That happe
 from __future__ import annotations
 
 import asyncio
-import atexit
 import errno
 import logging
 import math
@@ -479,6 +478,7 @@ class ClusterCache(OpenedCache[V, Node]):
         self.config = config
         self._environment = environment
         self._has_stores = bool(config.stores)
+        loop_thread()  # Its exit handlers then run after those that the application registers from now on.
 
     def _where(self) -> str:
         link = None if self._instance is None else self._instance.link
@@ -548,8 +548,9 @@ class ClusterCache(OpenedCache[V, Node]):
     async def _start_node(self, node: Node) -> None:
         if self._instance is not None:
             self._instance.starting = node
-        if self._environment is None:  # Others may migrate entries to the node during its start.
-            atexit.register(node._dump_at_exit)
+        # This precedes the start, because others may migrate entries to the node during it.
+        if self._environment is None and node.config.data:
+            node._on_release = loop_thread().track_member(self, node._dump_at_exit)
         await node.start()
         repeat_missed_sigterm()
         node._scope.spawn_if_open(_compare_settings(node), name="compare_settings")

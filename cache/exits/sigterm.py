@@ -25,6 +25,7 @@ from cache.threads import (
     end_pipe_for_signal,
     is_python_exiting,
     pipe_for_signal,
+    running_loop,
     thread_library,
     threads_delay_exit,
     wait_readable,
@@ -35,6 +36,9 @@ HANDLER_TIMEOUT: Final = 2.0
 hold a lock that the member needs to leave. The main thread has the same time to run the handler, and to end
 the process after the leave.
 """
+
+SIGNAL_COUNT: Final = 10
+"""How often SIGTERM is sent after the leave. Python misses a signal that comes just before a blocking call."""
 
 THREADS_TIMEOUT: Final = 2.0
 """Seconds for which a process may continue after uvicorn's shutdown, before the member leaves."""
@@ -65,6 +69,8 @@ def call_at_sigterm(
                 call_at_worker_stop(uwsgi, leave)
         return True
     handler = signal.getsignal(signal.SIGTERM)
+    if isinstance(handler, _SigtermHandler):
+        handler.is_temporary = False
     server: Any = getattr(handler, "__self__", None)  # Any: an object of uvicorn
     captured = getattr(server, "_captured_signals", None)
     has_missed_sigterm = False
@@ -99,15 +105,31 @@ def _set_handler(leave: Leave) -> None:
         signal.signal(signal.SIGINT, lambda *_: signal.raise_signal(signal.SIGTERM))
 
 
+def set_temporary_handler(leave: Leave) -> None:
+    """Call `leave` at SIGTERM until `remove_temporary_handler`, if that signal would kill the process.
+
+    This is the handler for async members. It has no thread, because their event loop runs the main thread.
+    """
+    if signal.getsignal(signal.SIGTERM) is signal.SIG_DFL and not running_uwsgi():
+        _set_if_main_thread(_SigtermHandler(leave, is_temporary=True))
+
+
+def remove_temporary_handler() -> None:
+    """Let SIGTERM end the process at once again, unless it has arrived or a `SyncCache` needs the handler."""
+    handler = signal.getsignal(signal.SIGTERM)
+    if isinstance(handler, _SigtermHandler) and handler.is_temporary and not handler._is_leaving:
+        _set_if_main_thread(signal.SIG_DFL)
+
+
 def library_handles_sigterm() -> bool:
-    """Return whether SIGTERM runs the handler of a `SyncCache`. The one in `hypercorn.py` does not count."""
+    """Return whether SIGTERM runs this module's handler. The one in `hypercorn.py` does not count."""
     return isinstance(signal.getsignal(signal.SIGTERM), _SigtermHandler)
 
 
 def claim_sigterm() -> bool:
     """Prepare for another handler of SIGTERM; return False if the current one must stay.
 
-    The handler of a `SyncCache` would kill an async cache's member, so it stays only if its leave has begun.
+    This module's handler would skip the application's shutdown, so it stays only if its leave has begun.
     """
     handler = signal.getsignal(signal.SIGTERM)
     if isinstance(handler, _SigtermHandler) and not handler._is_leaving:
@@ -165,8 +187,10 @@ class _SigtermHandler:
     blocking call, so a worker of `multiprocessing.Pool` could survive `terminate()` and hang its parent.
     """
 
-    def __init__(self, leave: Callable[[], None]) -> None:
+    def __init__(self, leave: Callable[[], None], *, is_temporary: bool = False) -> None:
         self._leave = leave
+        self.is_temporary = is_temporary
+        """Whether only async members need this handler."""
         self._is_leaving = self._has_left = self._is_watching = False
         self._unclaimed = [True]  # `pop` is atomic, so only one thread runs `_leave_and_exit`.
         watch(self, _SigtermHandler._in_child, signals=[signal.SIGTERM])
@@ -245,7 +269,8 @@ class _SigtermHandler:
         except RuntimeError:  # Python 3.12 starts no thread once the interpreter exits.
             self._leave_and_exit()
         else:
-            thread.join(HANDLER_TIMEOUT)
+            if running_loop() is None:  # An async member needs this thread's loop to leave.
+                thread.join(HANDLER_TIMEOUT)
 
     def _leave_and_exit(self) -> None:
         try:
@@ -257,10 +282,10 @@ class _SigtermHandler:
             terminate_pools()
         finally:
             self._has_left = True
-            os.kill(os.getpid(), signal.SIGTERM)
-            # The main thread may be stuck in C code.
-            time.sleep(HANDLER_TIMEOUT)
-            os._exit(128 + signal.SIGTERM)
+            for _ in range(SIGNAL_COUNT):
+                os.kill(os.getpid(), signal.SIGTERM)
+                time.sleep(HANDLER_TIMEOUT / SIGNAL_COUNT)
+            os._exit(128 + signal.SIGTERM)  # The main thread is stuck in C code.
 
 
 def _set_if_main_thread(handler: signal._HANDLER) -> bool:

@@ -816,7 +816,7 @@ class Dumps:
         return await self._write(self._replication.replicas)
 
     def write_without_loop(self) -> None:
-        """Dump all replicas after the event loop was closed, without notifying any task or member.
+        """Dump all replicas after the event loop has stopped, without notifying any task or member.
 
         Old replicas are not dumped, because they could restore keys whose tombstones are gone.
         """

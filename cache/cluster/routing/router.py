@@ -585,7 +585,7 @@ class Router:
     def _no_owner(self) -> UnavailableError:
         if any(row.replicas for row in self._tables.table.rows):
             return UnavailableError("a partition has no owner yet")
-        return UnavailableError("no member holds data: start one with data=True, the default")
+        return UnavailableError("no member holds data: start the application's workers or nodes")
 
     def _remaining(self, deadline: float) -> float:
         return max(ATTEMPT_MIN, deadline - self.clock.monotonic())

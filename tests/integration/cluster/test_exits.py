@@ -95,6 +95,49 @@ Node.start = start
 {RECIPE_MAIN}
 """
 
+ASYNC_TERMINATED: Final = """
+import cache
+
+async def main():
+    async with cache.open(URL + sys.argv[1]) as shop:
+        await shop.incr("n")
+        signal.raise_signal(signal.SIGTERM)
+        await asyncio.Event().wait()
+
+asyncio.run(main())
+"""
+
+ASYNC_REOPENING: Final = """
+import cache
+
+async def main():
+    async with cache.open(URL + sys.argv[1]) as shop:
+        await shop.incr("n")
+        signal.raise_signal(signal.SIGTERM)
+    while True:
+        async with cache.open(URL + sys.argv[1]):
+            await asyncio.Event().wait()
+
+asyncio.run(main())
+"""
+
+ASYNC_HANDLERS: Final = """
+import cache
+
+def is_default():
+    return signal.getsignal(signal.SIGTERM) is signal.SIG_DFL
+
+async def main():
+    async with cache.open(URL + sys.argv[1]):
+        async with cache.open(URL + sys.argv[1]):
+            pass
+        print(is_default(), end=" ")
+        {meanwhile}
+    print(is_default())
+
+asyncio.run(main())
+"""
+
 ALL_TASKS_CANCELLED: Final = """
 import cache
 
@@ -210,12 +253,20 @@ loop.run_until_complete(take_over())
 loop.close()
 """
 
-CLOSED_LOOP: Final = """
+USED_AT_EXIT: Final = """
+import atexit, cache
+
+shop, loop = cache.open(URL + sys.argv[1]), asyncio.new_event_loop()
+atexit.register(lambda: loop.run_until_complete(shop.incr("n")))
+loop.run_until_complete(shop.incr("n"))
+"""
+
+STOPPED_LOOP: Final = """
 import cache
 
 shop, loop = cache.open(URL + sys.argv[1]), asyncio.new_event_loop()
 loop.run_until_complete(shop.incr("n"))
-loop.close()
+{ending}
 shop.node._services.dumps._loop_ran_at -= {idle}
 """
 
@@ -981,6 +1032,9 @@ def run() -> Iterator[Run]:
     [
         (TERMINATED, -signal.SIGTERM),
         (HANDLED + TERMINATED, 7),
+        (ASYNC_TERMINATED, -signal.SIGTERM),
+        ("open_shop()" + ASYNC_TERMINATED, -signal.SIGTERM),
+        (ASYNC_REOPENING, -signal.SIGTERM),
         (TWICE + ASYNC_RECIPE, 1),
         (TWICE + ASYNC_RECIPE_DURING_START, 1),
         (UVICORN, 0),
@@ -998,6 +1052,9 @@ def run() -> Iterator[Run]:
     ids=[
         "no handler",
         "the application's handler",
+        "an async cache without a handler",
+        "an async cache beside a blocking one",
+        "an async cache that is opened again",
         "the recipe for a script with an event loop",
         "the same recipe before the start returns",
         "uvicorn",
@@ -1099,13 +1156,31 @@ def test_an_async_cache_keeps_the_entries_when_the_clean_up_of_its_loop_is_inter
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("idle", "count"), [(0, "1"), (3600, "None")])
-def test_the_exit_dumps_the_entries_of_a_closed_loop_unless_they_are_old(
-    run: Run, idle: int, count: str
+@pytest.mark.parametrize(
+    ("ending", "idle", "count"),
+    [("loop.close()", 0, "1"), ("", 0, "1"), ("loop.close()", 3600, "None")],
+)
+def test_the_exit_dumps_the_entries_of_a_stopped_loop_unless_they_are_old(
+    run: Run, ending: str, idle: int, count: str
 ) -> None:
-    assert (0, "") == run(CLOSED_LOOP.format(idle=idle))
+    assert (0, "") == run(STOPPED_LOOP.format(ending=ending, idle=idle))
 
     assert (0, count) == run("print(open_shop().get('n'))")
+
+
+@pytest.mark.slow
+def test_an_exit_handler_may_still_use_a_stopped_loop(run: Run) -> None:
+    assert (0, "") == run(USED_AT_EXIT)
+
+    assert (0, "2") == run("print(open_shop().get('n'))")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("meanwhile", "is_default"), [("pass", True), ("open_shop()", False)])
+def test_the_last_async_member_removes_the_handler_unless_a_blocking_cache_needs_it(
+    run: Run, meanwhile: str, *, is_default: bool
+) -> None:
+    assert (0, f"False {is_default}") == run(ASYNC_HANDLERS.format(meanwhile=meanwhile))
 
 
 @pytest.mark.slow

@@ -63,7 +63,7 @@ async def test_lite_members_alone_cannot_store(cluster: TestCluster) -> None:
     await cluster.add_member(data=False)
     await cluster.wait_for_convergence(2)
 
-    with pytest.raises(UnavailableError, match="no member holds data: start one with data=True"):
+    with pytest.raises(UnavailableError, match="no member holds data: start the application"):
         await lite.map("m").set("k", "v")
     with pytest.raises(UnavailableError, match="no member holds data"):
         await lite.map("m").get("k")
