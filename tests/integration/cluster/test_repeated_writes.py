@@ -1533,3 +1533,35 @@ def test_an_unreachable_backup_is_removed_under_a_short_timeout() -> None:
         assert 2 == await counts.incr("n")
 
     run_cluster(scenario, size=3, seed=1, partition_count=1, operation_timeout=0.5)
+
+
+@cluster_test("simulated", size=3, partition_count=16)
+async def test_a_removal_shares_no_operation_id_with_the_writes_beside_it(
+    cluster: TestCluster,
+) -> None:
+    """It uses one id for each partition. A write with the same id would count as its retry."""
+
+    async def clear_and_count(node: Node) -> list[float]:
+        users, counters = node.map("users"), node.map("counters")
+        await users.set_many(dict.fromkeys(range(100), 1))
+        return await asyncio.gather(users.clear(), *(counters.incr(key) for key in range(100)))
+
+    for count in range(1, 11):
+        assert [100, *[count] * 100] == await cluster.member(0).run(clear_and_count)
+
+
+@cluster_test("simulated", size=2, partition_count=8)
+async def test_a_set_on_its_owner_keeps_its_record_while_it_waits_for_the_backup(
+    cluster: TestCluster,
+) -> None:
+    """The caller may still retry it on the next owner, so it must not report the operation as over."""
+    owner = await cluster.owner_of(partition_of(cluster))
+    services = node_of(cluster, owner)._services
+    cluster.link(owner, 1 - owner, latency=0.1)
+
+    writing = asyncio.ensure_future(cluster.member(owner).map("users").set(KEY, 1))
+    await cluster.sleep(0.05)
+
+    (operation,) = services.replication.replicas[partition_of(cluster)].operations.recent
+    assert [operation] == list(services.router.operations.under_way)
+    assert await writing

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from cache.cluster.ids import Address
-from cache.cluster.replication.transit import RoundTrips
+from cache.cluster.replication.transit import RoundTrips, is_expiring
+from cache.cluster.wire.messages import NEVER
 
 FAR, NEAR = Address("far:1"), Address("near:1")
 
@@ -32,3 +33,10 @@ def test_requests_that_overlap_count_as_one() -> None:
         ways.note(NEAR, 10.0, 13.0)
 
     assert 0.1 == ways.to(NEAR)
+
+
+def test_only_a_live_entry_with_a_time_to_live_is_resent_after_a_delay() -> None:
+    """A tombstone has a time to live, too, but one that stays too long does no harm."""
+    entries = [(b"value", 60.0), (b"value", NEVER), (None, 60.0)]
+
+    assert [True, False, False] == [is_expiring(*entry) for entry in entries]
