@@ -37,6 +37,7 @@ from cache.exits.children import (
 from cache.exits.deadline import EXIT_TIMEOUT, ExitDeadline
 from cache.exits.hooks import call_at_child_exit, call_before_thread_pools_stop
 from cache.exits.pools import call_after_parent, wait_for_children
+from cache.exits.sighup import forward_sighup
 from cache.exits.sigterm import (
     library_handles_sigterm,
     remove_temporary_handler,
@@ -258,6 +259,7 @@ class LoopThread:
             self._guests[member] = loop
             if self._is_exiting_early:  # An exit that begins from now on finds the member.
                 raise ClosedError(TOO_LATE)
+        forward_sighup()
         self._dumpers[dump] = is_guest
         return functools.partial(self._untrack_member, dump)
 

@@ -19,6 +19,7 @@ from cache.errors import ConfigError
 from cache.exits.children import call_after_child_import, child_utilities, is_pool_child
 from cache.exits.gunicorn import Leave, call_before_kill, repeat_missed_sigterm
 from cache.exits.pools import terminate_pools
+from cache.exits.sighup import forward_sighup, stop_forwarding_sighup
 from cache.exits.uwsgi import call_at_worker_stop, running_uwsgi
 from cache.forks import watch
 from cache.threads import (
@@ -38,7 +39,7 @@ the process after the leave.
 """
 
 SIGNAL_COUNT: Final = 10
-"""How often SIGTERM is sent after the leave. Python misses a signal that comes just before a blocking call."""
+"""How often SIGTERM is sent after the leave, because Python misses one just before a blocking call."""
 
 THREADS_TIMEOUT: Final = 2.0
 """Seconds for which a process may continue after uvicorn's shutdown, before the member leaves."""
@@ -90,6 +91,7 @@ def call_at_sigterm(
     if has_missed_sigterm:
         signal.raise_signal(signal.SIGTERM)
     if is_member:
+        forward_sighup()
         repeat_missed_sigterm()  # Under gevent, the member's greenlet cannot see this stack.
     return signal.getsignal(signal.SIGTERM) is not signal.SIG_DFL
 
@@ -119,6 +121,7 @@ def remove_temporary_handler() -> None:
     handler = signal.getsignal(signal.SIGTERM)
     if isinstance(handler, _SigtermHandler) and handler.is_temporary and not handler._is_leaving:
         _set_if_main_thread(signal.SIG_DFL)
+        stop_forwarding_sighup()
 
 
 def library_handles_sigterm() -> bool:

@@ -65,7 +65,6 @@ class ReplicationService:
     """Whether the quorum is missing because a cluster has not admitted this member."""
     _doubts_table_until = -math.inf
     """The instant until which a former coordinator's last table may matter; see `may_have_lost_table`."""
-
     late_dumps_until = -math.inf
     """The instant until which an absent key may still arrive in the dump of a host that starts late."""
 

@@ -1035,6 +1035,9 @@ def run() -> Iterator[Run]:
         (ASYNC_TERMINATED, -signal.SIGTERM),
         ("open_shop()" + ASYNC_TERMINATED, -signal.SIGTERM),
         (ASYNC_REOPENING, -signal.SIGTERM),
+        (TERMINATED.replace("SIGTERM", "SIGHUP"), -signal.SIGTERM),
+        (ASYNC_TERMINATED.replace("SIGTERM", "SIGHUP"), -signal.SIGTERM),
+        ("open_shop()" + UVICORN.replace("SIGTERM", "SIGHUP"), 0),
         (TWICE + ASYNC_RECIPE, 1),
         (TWICE + ASYNC_RECIPE_DURING_START, 1),
         (UVICORN, 0),
@@ -1055,6 +1058,9 @@ def run() -> Iterator[Run]:
         "an async cache without a handler",
         "an async cache beside a blocking one",
         "an async cache that is opened again",
+        "SIGHUP",
+        "SIGHUP with an async cache",
+        "SIGHUP under uvicorn",
         "the recipe for a script with an event loop",
         "the same recipe before the start returns",
         "uvicorn",
@@ -1166,6 +1172,16 @@ def test_the_exit_dumps_the_entries_of_a_stopped_loop_unless_they_are_old(
     assert (0, "") == run(STOPPED_LOOP.format(ending=ending, idle=idle))
 
     assert (0, count) == run("print(open_shop().get('n'))")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("ignored", "status"), [("SIGHUP", 0), ("SIGTERM", -signal.SIGHUP)])
+def test_sighup_keeps_its_effect_if_a_signal_is_ignored(
+    run: Run, ignored: str, status: int
+) -> None:
+    ignore = f"signal.signal(signal.{ignored}, signal.SIG_IGN)\n"
+
+    assert (status, "") == run(ignore + "open_shop().incr('n'); signal.raise_signal(signal.SIGHUP)")
 
 
 @pytest.mark.slow
