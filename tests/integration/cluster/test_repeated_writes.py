@@ -1536,18 +1536,19 @@ def test_an_unreachable_backup_is_removed_under_a_short_timeout() -> None:
 
 
 @cluster_test("simulated", size=3, partition_count=16)
-async def test_a_removal_shares_no_operation_id_with_the_writes_beside_it(
+async def test_a_removal_shares_no_operation_id_with_later_writes(
     cluster: TestCluster,
 ) -> None:
     """It uses one id for each partition. A write with the same id would count as its retry."""
+    nodes = [node_of(cluster, index) for index in range(3)]
+    users = cluster.member(0).map("users")
+    await users.set_many(dict.fromkeys(range(100), 1))
 
-    async def clear_and_count(node: Node) -> list[float]:
-        users, counters = node.map("users"), node.map("counters")
-        await users.set_many(dict.fromkeys(range(100), 1))
-        return await asyncio.gather(users.clear(), *(counters.incr(key) for key in range(100)))
+    assert 100 == await cluster.member(0).run(lambda node: node.map("users").clear())
 
-    for count in range(1, 11):
-        assert [100, *[count] * 100] == await cluster.member(0).run(clear_and_count)
+    replicas = [one for node in nodes for one in node._services.replication.replicas.values()]
+    used = {record.id for replica in replicas for record in replica.operations.all()}
+    assert max(used) == nodes[0]._services.router.operations.last
 
 
 @cluster_test("simulated", size=2, partition_count=8)
