@@ -37,12 +37,6 @@ from cache.exits.children import (
 from cache.exits.deadline import EXIT_TIMEOUT, ExitDeadline
 from cache.exits.hooks import call_at_child_exit, call_before_thread_pools_stop
 from cache.exits.pools import call_after_parent, wait_for_children
-from cache.exits.sighup import forward_sighup
-from cache.exits.sigterm import (
-    library_handles_sigterm,
-    remove_temporary_handler,
-    set_temporary_handler,
-)
 from cache.exits.uwsgi import check_thread_can_run, running_uwsgi
 from cache.forks import watch
 from cache.interface import ConnectedCache
@@ -128,7 +122,6 @@ class LoopThread:
         self._has_thread_pool_hook = False  # A forked child inherits the hook.
         self._renew()
         watch(self, LoopThread._forked)
-        atexit.register(self._dump_abandoned)
         atexit.register(self.exit)
 
     def _renew(self) -> None:
@@ -147,10 +140,7 @@ class LoopThread:
         self._workers: WeakSet[Worker] = WeakSet()
         self._storing: WeakSet[Closable] = WeakSet()
         self._guests: WeakKeyDictionary[Closable, asyncio.AbstractEventLoop] = WeakKeyDictionary()
-        """The members on the application's own loops that `exit_early` closes."""
-        self._dumpers: dict[Callable[[], None], bool] = {}
-        """For each running member: its `dump` of `track_member`, and whether it needs the SIGTERM handler."""
-        self._is_exiting_early = False
+        """The members on the application's own loops, in the child of a pool."""
         self.is_ending = False
         """Whether the exit has begun to close the workers."""
 
@@ -240,37 +230,6 @@ class LoopThread:
             self._guests[member] = loop
             if self.has_exited:  # An exit that begins from now on finds the member.
                 raise ClosedError(TOO_LATE)
-
-    def track_member(self, member: Closable, dump: Callable[[], None]) -> Callable[[], None]:
-        """Keep the entries of a member that starts on the running loop, even if nobody closes it.
-
-        The member leaves at a SIGTERM that the application does not handle. A normal exit calls `dump`.
-
-        Returns:
-            The function to call when the member has stopped.
-
-        Raises:
-            ClosedError: the process is about to end, so nothing would close the member.
-        """
-        loop = asyncio.get_running_loop()
-        if is_guest := loop is not self._loop and not is_pool_child():
-            set_temporary_handler(self.exit_early)
-        if is_guest := is_guest and library_handles_sigterm():
-            self._guests[member] = loop
-            if self._is_exiting_early:  # An exit that begins from now on finds the member.
-                raise ClosedError(TOO_LATE)
-        forward_sighup()
-        self._dumpers[dump] = is_guest
-        return functools.partial(self._untrack_member, dump)
-
-    def _untrack_member(self, dump: Callable[[], None]) -> None:
-        if self._dumpers.pop(dump, False) and not any(self._dumpers.copy().values()):
-            remove_temporary_handler()
-
-    def _dump_abandoned(self) -> None:
-        with contextlib.ExitStack() as dumps:  # Each runs even if another fails.
-            for dump in self._dumpers.copy():
-                dumps.callback(dump)
 
     def _begin_child(self) -> None:
         """Arrange the leave of a member that started while this child imported the application."""
@@ -387,7 +346,6 @@ class LoopThread:
         Args:
             task_timeout: the longest wait for running tasks, if a kill would otherwise precede the dump.
         """
-        self._is_exiting_early = True
         if task_timeout is not None and (loop := self._loop) is not None:
             with contextlib.suppress(RuntimeError):  # The loop was closed already.
                 for worker in list(self._workers):

@@ -15,14 +15,14 @@ import os
 from abc import abstractmethod
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import suppress
-from functools import wraps
+from functools import partial, wraps
 from typing import Any, ClassVar, Final, Generic, Protocol, Self, TypeVar, cast
 from weakref import WeakKeyDictionary, WeakSet
 
 import msgpack
 
 from cache.asyncio_cleanup import FutureWaiters, anyio_shield, mark_retrieved, time_limit
-from cache.background import loop_thread
+from cache.background import loop_thread, submit
 from cache.cluster.client.messages import Inspect, Inspected
 from cache.cluster.config import ClusterConfig
 from cache.cluster.discovery.hosts import settings_of_entry_point, with_process_tag
@@ -36,8 +36,10 @@ from cache.cluster.node import Node
 from cache.cluster.scope import Scope
 from cache.durations import DEFAULT
 from cache.errors import CacheError, ClosedError, NoQuorumError, UnavailableError
+from cache.exits.async_members import AsyncMember, async_members
 from cache.exits.children import is_pool_child
 from cache.exits.gunicorn import repeat_missed_sigterm
+from cache.exits.sigterm import track_async_member
 from cache.forks import watch
 from cache.interface import Cache, CacheStats, ConnectedCache
 from cache.keys import Key, Ttl
@@ -478,7 +480,7 @@ class ClusterCache(OpenedCache[V, Node]):
         self.config = config
         self._environment = environment
         self._has_stores = bool(config.stores)
-        loop_thread()  # Its exit handlers then run after those that the application registers from now on.
+        async_members()  # Its exit handler then runs after those that the application registers from now on.
 
     def _where(self) -> str:
         link = None if self._instance is None else self._instance.link
@@ -549,8 +551,10 @@ class ClusterCache(OpenedCache[V, Node]):
         if self._instance is not None:
             self._instance.starting = node
         # This precedes the start, because others may migrate entries to the node during it.
-        if self._environment is None and node.config.data:
-            node._on_release = loop_thread().track_member(self, node._dump_at_exit)
+        if self._environment is None and node.config.data and not loop_thread().is_current:
+            loop = asyncio.get_running_loop()
+            member = AsyncMember(loop, partial(submit, loop, self.close), node._dump_at_exit)
+            node._on_release = track_async_member(member, loop_thread().exit_early)
         await node.start()
         repeat_missed_sigterm()
         node._scope.spawn_if_open(_compare_settings(node), name="compare_settings")

@@ -13,9 +13,11 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final
 
 from cache.errors import ConfigError
+from cache.exits.async_members import AsyncMember, async_members
 from cache.exits.children import call_after_child_import, child_utilities, is_pool_child
 from cache.exits.gunicorn import Leave, call_before_kill, repeat_missed_sigterm
 from cache.exits.pools import terminate_pools
@@ -107,19 +109,29 @@ def _set_handler(leave: Leave) -> None:
         signal.signal(signal.SIGINT, lambda *_: signal.raise_signal(signal.SIGTERM))
 
 
-def set_temporary_handler(leave: Leave) -> None:
-    """Call `leave` at SIGTERM until `remove_temporary_handler`, if that signal would kill the process.
+def track_async_member(member: AsyncMember, leave: Leave) -> Callable[[], None]:
+    """Let `member` leave at SIGTERM and SIGHUP; return the function to call when it has stopped.
 
-    This is the handler for async members. It has no thread, because their event loop runs the main thread.
+    If SIGTERM would kill the process, this sets a handler until the last async member has stopped. That
+    handler calls `leave`, too. It has no thread, because the member's event loop wakes the main thread.
+
+    Raises:
+        ClosedError: SIGTERM has arrived, so nothing would close the member.
     """
-    if signal.getsignal(signal.SIGTERM) is signal.SIG_DFL and not running_uwsgi():
+    async_members().add(member)
+    if signal.getsignal(signal.SIGTERM) is signal.SIG_DFL and not (
+        running_uwsgi() or is_pool_child()
+    ):
         _set_if_main_thread(_SigtermHandler(leave, is_temporary=True))
+    forward_sighup()
+    return partial(_untrack_async_member, member)
 
 
-def remove_temporary_handler() -> None:
-    """Let SIGTERM end the process at once again, unless it has arrived or a `SyncCache` needs the handler."""
-    handler = signal.getsignal(signal.SIGTERM)
-    if isinstance(handler, _SigtermHandler) and handler.is_temporary and not handler._is_leaving:
+def _untrack_async_member(member: AsyncMember) -> None:
+    members, handler = async_members().members, signal.getsignal(signal.SIGTERM)
+    members.pop(member, None)
+    is_temporary = isinstance(handler, _SigtermHandler) and handler.is_temporary
+    if is_temporary and not members:
         _set_if_main_thread(signal.SIG_DFL)
         stop_forwarding_sighup()
 
@@ -193,7 +205,7 @@ class _SigtermHandler:
     def __init__(self, leave: Callable[[], None], *, is_temporary: bool = False) -> None:
         self._leave = leave
         self.is_temporary = is_temporary
-        """Whether only async members need this handler."""
+        """Whether the last async member may remove this handler."""
         self._is_leaving = self._has_left = self._is_watching = False
         self._unclaimed = [True]  # `pop` is atomic, so only one thread runs `_leave_and_exit`.
         watch(self, _SigtermHandler._in_child, signals=[signal.SIGTERM])
@@ -244,7 +256,10 @@ class _SigtermHandler:
 
     def __call__(self, *_: object) -> None:
         if self._has_left:
-            if _set_if_main_thread(signal.SIG_DFL):  # Otherwise `_leave_and_exit` ends the process.
+            # In any other thread, `_leave_and_exit` ends the process.
+            is_main = threading.current_thread() is threading.main_thread()
+            if is_main and async_members().finish():
+                signal.signal(signal.SIGTERM, signal.SIG_DFL)
                 signal.raise_signal(signal.SIGTERM)
                 # The first process of a container ignores the signal, and would continue without its locks.
                 os._exit(128 + signal.SIGTERM)
@@ -258,6 +273,7 @@ class _SigtermHandler:
                 raise
 
     def _begin_leave(self) -> None:
+        self.is_temporary = False
         self._stop_watching()
         # A handler of the application may have called this one, and must not run again.
         _set_if_main_thread(self)
@@ -280,14 +296,19 @@ class _SigtermHandler:
             self._unclaimed.pop()
         except IndexError:
             return
+        members, signal_count = async_members(), 0
         try:
+            members.begin_leave()
             self._leave()
+            members.wait_while_busy()
             terminate_pools()
         finally:
             self._has_left = True
-            for _ in range(SIGNAL_COUNT):
+            while signal_count < SIGNAL_COUNT:
                 os.kill(os.getpid(), signal.SIGTERM)
                 time.sleep(HANDLER_TIMEOUT / SIGNAL_COUNT)
+                members.wait_while_busy()
+                signal_count += not members.are_awaited()
             os._exit(128 + signal.SIGTERM)  # The main thread is stuck in C code.
 
 

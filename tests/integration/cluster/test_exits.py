@@ -107,6 +107,27 @@ async def main():
 asyncio.run(main())
 """
 
+ASYNC_ENDING: Final = """
+import cache
+
+shop = cache.open(URL + sys.argv[1])
+
+async def main():
+    await shop.set_many({key: key for key in range(5000)})
+    signal.raise_signal(signal.SIGTERM)
+
+asyncio.run(main())
+"""
+
+ASYNC_STOPPED: Final = """
+import cache
+
+shop, loop = cache.open(URL + sys.argv[1]), asyncio.new_event_loop()
+loop.run_until_complete(shop.set_many({key: key for key in range(5000)}))
+signal.raise_signal(signal.SIGTERM)
+threading.Event().wait()
+"""
+
 ASYNC_REOPENING: Final = """
 import cache
 
@@ -1182,6 +1203,15 @@ def test_sighup_keeps_its_effect_if_a_signal_is_ignored(
     ignore = f"signal.signal(signal.{ignored}, signal.SIG_IGN)\n"
 
     assert (status, "") == run(ignore + "open_shop().incr('n'); signal.raise_signal(signal.SIGHUP)")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("program", [ASYNC_ENDING, ASYNC_STOPPED], ids=["ends", "is stopped"])
+def test_sigterm_waits_for_the_whole_dump_of_a_member_whose_loop(run: Run, program: str) -> None:
+    """`uvicorn.Server.serve` raises the signal again as its last step."""
+    assert (-signal.SIGTERM, "") == run(program)
+
+    assert (0, "5000") == run("print(open_shop().size())")
 
 
 @pytest.mark.slow

@@ -1,0 +1,105 @@
+"""Keeps the entries of members on the application's own event loops, even if nobody closes them.
+
+At SIGTERM, such a member leaves on its loop. That loop may stop at any time, for example because the main
+task of `asyncio.run` ends at the same signal. A member whose loop has stopped writes a dump instead. So does
+one that is still open at a normal exit.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import time
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass
+from typing import Final
+
+from cache.errors import ClosedError
+from cache.exits.deadline import ExitDeadline
+from cache.forks import watch
+from cache.threads import singleton
+
+POLL_INTERVAL: Final = 0.01
+"""Seconds between two checks whether the members have left."""
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class AsyncMember:
+    """A member that has begun to start, and has not stopped."""
+
+    loop: asyncio.AbstractEventLoop
+    begin_close: Callable[[], object]
+    """Schedules the close from any thread. It raises `ClosedError` if the loop is closed."""
+    dump: Callable[[], None]
+    """Writes a dump if the loop has stopped."""
+
+
+class AsyncMembers:
+    """The async members of this process."""
+
+    def __init__(self) -> None:
+        self._forget()
+        watch(self, AsyncMembers._forget)
+        atexit.register(self._dump)
+
+    def _forget(self) -> None:
+        self.members: dict[AsyncMember, None] = {}
+        self._deadline: ExitDeadline | None = None
+        """The end of the wait for the members; None until SIGTERM arrives."""
+        self._is_dumping = False
+
+    def add(self, member: AsyncMember) -> None:
+        """Register a member before its start.
+
+        Raises:
+            ClosedError: SIGTERM has arrived, so nothing would close the member.
+        """
+        self.members[member] = None
+        if self._deadline is not None:  # A leave that begins from now on finds the member.
+            del self.members[member]
+            raise ClosedError("this process has received SIGTERM, so no member starts in it")
+
+    def begin_leave(self) -> None:
+        """Close every member as soon as its loop runs."""
+        self._deadline = ExitDeadline()
+        for member in self.members.copy():
+            with suppress(ClosedError):
+                member.begin_close()
+
+    def are_awaited(self) -> bool:
+        """Return whether a member has not stopped since `begin_leave`, and still has time."""
+        return bool(self.members and self._deadline and self._deadline.next_wait())
+
+    def wait_while_busy(self) -> None:
+        """Block while an awaited member's loop runs, or a dump is being written."""
+        while self._is_busy():
+            time.sleep(POLL_INTERVAL)
+
+    def finish(self) -> bool:
+        """Dump the members whose loops have stopped; return False if the process must not end yet.
+
+        Call this in the main thread, so that no loop of that thread resumes during the dump.
+        """
+        if self._is_busy():
+            return False
+        if self.are_awaited():
+            self._dump()
+        return True
+
+    def _is_busy(self) -> bool:
+        is_running = any(member.loop.is_running() for member in self.members.copy())
+        return (self._is_dumping or is_running) and self.are_awaited()
+
+    def _dump(self) -> None:
+        self._is_dumping = True
+        with ExitStack() as dumps:  # Each runs even if another fails.
+            dumps.callback(self.members.clear)
+            for member in self.members.copy():
+                dumps.callback(member.dump)
+
+
+@singleton
+def async_members() -> AsyncMembers:
+    """Return the `AsyncMembers` of this process. The first call registers their exit handler."""
+    return AsyncMembers()
