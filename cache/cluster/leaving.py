@@ -153,13 +153,20 @@ class Leaving:
         run_at_once(self._dumps.give_up_start())
         self._has_dumped = True
 
-    def dump_without_loop(self) -> None:
-        """Write the dump that the end of the event loop has prevented or interrupted."""
+    def dump_without_loop(self) -> bool:
+        """Write the dump that the end of the event loop has prevented or interrupted.
+
+        Returns:
+            Whether this member has ended, with or without entries to dump. It must not serve again then.
+        """
+        if self._has_dumped or not self._dumps.may_write_without_loop():
+            return False
         self._is_unconfirmed = True
-        if not self._has_dumped and self._needs_dump():
+        if self._needs_dump():
             self._replication.isolate()
             self._through.invalidate_unfinished()
             self._dumps.write_without_loop()
+        return True
 
     async def hand_over(self) -> DrainReceipt:
         """Migrate all replicas within `config.leave_timeout`, then leave the cluster.

@@ -28,9 +28,10 @@ class LoopGuard:
         """Return whether the caller runs in the node's thread and process."""
         return get_ident() == self._thread
 
-    def is_loop_stopped(self) -> bool:
-        """Return whether the node's event loop has stopped. It may not be closed yet."""
-        return self._loop is not None and not self._loop.is_running()
+    @property
+    def loop(self) -> asyncio.AbstractEventLoop | None:
+        """The node's event loop; None if none ran at this guard's creation."""
+        return self._loop
 
     def check(self) -> None:
         """Reject a call from outside the node's thread or process.

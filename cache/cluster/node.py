@@ -708,8 +708,15 @@ class Node:
     def _dump_at_exit(self) -> None:
         """Keep the entries if the loop has ended first, as after a second `SystemExit` in `asyncio.run`."""
         has_taken_over = self._state is _State.STARTING and self._holds_entries()
-        if (has_taken_over or self._state is _State.SERVING) and self._guard.is_loop_stopped():
-            self._services.leaving.dump_without_loop()
+        loop = self._guard.loop
+        if not (has_taken_over or self._state is _State.SERVING) or not loop or loop.is_running():
+            return
+        if self._services.leaving.dump_without_loop() and not loop.is_closed():
+            # A later exit handler may run the loop again. No backup or dump would get a write then.
+            self._state = _State.CLOSED
+            self._services.replication.retire()
+            reject_entries(self._services.replication)
+            loop.call_soon(lambda: self._shutdown.spawn(self._release(), name="release"))
 
     def _forked(self) -> None:
         """Reject all further use in a forked child, because the member stays with the parent.

@@ -480,7 +480,7 @@ class ClusterCache(OpenedCache[V, Node]):
         self.config = config
         self._environment = environment
         self._has_stores = bool(config.stores)
-        async_members()  # Its exit handler then runs after those that the application registers from now on.
+        async_members()  # Register the exit handler now, so that it runs after the application's later ones.
 
     def _where(self) -> str:
         link = None if self._instance is None else self._instance.link

@@ -815,14 +815,18 @@ class Dumps:
             await asyncio.sleep(PROGRESS_INTERVAL)
         return await self._write(self._replication.replicas)
 
-    def write_without_loop(self) -> None:
-        """Dump all replicas after the event loop has stopped, without notifying any task or member.
+    def may_write_without_loop(self) -> bool:
+        """Return whether this member has a folder, and its event loop has run recently.
 
         Old replicas are not dumped, because they could restore keys whose tombstones are gone.
         """
         age_max = min(self._config.leave_timeout, self._config.tombstone_lifetime)
-        if self.folder.path is None or self._clock.monotonic() > self._loop_ran_at + age_max:
-            return
+        return (
+            self.folder.path is not None and self._clock.monotonic() <= self._loop_ran_at + age_max
+        )
+
+    def write_without_loop(self) -> None:
+        """Dump all replicas after the event loop has stopped, without notifying any task or member."""
         if self._stage is Stage.STARTING and self._opening is None:
             self.folder.unlock()  # The found dumps stay, as in `give_up_start`.
         elif self._stage not in (Stage.MIGRATING, Stage.DUMPING):

@@ -256,7 +256,7 @@ class ReplicationService:
         self._refresh_all()
 
     def isolate(self) -> None:
-        """Keep later changes from reaching holders and listeners, because the event loop was closed."""
+        """Keep later changes from reaching holders and listeners, because the event loop has stopped."""
         for ownership in self.owned.values():
             ownership.holders, ownership.held_by = {}, ()
             ownership.replica.listener = None

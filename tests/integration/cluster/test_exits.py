@@ -282,6 +282,21 @@ atexit.register(lambda: loop.run_until_complete(shop.incr("n")))
 loop.run_until_complete(shop.incr("n"))
 """
 
+USED_AFTER_THE_DUMP: Final = """
+import atexit, cache
+
+@atexit.register
+def use_and_close():
+    try:
+        loop.run_until_complete(shop.incr("n"))
+    except cache.ClosedError:
+        print("rejected")
+    loop.run_until_complete(shop.close())
+
+shop, loop = cache.open(URL + sys.argv[1]), asyncio.new_event_loop()
+loop.run_until_complete(shop.incr("n"))
+"""
+
 STOPPED_LOOP: Final = """
 import cache
 
@@ -1212,6 +1227,13 @@ def test_sigterm_waits_for_the_whole_dump_of_a_member_whose_loop(run: Run, progr
     assert (-signal.SIGTERM, "") == run(program)
 
     assert (0, "5000") == run("print(open_shop().size())")
+
+
+@pytest.mark.slow
+def test_a_member_acknowledges_no_write_after_the_exit_has_dumped_it(run: Run) -> None:
+    assert (0, "rejected") == run(USED_AFTER_THE_DUMP)
+
+    assert (0, "1") == run("print(open_shop().get('n'))")
 
 
 @pytest.mark.slow
