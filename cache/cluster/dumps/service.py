@@ -482,7 +482,8 @@ class Dumps:
                 " use SyncCache.start() or `async with`",
                 self._elapsed(start),
             )
-        if self.folder.awaited.is_waiting(now) and not start.is_ordinary_join:
+        is_first_to_wait = self.folder.awaited.is_waiting(now) and not start.is_ordinary_join
+        if start.phase is Phase.INCOMPLETE or is_first_to_wait:
             self._expect_late_dumps(self._config.tombstone_lifetime)
         self._stage, self._start, self._served_at = Stage.SERVING, None, now
         self._starters = set() if self.folder.is_only_host else start.starters
@@ -732,6 +733,7 @@ class Dumps:
             dumps, remote = self.folder.other_names(), set(self._hold.awaited)
             has_timed_out = self._hold.advance(members, self._awake(), dumps=dumps)
             if has_timed_out:
+                self._expect_late_dumps(self._config.tombstone_lifetime)
                 logger.warning(
                     "dumps.reader_absent dumps=%s: serving although their entries may still be missing."
                     " No member started on their host within join_timeout, a worker was paused, or a load or"

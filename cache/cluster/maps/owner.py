@@ -432,17 +432,13 @@ class MapOwner:
             raise
         if outdates:
             self._leases.outdate((message.partition, message.map, message.key))
-        if entry is None and is_removal(message) and self._may_be_elsewhere(message.map):
+        if entry is None and is_removal(message) and stamper.deletes_absent_keys:
             entry = stamper.tombstone()
         if entry is None:
             self._expire_idle(ownership, message.map, (message.key,))
         if entry is None and may_run_again:
             self._remember_unchanged(message, reply)
         return entry, reply, () if entry is None else _records(message, pack_reply(reply))
-
-    def _may_be_elsewhere(self, map_name: str) -> bool:
-        """Return whether a store or a late host's dump may have a key that is absent here."""
-        return map_name in self.stores.writing or self._now() < self._replication.late_dumps_until
 
     def _may_wait(self, map_name: str) -> bool:
         """Return whether the parts of a pipeline or batch may wait for a store or for quorum reads.

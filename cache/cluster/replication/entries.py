@@ -82,6 +82,7 @@ class Stamper:
         "_tombstone_lifetime",
         "default_ttl",
         "has_store",
+        "may_be_dumped",
         "now",
     )
 
@@ -94,6 +95,8 @@ class Stamper:
         default_ttl: float = math.inf,
     ) -> None:
         self.now = now
+        self.may_be_dumped = False
+        """Whether the dump of a late host may have a key that is absent here."""
         self.default_ttl = default_ttl
         """Time to live, in seconds, of a write that specifies none."""
         self.has_store = False
@@ -101,6 +104,11 @@ class Stamper:
         self._next_timestamp = next_timestamp
         self._origin = origin
         self._tombstone_lifetime = tombstone_lifetime
+
+    @property
+    def deletes_absent_keys(self) -> bool:
+        """Whether the delete of an absent key needs a tombstone, because a store or a dump may have it."""
+        return self.has_store or self.may_be_dumped
 
     def live(self, value: bytes, expires_at: float) -> Entry:
         """Return a new version of a key with this value."""

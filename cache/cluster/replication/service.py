@@ -202,7 +202,9 @@ class ReplicationService:
     def stamper(self, map_name: str) -> Stamper:
         """Return the `Stamper` for one operation on a map."""
         lifetime, ttl = self.config.tombstone_lifetime, self.policies.of(map_name).ttl
-        return Stamper(self.clock.monotonic(), self.next_timestamp, self.origin, lifetime, ttl)
+        stamper = Stamper(self.clock.monotonic(), self.next_timestamp, self.origin, lifetime, ttl)
+        stamper.may_be_dumped = stamper.now < self.late_dumps_until
+        return stamper
 
     @property
     def stalled(self) -> bool:

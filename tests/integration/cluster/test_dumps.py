@@ -52,6 +52,7 @@ from cache.cluster.membership.service import MembershipService
 from cache.cluster.opened import ClusterCache
 from cache.cluster.partitions.table import Row
 from cache.cluster.replication.messages import Entries, FetchEntries, OperationRecord
+from cache.cluster.owner.processors import MutableEntry
 from cache.cluster.replication.repair import Repair
 from cache.cluster.resp.port import SharedPort
 from cache.cluster.services import Services
@@ -1321,24 +1322,69 @@ async def test_a_host_without_a_dump_waits_for_its_peers(
     assert [(True, 11), (True, 12), (True, 13)] == found
 
 
+def _drop(entry: MutableEntry) -> None:
+    entry.delete()
+
+
+async def _assert_deletes_outlast_the_dump_of(late: Node, *, serving: Node) -> None:
+    """Delete half of the missing keys by a processor and the others directly, and then start `late`."""
+    shop, keys = serving.map("shop"), list(KEYS)
+    await asyncio.gather(*(shop.execute(key, "drop") for key in keys[::2]))
+    await shop.delete_many(keys[1::2])
+    async with late:
+        assert 10 == await late.map("shop").get("count")
+        assert {} == await late.map("shop").get_many(KEYS)
+
+
 async def test_a_late_dump_restores_no_key_that_was_deleted_while_it_was_missing(
     folder: Path, ports: list[int]
 ) -> None:
     """The second member has not seen the incomplete start, but owns half of the keys by then."""
-    old = await filled([host(folder, ports[:2], index) for index in range(2)])
-    for node in old:
+    for node in await filled([host(folder, ports[:2], index) for index in range(2)]):
         await node.drain()
     first = host(folder, ports[:2], 0, join_timeout=0.5)
+    second = host(folder, ports, 2, peers=first.config.peers[:1])
+    for node in (first, second):
+        node.register_processor("drop", _drop)
 
     async def is_spread() -> bool:
         return second.id in first.partition_table().owners and first.stats().settled
 
-    async with first, host(folder, ports, 2, peers=(first.address,)) as second:
+    async with first, second:
         await eventually(is_spread, within=20, what="partitions on the second member")
-        assert 0 == await first.map("shop").delete_many(KEYS)
-        async with host(folder, ports[:2], 1) as late:
-            assert 10 == await late.map("shop").get("count")
-            assert {} == await late.map("shop").get_many(KEYS)
+        await _assert_deletes_outlast_the_dump_of(host(folder, ports[:2], 1), serving=first)
+
+
+async def test_deletes_outlast_a_late_dump_that_the_first_host_to_serve_cannot_name(
+    folder: Path, ports: list[int]
+) -> None:
+    """That host has no dump, and only the second one knows which is missing."""
+    for node in await filled([host(folder, ports, index) for index in (1, 2)]):
+        await node.drain()
+    new, second = host(folder, ports, 0, join_timeout=2.0), host(folder, ports, 1)
+    for node in (new, second):
+        node.register_processor("drop", _drop)
+
+    async with AsyncExitStack() as stack:
+        await asyncio.gather(*map(stack.enter_async_context, (new, second)))
+        await _assert_deletes_outlast_the_dump_of(host(folder, ports, 2), serving=new)
+
+
+async def test_deletes_outlast_the_dump_of_a_migration_whose_reader_is_late(
+    folder: Path, ports: list[int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    peers = (f"127.0.0.1:{ports[0]}",)
+    (leaver,) = await filled([host(folder, ports, 0, leave_timeout=0.5, peers=peers)])
+    survivor = host(folder, ports, 1, peers=peers, join_timeout=1.0, operation_timeout=30.0)
+    survivor.register_processor("drop", _drop)
+    with monkeypatch.context() as stuck:
+        stuck.setattr(Repair, "_bring_up", AsyncMock())
+        async with survivor:
+            assert (await leaver.drain()).dumped
+            stuck.undo()
+            late = host(folder, ports, 0, peers=(survivor.address,))
+
+            await _assert_deletes_outlast_the_dump_of(late, serving=survivor)
 
 
 async def test_a_first_start_serves_without_a_peer_that_stays_away(
