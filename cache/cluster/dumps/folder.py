@@ -151,7 +151,7 @@ class DumpFolder:
         self.owned: set[int] = set()
         """Partitions that the writers of the dumps owned."""
         self.footprint = Footprint()
-        """The footprint of the loaded dump that counts the most members."""
+        """The footprint with the most members among the dumps that the cluster has loaded."""
         self.awaited = AwaitedDumps()
         self.last_run: list[str] = []
         """Names of the other dumps that the found ones mention."""
@@ -397,13 +397,17 @@ class DumpFolder:
             self._remove(dump.path, dump.file)
         return list(self.found)
 
+    def note_footprint(self, loaded: Footprint) -> None:
+        """Record the footprint of a dump that this member or another one has loaded."""
+        if loaded.member_count > self.footprint.member_count:
+            self.footprint = loaded
+
     def keep(self, dump: Dump, count: int, history: DeleteHistory) -> None:
         """Mark a dump as loaded. Its file stays until other members have its entries."""
         self.found.remove(dump)
         self._loaded.add(count)
         self.shares += dump.shares
-        if dump.header.footprint.member_count > self.footprint.member_count:
-            self.footprint = dump.header.footprint
+        self.note_footprint(dump.header.footprint)
         age = self.clock.monotonic() - dump.written_at
         logger.info("dumps.loaded path=%s entries=%d age=%.1f", dump.path, count, age)
         ours, theirs = history.span, dump.header.known_span()

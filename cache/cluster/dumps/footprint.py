@@ -43,14 +43,14 @@ class Footprint(msgspec.Struct, frozen=True, array_like=True):
         return min(self.member_count, max(replaced, math.ceil(fill * config.replica_count)))
 
     def inherit(self, loaded: Footprint, config: ClusterConfig) -> Footprint:
-        """Return the footprint for the dump of a member that has loaded dumps with the footprint `loaded`.
+        """Return the footprint for the dump of a cluster that has loaded dumps with the footprint `loaded`.
 
-        A lone member with room to spare may be a script without the workers' limits. The next workers must
-        then wait for each other as if it had not run. Any other member reports what it has measured.
+        Fewer members with room to spare may be scripts without the workers' limits. The next workers must
+        then wait for each other as if those had not run. Any other member reports what it has measured.
         """
         inherited = Footprint(loaded.member_count, self.memory_bytes, loaded.maps | self.maps)
         has_room = inherited.members_needed(config, replaced=inherited.member_count) == 1
-        return inherited if self.member_count == 1 and has_room else self
+        return inherited if self.member_count < loaded.member_count and has_room else self
 
 
 def footprint_of(

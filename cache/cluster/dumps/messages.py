@@ -8,6 +8,7 @@ from typing import Final
 
 import msgspec
 
+from cache.cluster.dumps.footprint import Footprint
 from cache.cluster.dumps.rules import Runs, Span
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.wire.messages import SecondsRemaining, WireMessage
@@ -108,3 +109,5 @@ class StartProgress(WireMessage, frozen=True, tag=56):
     """Whether the member's start no longer waits for further members."""
     late_dumps_seconds: SecondsRemaining = 0.0
     """Seconds for which a dump that the cluster has started without may still be loaded."""
+    footprint: Footprint = Footprint()
+    """The member's `DumpFolder.footprint`."""

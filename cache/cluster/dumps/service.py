@@ -237,7 +237,7 @@ class Dumps:
         logger.warning(
             "dumps.few_members members=%d before=%d: entries beyond their limits are evicted."
             " Start all members within join_timeout=%g s, or raise it."
-            " Give a script that runs between a stop and a start no limits",
+            " Remove the limits from scripts that run between a stop and a start",
             *(len(self._others()) + 1, self.folder.members_needed(), self._config.join_timeout),
         )
 
@@ -609,6 +609,7 @@ class Dumps:
             since_transfer=self._clock.monotonic() - self._replication.transferred_at,
             lacks_members=self._lacks_members(),
             is_late=self._is_late(),
+            footprint=self.folder.footprint,
             late_dumps_seconds=max(
                 0.0, self._replication.late_dumps_until - self._clock.monotonic()
             ),
@@ -683,6 +684,7 @@ class Dumps:
         self.folder.awaited.mark_found(response.dumps)
         if self._start is not None:
             self._readers[member.id] = response.kept
+            self.folder.note_footprint(response.footprint)
             self._expect_late_dumps(response.late_dumps_seconds)
             if self.folder.path is not None:
                 self._hold.follow(response, self._awake())

@@ -2494,9 +2494,11 @@ async def test_scripts_without_a_limit_evict_nothing_between_a_stop_and_a_start(
     old = await five_with_more_than_one_holds(folder, limit)
     await asyncio.gather(*(one.close() for one in old))
 
-    for _ in range(2):
-        async with worker(folder, partition_count=20) as script:
-            assert len(KEYS) == await script.map("shop").size()
+    first, overlapping, last = (worker(folder, partition_count=20) for _ in range(3))
+    async with first, overlapping:
+        await first.close()
+    async with last:
+        assert len(KEYS) == await last.map("shop").size()
 
     assert len(KEYS) == await size_after_a_start(folder, limit)
 
