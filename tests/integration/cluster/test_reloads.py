@@ -2030,3 +2030,19 @@ def test_dumps_stay_valid_while_they_wait_for_enough_members(
 
     limits = LimitsConfig(memory_bytes_max=4 * 1024 * 1024)
     run_cluster(scenario, size=0, partition_count=16, tombstone_lifetime=10.0, limits=limits)
+
+
+@pytest.mark.parametrize(("seconds", "tombstone_count"), [(110, 1), (130, 0)])
+def test_absent_keys_get_tombstones_only_while_a_late_dump_could_be_loaded(
+    tmp_path: Path, seconds: float, tombstone_count: int
+) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        member = await cluster.add_member(dump_dir=str(tmp_path), peers=("10.9.9.9:7000",))
+        await cluster.sleep(seconds)
+
+        assert not await member.map("shop").delete("absent")
+
+        replicas = node_of(cluster, 0)._services.replication.replicas.values()
+        assert tombstone_count == sum(one.entry_count for one in replicas)
+
+    run_cluster(scenario, size=0, partition_count=1, tombstone_lifetime=120.0)
