@@ -735,7 +735,9 @@ class Dumps:
             dumps, remote = self.folder.other_names(), set(self._hold.awaited)
             has_timed_out = self._hold.advance(members, self._awake(), dumps=dumps)
             if has_timed_out:
-                self._expect_late_dumps(self._config.tombstone_lifetime)
+                lifetime = self._config.tombstone_lifetime
+                self.folder.awaited.renew(sorted(remote), self._clock.monotonic() + lifetime)
+                self._expect_late_dumps(lifetime)
                 logger.warning(
                     "dumps.reader_absent dumps=%s: serving although their entries may still be missing."
                     " No member started on their host within join_timeout, a worker was paused, or a load or"

@@ -2046,3 +2046,25 @@ def test_absent_keys_get_tombstones_only_while_a_late_dump_could_be_loaded(
         assert tombstone_count == sum(one.entry_count for one in replicas)
 
     run_cluster(scenario, size=0, partition_count=1, tombstone_lifetime=120.0)
+
+
+@pytest.mark.slow
+def test_a_restart_does_not_forget_the_late_dump_of_a_migration(tmp_path: Path) -> None:
+    keys = range(50)
+
+    async def scenario(cluster: TestCluster) -> None:
+        leaver = await cluster.add_member(dump_dir=f"{tmp_path}/0")
+        await leaver.map("shop").set_many(dict.fromkeys(keys, 1))
+        with patch.object(Repair, "_bring_up", AsyncMock()):
+            peers = (leaver.address, (await cluster.add_member(dump_dir=f"{tmp_path}/1")).address)
+            assert (await cluster.remove_member(0))["dumped"]
+        await cluster.sleep(30)
+        await cluster.remove_member(1)
+        survivor = await cluster.restart(1, peers=peers)
+
+        assert 0 == await survivor.map("shop").delete_many(keys[1:])
+        await cluster.restart(0, peers=peers)
+
+        assert {0: 1} == await survivor.map("shop").get_many(keys)
+
+    run_cluster(scenario, size=0, partition_count=8)
