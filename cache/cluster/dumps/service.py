@@ -58,7 +58,7 @@ from cache.errors import CacheError, ClosedError
 logger = logging.getLogger(__name__)
 
 LOOK_INTERVAL: Final = 1.0
-"""Seconds between two checks for unlocked dumps."""
+"""Seconds between two checks for unlocked dumps, and between two records that the event loop runs."""
 
 PROGRESS_INTERVAL: Final = 0.05
 """Seconds between two progress requests to loading members."""
@@ -160,8 +160,14 @@ class Dumps:
         self.folder.check()
         self._replication.set_awaiting_dumps(awaits=self._config.dump_lifetime is not None)
         self._replication.partitions.expects_dumps = self.folder.path is not None
-        self._loop_ran_at = self._clock.monotonic()
+        if self.folder.path is not None:
+            self._replication.scope.spawn(self._watch_loop(), name="dumps")
         self.folder.find()
+
+    async def _watch_loop(self) -> None:
+        while True:
+            self._loop_ran_at = self._clock.monotonic()
+            await asyncio.sleep(LOOK_INTERVAL)
 
     async def note_join(self) -> None:
         """Record the siblings that run but are unknown to the cluster that this member has just joined.
@@ -339,7 +345,6 @@ class Dumps:
 
     async def _run_round(self, start: Start) -> None:
         """Request the others' progress, send the found dumps, and advance the start."""
-        self._loop_ran_at = self._clock.monotonic()
         is_in_time = self._awake() < start.absent_deadline
         start.grace = JOIN_GRACE if is_in_time or await self._is_any_joining() else 0.0
         is_late = self._is_late()
@@ -700,7 +705,6 @@ class Dumps:
         """Remove dumps whose entries others have, and load those whose reader or writer was killed."""
         while True:
             self.folder.names, self.folder.shares = [], []
-            self._loop_ran_at = self._clock.monotonic()
             await wait_for_event(self._hold_began, LOOK_INTERVAL)
             self._hold_began.clear()
             await self._load_while_held()
@@ -802,7 +806,7 @@ class Dumps:
         """Record that this member begins to leave: from now on other leavers may write dumps."""
         if self._opening is not None and self._opening.cancel() and not self._progress().was_last:
             self._await_dumps(self.folder.last_run)
-        self._stage, self._loop_ran_at = Stage.MIGRATING, self._clock.monotonic()
+        self._stage = Stage.MIGRATING
         if self.folder.path is not None:
             self._replication.partitions.expects_dumps = True
         self.writer.begin_leave()
@@ -822,14 +826,20 @@ class Dumps:
         return await self._write(self._replication.replicas)
 
     def may_write_without_loop(self) -> bool:
-        """Return whether this member has a folder, and its event loop has run recently.
+        """Return whether this member has a folder, and its event loop has run recently. Warn if it has not.
 
         Old replicas are not dumped, because they could restore keys whose tombstones are gone.
         """
         age_max = min(self._config.leave_timeout, self._config.tombstone_lifetime)
-        return (
-            self.folder.path is not None and self._clock.monotonic() <= self._loop_ran_at + age_max
-        )
+        if self.folder.path is None:
+            return False
+        if (age := self._clock.monotonic() - self._loop_ran_at) > age_max and self._has_entries():
+            logger.warning(
+                "cache.not_closed: entries may be lost, because the event loop stopped %.0f s ago, which is"
+                " too long for a dump. Await the cache's close() before the loop stops",
+                age,
+            )
+        return age <= age_max
 
     def write_without_loop(self) -> None:
         """Dump all replicas after the event loop has stopped, without notifying any task or member."""
