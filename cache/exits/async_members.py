@@ -1,8 +1,8 @@
 """Keeps the entries of members on the application's own event loops, even if nobody closes them.
 
 At SIGTERM, such a member leaves on its loop. That loop may stop at any time, for example because the main
-task of `asyncio.run` ends at the same signal. A member whose loop has stopped writes a dump instead. So does
-one that is still open at a normal exit.
+task of `asyncio.run` ends at the same signal. A member whose loop has stopped writes a dump instead. It also
+does so at a normal exit.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from typing import Final
 from cache.errors import ClosedError
 from cache.exits.deadline import ExitDeadline
 from cache.forks import watch
-from cache.threads import singleton
+from cache.threads import running_loop, singleton
 
 POLL_INTERVAL: Final = 0.01
 """Seconds between two checks whether the members have left."""
@@ -66,6 +66,10 @@ class AsyncMembers:
         for member in self.members.copy():
             with suppress(ClosedError):
                 member.begin_close()
+
+    def is_interrupted(self) -> bool:
+        """Return whether the calling signal handler has interrupted the exit's dump or a member's loop."""
+        return any(self._is_dumping or one.loop is running_loop() for one in self.members.copy())
 
     def are_awaited(self) -> bool:
         """Return whether a member has not stopped since `begin_leave`, and still has time."""

@@ -286,7 +286,12 @@ class _SigtermHandler:
         try:
             thread.start()
         except RuntimeError:  # Python 3.12 starts no thread once the interpreter exits.
-            self._leave_and_exit()
+            if async_members().is_interrupted():
+                self._is_leaving = (
+                    False  # A leave here would wait for this thread. The exit continues.
+                )
+            else:
+                self._leave_and_exit()
         else:
             if running_loop() is None:  # An async member needs this thread's loop to leave.
                 thread.join(HANDLER_TIMEOUT)
@@ -308,16 +313,15 @@ class _SigtermHandler:
                 os.kill(os.getpid(), signal.SIGTERM)
                 time.sleep(HANDLER_TIMEOUT / SIGNAL_COUNT)
                 members.wait_while_busy()
-                signal_count += not members.are_awaited()
+                if not members.are_awaited():  # Until then, the handler may ignore a signal.
+                    signal_count += 1
             os._exit(128 + signal.SIGTERM)  # The main thread is stuck in C code.
 
 
-def _set_if_main_thread(handler: signal._HANDLER) -> bool:
-    """Set the handler for SIGTERM; return False in any other thread than the main one.
+def _set_if_main_thread(handler: signal._HANDLER) -> None:
+    """Set the handler for SIGTERM, unless this is another thread than the main one.
 
     A handler of the application may call its predecessor from such a thread.
     """
     with suppress(ValueError):
         signal.signal(signal.SIGTERM, handler)
-        return True
-    return False

@@ -297,6 +297,21 @@ shop, loop = cache.open(URL + sys.argv[1]), asyncio.new_event_loop()
 loop.run_until_complete(shop.incr("n"))
 """
 
+SIGTERM_IN_THE_LAST_DUMP: Final = """
+import cache
+from cache.cluster.dumps import writing
+
+def refuse(_):
+    raise RuntimeError("can't create new thread at interpreter shutdown")  # As Python 3.12.1 does.
+
+def append(*arguments, append=writing.append):
+    signal.raise_signal(signal.SIGTERM)
+    append(*arguments)
+
+asyncio.new_event_loop().run_until_complete(cache.open(URL + sys.argv[1]).incr("n"))
+threading.Thread.start, writing.append = refuse, append
+"""
+
 STOPPED_LOOP: Final = """
 import cache
 
@@ -1232,6 +1247,13 @@ def test_sigterm_waits_for_the_whole_dump_of_a_member_whose_loop(run: Run, progr
 @pytest.mark.slow
 def test_a_member_acknowledges_no_write_after_the_exit_has_dumped_it(run: Run) -> None:
     assert (0, "rejected") == run(USED_AFTER_THE_DUMP)
+
+    assert (0, "1") == run("print(open_shop().get('n'))")
+
+
+@pytest.mark.slow
+def test_sigterm_spares_the_dump_of_an_exit_that_starts_no_threads(run: Run) -> None:
+    assert (0, "") == run(SIGTERM_IN_THE_LAST_DUMP)
 
     assert (0, "1") == run("print(open_shop().get('n'))")
 
