@@ -432,7 +432,7 @@ class MapOwner:
             raise
         if outdates:
             self._leases.outdate((message.partition, message.map, message.key))
-        if entry is None and is_removal(message) and stamper.deletes_absent_keys:
+        if entry is None and is_removal(message) and stamper.needs_tombstone_if_absent:
             entry = stamper.tombstone()
         if entry is None:
             self._expire_idle(ownership, message.map, (message.key,))

@@ -145,7 +145,7 @@ class MutableEntry:
     def delete(self) -> None:
         """Remove the key, and its row if the map writes to a store."""
         self._outcome, self.was_deleted = None, True
-        self._changed = self._held is not None or self._stamper.deletes_absent_keys
+        self._changed = self._held is not None or self._stamper.needs_tombstone_if_absent
 
     @property
     def default_ends_at(self) -> float:

@@ -82,7 +82,7 @@ class Stamper:
         "_tombstone_lifetime",
         "default_ttl",
         "has_store",
-        "may_be_dumped",
+        "may_be_in_late_dump",
         "now",
     )
 
@@ -95,7 +95,7 @@ class Stamper:
         default_ttl: float = math.inf,
     ) -> None:
         self.now = now
-        self.may_be_dumped = False
+        self.may_be_in_late_dump = False
         """Whether the dump of a late host may have a key that is absent here."""
         self.default_ttl = default_ttl
         """Time to live, in seconds, of a write that specifies none."""
@@ -106,9 +106,9 @@ class Stamper:
         self._tombstone_lifetime = tombstone_lifetime
 
     @property
-    def deletes_absent_keys(self) -> bool:
+    def needs_tombstone_if_absent(self) -> bool:
         """Whether the delete of an absent key needs a tombstone, because a store or a dump may have it."""
-        return self.has_store or self.may_be_dumped
+        return self.has_store or self.may_be_in_late_dump
 
     def live(self, value: bytes, expires_at: float) -> Entry:
         """Return a new version of a key with this value."""

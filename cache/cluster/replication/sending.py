@@ -434,11 +434,11 @@ class Sender:
     def _may_overtake(self, holder: MemberId, link: object | None) -> bool:
         """Return whether a message on `link` could reach `holder` without an earlier one that is in flight.
 
-        Messages follow each other only on the same open link. On a link that is still connecting, the earlier
-        one can time out unsent. After a link has ended, its failures arrive in the next loop iteration.
+        Only one open link delivers messages in order. On a link that is still connecting, the earlier
+        message can time out unsent. After a link has ended, its failures arrive in the next loop iteration.
         """
-        earlier = self._in_flight.get(holder)
-        return earlier is not None and (link is None or link is not earlier[1])
+        count, earlier_link = self._in_flight.get(holder, (0, None))
+        return count > 0 and (link is None or link is not earlier_link)
 
     def _on_response(
         self,

@@ -203,7 +203,7 @@ class ReplicationService:
         """Return the `Stamper` for one operation on a map."""
         lifetime, ttl = self.config.tombstone_lifetime, self.policies.of(map_name).ttl
         stamper = Stamper(self.clock.monotonic(), self.next_timestamp, self.origin, lifetime, ttl)
-        stamper.may_be_dumped = stamper.now < self.late_dumps_until
+        stamper.may_be_in_late_dump = stamper.now < self.late_dumps_until
         return stamper
 
     @property
