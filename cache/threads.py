@@ -114,6 +114,19 @@ def is_python_exiting() -> bool:
     return bool(threading._SHUTTING_DOWN)  # type: ignore[attr-defined]  # It is private.
 
 
+def can_set_signal_handler() -> bool:
+    """Return whether this is the main thread. Under gevent, `threading` denies that in most greenlets."""
+    try:
+        signal.signal(
+            signal.SIGTERM, None
+        )  # Python checks the thread before it refuses this handler.
+    except TypeError:
+        return True
+    except ValueError:
+        pass
+    return False
+
+
 def thread_library() -> str:
     """Return the package that provides threads: "_thread", or "gevent" or "eventlet" after their patch."""
     return threading.get_ident.__module__.partition(".")[0]

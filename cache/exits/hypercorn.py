@@ -9,13 +9,13 @@ from __future__ import annotations
 import asyncio
 import signal
 import sys
-import threading
 from contextlib import suppress
 from typing import Any, Final
 
 from cache.exits.children import hypercorn_stop_event
 from cache.exits.sigterm import claim_sigterm
 from cache.forks import watch
+from cache.threads import can_set_signal_handler
 
 STOP_TIMEOUT: Final = 2.0
 """Seconds after SIGTERM in which the master may begin its own stop. Otherwise the worker exits alone."""
@@ -23,8 +23,8 @@ STOP_TIMEOUT: Final = 2.0
 
 def defer_sigterm_under_hypercorn() -> None:
     """Handle SIGTERM in a worker of Hypercorn, unless the application handles that signal."""
-    is_main = threading.current_thread() is threading.main_thread()
-    if is_main and (stopping := hypercorn_stop_event()) is not None and claim_sigterm():
+    stopping = hypercorn_stop_event()
+    if stopping is not None and can_set_signal_handler() and claim_sigterm():
         signal.signal(signal.SIGTERM, _DeferredExit(stopping))
 
 

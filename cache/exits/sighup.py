@@ -8,19 +8,18 @@ from __future__ import annotations
 
 import signal
 import sys
-import threading
 
 from cache.exits.uwsgi import running_uwsgi
 from cache.forks import watch
+from cache.threads import can_set_signal_handler
 
 
 def forward_sighup() -> None:
     """Handle SIGHUP like SIGTERM, unless the application or its server handles or ignores SIGHUP."""
     if _may_set_handler() and signal.getsignal(signal.SIGHUP) is signal.SIG_DFL:
         signal.signal(signal.SIGHUP, _raise_sigterm)
-        watch(
-            _raise_sigterm, lambda _: stop_forwarding_sighup()
-        )  # A forked child is no member yet.
+        # A forked child is no member yet.
+        watch(_raise_sigterm, lambda _: stop_forwarding_sighup())
 
 
 def stop_forwarding_sighup() -> None:
@@ -30,8 +29,7 @@ def stop_forwarding_sighup() -> None:
 
 
 def _may_set_handler() -> bool:
-    is_main = threading.current_thread() is threading.main_thread()
-    return is_main and sys.platform != "win32" and not running_uwsgi()
+    return can_set_signal_handler() and sys.platform != "win32" and not running_uwsgi()
 
 
 def _raise_sigterm(*_: object) -> None:

@@ -25,6 +25,7 @@ from cache.exits.sighup import forward_sighup, stop_forwarding_sighup
 from cache.exits.uwsgi import call_at_worker_stop, running_uwsgi
 from cache.forks import watch
 from cache.threads import (
+    can_set_signal_handler,
     end_pipe_for_signal,
     is_python_exiting,
     pipe_for_signal,
@@ -86,7 +87,7 @@ def call_at_sigterm(
         server._captured_signals = _UvicornSignals(leave, captured)
         watch(server, lambda copy: copy._captured_signals.clear(), signals=[signal.SIGTERM])
     elif not (is_member and call_before_kill(leave)):
-        if handler is signal.SIG_DFL and threading.current_thread() is threading.main_thread():
+        if handler is signal.SIG_DFL and can_set_signal_handler():
             _set_handler(leave)
         if is_starting and isinstance(own := signal.getsignal(signal.SIGTERM), _SigtermHandler):
             own.watch_main_thread()
@@ -257,8 +258,7 @@ class _SigtermHandler:
     def __call__(self, *_: object) -> None:
         if self._has_left:
             # In any other thread, `_leave_and_exit` ends the process.
-            is_main = threading.current_thread() is threading.main_thread()
-            if is_main and async_members().finish():
+            if can_set_signal_handler() and async_members().finish():
                 signal.signal(signal.SIGTERM, signal.SIG_DFL)
                 signal.raise_signal(signal.SIGTERM)
                 # The first process of a container ignores the signal, and would continue without its locks.
@@ -287,9 +287,8 @@ class _SigtermHandler:
             thread.start()
         except RuntimeError:  # Python 3.12 starts no thread once the interpreter exits.
             if async_members().is_interrupted():
-                self._is_leaving = (
-                    False  # A leave here would wait for this thread. The exit continues.
-                )
+                # A leave here would wait for this thread. The exit continues.
+                self._is_leaving = False
             else:
                 self._leave_and_exit()
         else:
@@ -323,5 +322,5 @@ def _set_if_main_thread(handler: signal._HANDLER) -> None:
 
     A handler of the application may call its predecessor from such a thread.
     """
-    with suppress(ValueError):
+    if can_set_signal_handler():
         signal.signal(signal.SIGTERM, handler)

@@ -83,6 +83,20 @@ def test_sigterm_lets_the_member_write_its_dump(folder: Path) -> None:
     assert ["1"] == run(folder, "print(shop.get('a'))")
 
 
+@pytest.mark.parametrize("name", ["SIGTERM", "SIGHUP"])
+def test_a_cache_that_another_greenlet_has_opened_handles_signals(name: str, folder: Path) -> None:
+    """`threading` calls that greenlet another thread, but it can set a handler."""
+    script = f"""
+        gevent.spawn(exec, {OPEN!r} + "shop.set('a', 1)", globals()).get()
+        os.kill(os.getpid(), signal.{name})
+        gevent.event.Event().wait(50)
+    """
+
+    run(folder, script, head=PATCH, code=-signal.SIGTERM)
+
+    assert ["1"] == run(folder, "print(shop.get('a'))")
+
+
 def test_a_forked_child_does_not_run_the_loop_of_its_parent(folder: Path) -> None:
     """Greenlets survive a fork, unlike threads."""
     script = """
