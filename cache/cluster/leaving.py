@@ -156,10 +156,21 @@ class Leaving:
     def dump_without_loop(self) -> bool:
         """Write the dump that the end of the event loop has prevented or interrupted.
 
+        After a stall of `tombstone_lifetime`, this writes nothing. The new dump would count as the latest,
+        and the next start would remove the dumps of the members that have run meanwhile.
+
         Returns:
-            Whether this member has ended, with or without entries to dump. It must not serve again then.
+            Whether the caller must now stop this member, which may not serve again.
         """
-        if self._has_dumped or not self._dumps.may_write_without_loop():
+        if self._has_dumped or self._dumps.folder.path is None:
+            return False
+        if (stalls := self._replication.partitions.stalls).may_be_outlived:
+            if self._has_live_entries():
+                logger.warning(
+                    "cache.not_closed: entries may be lost, because the event loop has been stopped or"
+                    " blocked for %.0f s, which is too long for a dump. Call close() before such a pause",
+                    stalls.seconds,
+                )
             return False
         self._is_unconfirmed = True
         if self._needs_dump():

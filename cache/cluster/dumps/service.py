@@ -58,7 +58,7 @@ from cache.errors import CacheError, ClosedError
 logger = logging.getLogger(__name__)
 
 LOOK_INTERVAL: Final = 1.0
-"""Seconds between two checks for unlocked dumps, and between two records that the event loop runs."""
+"""Seconds between two checks for unlocked dumps."""
 
 PROGRESS_INTERVAL: Final = 0.05
 """Seconds between two progress requests to loading members."""
@@ -87,9 +87,6 @@ class Dumps:
     Args:
         worker: see `StartProgress.worker`.
     """
-
-    _loop_ran_at = 0.0
-    """The last instant at which the event loop is known to have run."""
 
     def __init__(
         self,
@@ -160,14 +157,7 @@ class Dumps:
         self.folder.check()
         self._replication.set_awaiting_dumps(awaits=self._config.dump_lifetime is not None)
         self._replication.partitions.expects_dumps = self.folder.path is not None
-        if self.folder.path is not None:
-            self._replication.scope.spawn(self._watch_loop(), name="dumps")
         self.folder.find()
-
-    async def _watch_loop(self) -> None:
-        while True:
-            self._loop_ran_at = self._clock.monotonic()
-            await asyncio.sleep(LOOK_INTERVAL)
 
     async def note_join(self) -> None:
         """Record the siblings that run but are unknown to the cluster that this member has just joined.
@@ -824,22 +814,6 @@ class Dumps:
         while self._replication.unconfirmed and self._clock.monotonic() < until:  # noqa: ASYNC110
             await asyncio.sleep(PROGRESS_INTERVAL)
         return await self._write(self._replication.replicas)
-
-    def may_write_without_loop(self) -> bool:
-        """Return whether this member has a folder, and its event loop has run recently. Warn if it has not.
-
-        Old replicas are not dumped, because they could restore keys whose tombstones are gone.
-        """
-        age_max = min(self._config.leave_timeout, self._config.tombstone_lifetime)
-        if self.folder.path is None:
-            return False
-        if (age := self._clock.monotonic() - self._loop_ran_at) > age_max and self._has_entries():
-            logger.warning(
-                "cache.not_closed: entries may be lost, because the event loop stopped %.0f s ago, which is"
-                " too long for a dump. Await the cache's close() before the loop stops",
-                age,
-            )
-        return age <= age_max
 
     def write_without_loop(self) -> None:
         """Dump all replicas after the event loop has stopped, without notifying any task or member."""

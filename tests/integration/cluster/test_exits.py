@@ -318,7 +318,7 @@ import cache
 shop, loop = cache.open(URL + sys.argv[1]), asyncio.new_event_loop()
 loop.run_until_complete(shop.incr("n"))
 {ending}
-shop.node._services.dumps._loop_ran_at -= {idle}
+shop.node._services.replication.validity.until -= {idle}
 """
 
 WRITING_THROUGH: Final = """
@@ -1215,7 +1215,7 @@ def test_an_async_cache_keeps_the_entries_when_the_clean_up_of_its_loop_is_inter
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("ending", "idle", "count"),
-    [("loop.close()", 0, "1"), ("", 0, "1"), ("loop.close()", 3600, "None")],
+    [("loop.close()", 0, "1"), ("", 0, "1"), ("", 300, "1"), ("loop.close()", 3600, "None")],
 )
 def test_the_exit_dumps_the_entries_of_a_stopped_loop_unless_they_are_old(
     run: Run, ending: str, idle: int, count: str

@@ -2068,20 +2068,3 @@ def test_a_restart_does_not_forget_the_late_dump_of_a_migration(tmp_path: Path) 
         assert {0: 1} == await survivor.map("shop").get_many(keys)
 
     run_cluster(scenario, size=0, partition_count=8)
-
-
-def test_a_member_may_still_dump_at_exit_after_a_long_wait_for_another_dump(tmp_path: Path) -> None:
-    async def scenario(cluster: TestCluster) -> None:
-        leaver = await cluster.add_member(dump_dir=f"{tmp_path}/0", leave_timeout=1)
-        await leaver.map("shop").set_many(dict.fromkeys(range(50), 1))
-        with patch.object(Repair, "_bring_up", AsyncMock()):
-            await cluster.add_member(dump_dir=f"{tmp_path}/1", join_timeout=60, leave_timeout=3)
-            await cluster.remove_member(0)
-
-        await cluster.sleep(10)
-
-        dumps = node_of(cluster, 1)._services.dumps
-        assert dumps._hold.is_active
-        assert dumps.may_write_without_loop()
-
-    run_cluster(scenario, size=0, partition_count=8)
