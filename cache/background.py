@@ -22,9 +22,10 @@ from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from types import FrameType
 from typing import Any, Final, Protocol, TypeVar
-from weakref import WeakKeyDictionary, WeakSet
+from weakref import WeakSet
 
 from cache.errors import ClosedError, ConfigError, IndeterminateError, WrongLoopError
+from cache.exits.async_members import async_members
 from cache.exits.celery import is_celery_child_exiting
 from cache.exits.children import (
     call_after_child_import,
@@ -139,8 +140,6 @@ class LoopThread:
         self._adopted: WeakSet[Closable] = WeakSet()
         self._workers: WeakSet[Worker] = WeakSet()
         self._storing: WeakSet[Closable] = WeakSet()
-        self._guests: WeakKeyDictionary[Closable, asyncio.AbstractEventLoop] = WeakKeyDictionary()
-        """The members on the application's own loops, in the child of a pool."""
         self.is_ending = False
         """Whether the exit has begun to close the workers."""
 
@@ -219,16 +218,15 @@ class LoopThread:
                 return loop
         raise ClosedError(TOO_LATE)
 
-    def follow_parent(self, member: Closable) -> None:
+    def follow_parent(self) -> None:
         """Let a member that starts on the running loop leave with the parent of this pool's child.
 
         Raises:
             ClosedError: the parent has left already.
         """
-        if (loop := asyncio.get_running_loop()) is not self._loop:
+        if asyncio.get_running_loop() is not self._loop:
             call_after_parent(self.exit_early)
-            self._guests[member] = loop
-            if self.has_exited:  # An exit that begins from now on finds the member.
+            if self.has_exited:
                 raise ClosedError(TOO_LATE)
 
     def _begin_child(self) -> None:
@@ -309,7 +307,8 @@ class LoopThread:
 
     def _close_now(self, closables: Sequence[Closable]) -> None:
         if self._loop is not None and closables:
-            _close_on(self._loop, closables)
+            with contextlib.suppress(ClosedError):
+                _wait_until_closed(submit(self._loop, _close_all, closables))
 
     def check_deadlock(self) -> None:
         """Raise `IndeterminateError` if the loop waits for an import or logging handler of this thread.
@@ -352,9 +351,10 @@ class LoopThread:
                     loop.call_soon_threadsafe(loop.call_later, task_timeout, worker._hurry)
         try:
             self.exit()
-            for member, own_loop in self._guests.copy().items():
-                if own_loop.is_running() and own_loop is not running_loop():
-                    _close_on(own_loop, [member])
+            if is_pool_child():  # No server ends a lifespan here.
+                async_members().begin_leave()
+                if running_loop() is None:
+                    async_members().wait_while_busy()
         finally:
             wait_for_children(EXIT_TIMEOUT + STOP_MARGIN)
 
@@ -430,11 +430,6 @@ def _pin_clock(loop: asyncio.AbstractEventLoop) -> None:
     if sys.platform != "win32" and isinstance(loop, asyncio.BaseEventLoop):
         clock = functools.partial(time.clock_gettime, time.CLOCK_MONOTONIC)
         loop.time = clock  # type: ignore[method-assign]
-
-
-def _close_on(loop: asyncio.AbstractEventLoop, caches: Sequence[Closable]) -> None:
-    with contextlib.suppress(ClosedError):
-        _wait_until_closed(submit(loop, _close_all, caches))
 
 
 def _wait_until_closed(closing: concurrent.futures.Future[None]) -> None:

@@ -501,7 +501,7 @@ class ClusterCache(OpenedCache[V, Node]):
 
     async def _start(self) -> Node:
         if self._environment is None and is_pool_child():
-            loop_thread().follow_parent(self)
+            loop_thread().follow_parent()
         config = self._config_here()
         loop = asyncio.get_running_loop()
         self._members.setdefault(loop, WeakSet()).add(self)

@@ -44,36 +44,44 @@ class AsyncMembers:
         atexit.register(self._dump)
 
     def _forget(self) -> None:
-        self.members: dict[AsyncMember, None] = {}
+        self._members: dict[AsyncMember, None] = {}
         self._deadline: ExitDeadline | None = None
-        """The end of the wait for the members; None until SIGTERM arrives."""
+        """The end of the wait for the members; None until `begin_leave`."""
         self._is_dumping = False
 
     def add(self, member: AsyncMember) -> None:
         """Register a member before its start.
 
         Raises:
-            ClosedError: SIGTERM has arrived, so nothing would close the member.
+            ClosedError: the members of this process are leaving, so nothing would close the member.
         """
-        self.members[member] = None
+        self._members[member] = None
         if self._deadline is not None:  # A leave that begins from now on finds the member.
-            del self.members[member]
-            raise ClosedError("this process has received SIGTERM, so no member starts in it")
+            del self._members[member]
+            raise ClosedError(
+                "no member starts in this process, because it has received SIGTERM, or the parent of its"
+                " pool has left"
+            )
+
+    def remove(self, member: AsyncMember) -> bool:
+        """Unregister a member that has stopped; return whether no member is left."""
+        self._members.pop(member, None)
+        return not self._members
 
     def begin_leave(self) -> None:
         """Close every member as soon as its loop runs."""
         self._deadline = ExitDeadline()
-        for member in self.members.copy():
+        for member in self._members.copy():
             with suppress(ClosedError):
                 member.begin_close()
 
     def is_interrupted(self) -> bool:
         """Return whether the calling signal handler has interrupted the exit's dump or a member's loop."""
-        return any(self._is_dumping or one.loop is running_loop() for one in self.members.copy())
+        return any(self._is_dumping or one.loop is running_loop() for one in self._members.copy())
 
     def are_awaited(self) -> bool:
         """Return whether a member has not stopped since `begin_leave`, and still has time."""
-        return bool(self.members and self._deadline and self._deadline.next_wait())
+        return bool(self._members and self._deadline and self._deadline.next_wait())
 
     def wait_while_busy(self) -> None:
         """Block while an awaited member's loop runs, or a dump is being written."""
@@ -92,14 +100,14 @@ class AsyncMembers:
         return True
 
     def _is_busy(self) -> bool:
-        is_running = any(member.loop.is_running() for member in self.members.copy())
+        is_running = any(member.loop.is_running() for member in self._members.copy())
         return (self._is_dumping or is_running) and self.are_awaited()
 
     def _dump(self) -> None:
         self._is_dumping = True
         with ExitStack() as dumps:  # Each runs even if another fails.
-            dumps.callback(self.members.clear)
-            for member in self.members.copy():
+            dumps.callback(self._members.clear)
+            for member in self._members.copy():
                 dumps.callback(member.dump)
 
 

@@ -114,26 +114,27 @@ def track_async_member(member: AsyncMember, leave: Leave) -> Callable[[], None]:
     """Let `member` leave at SIGTERM and SIGHUP; return the function to call when it has stopped.
 
     If SIGTERM would kill the process, this sets a handler until the last async member has stopped. That
-    handler calls `leave`, too. It has no thread, because the member's event loop wakes the main thread.
+    handler calls `leave`, too. It starts no thread to watch the main one, because a signal wakes the loop.
+    A pool's child gets a permanent handler with that thread, because its loop stops between two jobs.
 
     Raises:
-        ClosedError: SIGTERM has arrived, so nothing would close the member.
+        ClosedError: the members of this process are leaving, so nothing would close the member.
     """
     async_members().add(member)
-    if signal.getsignal(signal.SIGTERM) is signal.SIG_DFL and not (
-        running_uwsgi() or is_pool_child()
-    ):
-        _set_if_main_thread(_SigtermHandler(leave, is_temporary=True))
+    if signal.getsignal(signal.SIGTERM) is signal.SIG_DFL and can_set_signal_handler():
+        if is_pool_child():
+            _set_handler(leave)
+        elif not running_uwsgi():
+            signal.signal(signal.SIGTERM, _SigtermHandler(leave, is_temporary=True))
     forward_sighup()
     return partial(_untrack_async_member, member)
 
 
 def _untrack_async_member(member: AsyncMember) -> None:
-    members, handler = async_members().members, signal.getsignal(signal.SIGTERM)
-    members.pop(member, None)
+    is_last, handler = async_members().remove(member), signal.getsignal(signal.SIGTERM)
     is_temporary = isinstance(handler, _SigtermHandler) and handler.is_temporary
-    if is_temporary and not members:
-        _set_if_main_thread(signal.SIG_DFL)
+    if is_temporary and is_last and can_set_signal_handler():
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
         stop_forwarding_sighup()
 
 
@@ -239,11 +240,7 @@ class _SigtermHandler:
         time.sleep(HANDLER_TIMEOUT)
         if not self._is_leaving:
             self._is_leaving = True
-            try:
-                self._leave()
-                terminate_pools()
-            finally:
-                os._exit(128 + signal.SIGTERM)
+            self._leave_and_exit()
 
     def _stop_watching(self) -> None:
         if self._is_watching:
@@ -275,8 +272,9 @@ class _SigtermHandler:
     def _begin_leave(self) -> None:
         self.is_temporary = False
         self._stop_watching()
-        # A handler of the application may have called this one, and must not run again.
-        _set_if_main_thread(self)
+        # A handler of the application may have called this one, in any thread. It must not run again.
+        if can_set_signal_handler():
+            signal.signal(signal.SIGTERM, self)
         if thread_library() == "gevent":
             from cache.greenlets import spawn_from_signal  # noqa: PLC0415  # It imports gevent.
 
@@ -315,12 +313,3 @@ class _SigtermHandler:
                 if not members.are_awaited():  # Until then, the handler may ignore a signal.
                     signal_count += 1
             os._exit(128 + signal.SIGTERM)  # The main thread is stuck in C code.
-
-
-def _set_if_main_thread(handler: signal._HANDLER) -> None:
-    """Set the handler for SIGTERM, unless this is another thread than the main one.
-
-    A handler of the application may call its predecessor from such a thread.
-    """
-    if can_set_signal_handler():
-        signal.signal(signal.SIGTERM, handler)

@@ -866,6 +866,30 @@ asyncio.run_coroutine_threadsafe(cache.own[0].incr("n"), cache.own[1]).result()
 ''' % (URL + sys.argv[1])
 """
 
+ASYNC_JOB: Final = """
+import cache
+
+async def job():
+    await shop.incr("n")
+    parent.send("counted")
+    if {keeps_running}:
+        await asyncio.Event().wait()
+
+def work():
+    global shop
+    shop = cache.open(URL + sys.argv[1])
+    asyncio.new_event_loop().run_until_complete(job())
+
+child, parent = multiprocessing.Pipe()
+with multiprocessing.get_context("fork").Pool(1) as pool:  # Its end sends SIGTERM.
+    result = pool.apply_async(work)
+    child.recv()
+    if not {keeps_running}:
+        result.get()
+        pool.apply_async(exec, ["import __main__; __main__.parent.send('busy'); __main__.signal.pause()"])
+        child.recv()
+"""
+
 WARMED_UP: Final = """
 from concurrent.futures import ProcessPoolExecutor
 
@@ -1418,6 +1442,16 @@ def test_a_member_that_an_import_starts_under_a_fork_server_keeps_no_entries(
     assert (0, "") == run(WARMED_UP.format(method="forkserver", preload=preload) + POOL_ENDS)
 
     assert (0, "4") == run("print(open_shop().incr('n'))")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("keeps_running", [True, False], ids=["running loop", "stopped loop"])
+def test_an_async_member_in_a_pool_leaves_at_its_own_sigterm(
+    run: Run, *, keeps_running: bool
+) -> None:
+    assert (0, "") == run(ASYNC_JOB.format(keeps_running=keeps_running))
+
+    assert (0, "2") == run("print(open_shop().incr('n'))")
 
 
 def test_the_member_in_a_pool_leaves_when_its_parent_is_killed(run: Run) -> None:
