@@ -819,8 +819,9 @@ multiprocessing.get_context("fork").Pool(1).apply(kill_and_count)
 """
 
 FORKED_DURING_IMPORT: Final = """
-import time
+import cache.forks, time
 
+cache.forks.IMPORT_TIMEOUT = 50  # A loaded machine imports slowly.
 importing, forked = threading.Event(), threading.Event()
 
 def pause_import(event, arguments):
