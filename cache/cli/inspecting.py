@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import time
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import click
@@ -55,25 +56,31 @@ def _number(value: object) -> str:
 @click.option(
     "--for-restart", is_flag=True, help="Also require that the cluster can spare a member or host."
 )
+@click.option("--no-data", is_flag=True, help="Accept a host whose processes all have data=false.")
 @target_options
-def ready(wait: float, *, for_restart: bool, target: Target) -> None:
+def ready(wait: float, *, for_restart: bool, no_data: bool, target: Target) -> None:
     """Exit with 0 if this member serves and nothing is left to copy or move, else with 1.
 
     In a rolling restart, wait for this before you stop the next member. With --for-restart, it also checks
-    that the quorums can spare one, as `cache members` does.
+    that the quorums can spare one, as `cache members` does. A host is ready only if one of its
+    processes holds data.
     """
-    unfinished = observe(target, lambda members: _ready(members, wait, for_restart=for_restart))
+    check = partial(_ready, wait=wait, for_restart=for_restart, no_data=no_data)
+    unfinished = observe(target, check)
     say("ready" if not unfinished else f"not ready: {unfinished}")
     if unfinished:
         raise SystemExit(NOT_FOUND)
 
 
-async def _ready(members: Members, wait: float, *, for_restart: bool) -> str:
+async def _ready(members: Members, wait: float, *, for_restart: bool, no_data: bool) -> str:
     """Return a description of the unfinished work, or "" if the member is ready."""
     deadline = time.monotonic() + wait
     while True:
         try:
-            unfinished = _unfinished(await (await members.first()).inspect("status"))
+            status = await (await members.first()).inspect("status")
+            unfinished = _unfinished(status)
+            if not (unfinished or no_data) and status.get("lacks_data"):
+                unfinished = "no member with data serves here; start the workers, or pass --no-data"
             if for_restart and not unfinished:
                 restart = (await members.observer.overview())["restart"]
                 unfinished = "" if restart["safe"] else restart["why"]

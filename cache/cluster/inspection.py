@@ -8,7 +8,8 @@ from typing import Any, Final
 
 from cache.cluster.config import ClusterConfig
 from cache.cluster.consensus import ConsensusService
-from cache.cluster.ids import Address, MemberId, member_name
+from cache.cluster.ids import Address, MemberId, member_name, parse_address
+from cache.cluster.membership.members import Member
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.monitoring.report_types import ListedMember
 from cache.cluster.partitions.service import PartitionService
@@ -80,6 +81,7 @@ class Inspection:
         self,
         *,
         config: ClusterConfig,
+        worker: MemberId,
         awaits_worker: Callable[[], bool],
         membership: MembershipService,
         partitions: PartitionService,
@@ -98,6 +100,7 @@ class Inspection:
         self._started_at = replication.clock.monotonic()
         self.has_met_others = False
         """Whether `min_members` were in view at some change of the members."""
+        self._worker = worker
         self._awaits_worker = awaits_worker
         membership.subscribe(self._on_members)
 
@@ -188,6 +191,7 @@ class Inspection:
         return {
             **fields,
             "id": self._replication.member,
+            "lacks_data": self._lacks_data(),
             "memory_bytes_max": self._config.limits.memory_bytes_max,
             "missing_members": self.missing_members(),
             "ready": ready,
@@ -198,6 +202,17 @@ class Inspection:
             "stores": sorted(self._config.stores),
             "version": PROTOCOL_VERSION,
         }
+
+    def _lacks_data(self) -> bool:
+        """Return whether no member with data stays. For a host member, only those of its host count.
+
+        A process with `data=False` can keep the host member running while all workers are stopped.
+        """
+        members = [one for one in self._membership.members() if one.holds_data and not one.leaving]
+        worker = self._membership.member(self._worker)
+        if self._worker == self._replication.member or worker is None:
+            return not members
+        return all(_place(one) != _place(worker) for one in members)
 
     def _awaits_holder(self) -> bool:
         """Return whether a starting member is about to get replicas that the table does not show yet."""
@@ -269,6 +284,11 @@ class Inspection:
             str(partition): list(replica.keys(map_name, now))
             for partition, replica in sorted(self._replication.replicas.items())
         }
+
+
+def _place(member: Member) -> tuple[str, str | None]:
+    """Return what the processes of one host share. Containers on one machine differ in the address."""
+    return parse_address(member.address)[0], member.host
 
 
 def _key(text: str) -> bytes:

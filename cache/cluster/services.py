@@ -236,6 +236,7 @@ def build_services(context: NodeContext) -> Services:
     consensus = _consensus(context, membership, agreed)
     inspection = Inspection(
         config=config,
+        worker=context.worker,
         awaits_worker=context.awaits_worker,
         membership=membership,
         partitions=partitions,

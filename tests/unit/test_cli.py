@@ -546,6 +546,17 @@ def test_ready_can_wait_until_a_restart_is_safe(
     assert (code, f"{said}\n") == (result.exit_code, result.output)
 
 
+@pytest.mark.parametrize(("options", "code"), [([], 1), (["--no-data"], 0)])
+def test_a_host_without_data_is_ready_only_on_request(
+    fake: type[FakeClient], options: list[str], code: int
+) -> None:
+    fake.results["status"] = {"settled": True, "lacks_data": True}
+
+    result = run("ready", *options)
+
+    assert (code, bool(code)) == (result.exit_code, "--no-data" in result.output)
+
+
 def test_a_member_that_is_starting_is_not_ready(fake: type[FakeClient]) -> None:
     fake.results["status"] = ClosedError("node a is starting; wait until it serves")
 

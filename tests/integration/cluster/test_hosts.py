@@ -697,6 +697,27 @@ async def test_a_host_is_not_ready_while_its_worker_rejects_calls_for_a_lost_dum
     assert not was_ready
 
 
+async def test_a_process_without_data_does_not_make_its_host_ready(folder: Path) -> None:
+    """A rolling deploy would stop the last host with data while the workers of this one still import."""
+    port = free_port()
+    peers = (f"127.0.0.1:{port}", f"127.0.0.2:{port}")
+    worker = partial(worker_on, folder=folder, peers=peers, dump_lifetime=None)
+
+    async def lacks_data() -> bool:
+        async with member_at(peers[0], secret=SECRET) as host:
+            return bool((await host.inspect("status"))["lacks_data"])
+
+    async def has_data() -> bool:
+        return not await lacks_data()
+
+    async with worker(1), worker(0, data=False) as lite:
+        assert await lacks_data()
+        assert not lite.inspect("status")["lacks_data"]
+        async with worker(0):
+            await eventually(has_data, within=20, what="a host with data")
+        await eventually(lacks_data, within=20, what="a host without data")
+
+
 async def test_a_lite_member_with_the_name_of_a_host_becomes_ready() -> None:
     """Only a host member waits for a worker. The name and the tags do not show which member that is."""
     port = free_port()
