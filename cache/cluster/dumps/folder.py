@@ -325,6 +325,10 @@ class DumpFolder:
             one.stem for folder in self._locate() for one in dumps_in(folder) if one not in mine
         }
 
+    def all_names(self) -> set[str]:
+        """Return `other_names` and the names of the found dumps."""
+        return self.other_names() | {dump.path.stem for dump in self.found}
+
     def possible_successors(self) -> list[str]:
         """Return the dumps of the last run whose writers may have run long enough to outlive a found one."""
         written_before = (

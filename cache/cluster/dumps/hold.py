@@ -3,6 +3,7 @@
 The partition's last holder has loaded the dump, and was then killed or paused. Or it has written the dump,
 because its migration timed out. A counter would restart on the empty partition, and then win over its sum in
 the dump. If the dump is on another host, a member must first start there, so that wait is shorter.
+A stalled member also waits for the dumps of those that have served in its place and left.
 
 A hold proceeds in rounds, like a `Start`. `service.py` calls `begin_round`, requests the progress of the
 other data members, loads the dumps that it can lock, and calls `advance`.

@@ -11,7 +11,8 @@ The steps, from start to shutdown:
    A start pauses below the member quorum, see `_is_paused`. No other step depends on the quorum.
 4. A loaded dump is kept until this member serves and other members, if any, have replicas, or for
    `LOADED_LIFETIME`. It is loaded again if a partition is lost before. Serving members look for dumps whose
-   reader or writer was killed. After the loss of a partition, they reject calls as `hold.py` decides.
+   reader or writer was killed. After the loss of a partition, or if a dump has appeared during their own
+   stall, they reject calls as `hold.py` decides.
 5. `write`: the last members stop serving and write their replicas. `write_after_migration` records that
    others have the data.
 
@@ -139,6 +140,8 @@ class Dumps:
         self._hold = CallHold(self._patience)
         self._readers: dict[MemberId, tuple[str, ...]] = {}
         """The dumps that other starting members have loaded, until all partitions have their backups."""
+        self._seen_dumps: set[str] = set()
+        """The names of the dumps that were in the folder at the last check outside a stall."""
         self._hold_began = asyncio.Event()
         """Wakes `_watch_folder` when a hold begins."""
         replication.rpc.register(FetchProgress, self._on_fetch_progress)
@@ -561,6 +564,20 @@ class Dumps:
             self._hold.expect(dumps, now)
             self._apply_hold()
 
+    def hold_after_stall(self) -> None:
+        """Begin a hold if a dump has appeared during a stall.
+
+        Its writer may have replaced this member, acknowledged writes and left. No table shows that.
+        """
+        is_serving = self._stage in (Stage.SERVING, Stage.MIGRATING)
+        if (
+            is_serving
+            and self.folder.path is not None
+            and self.folder.all_names() - self._seen_dumps
+        ):
+            self._hold.begin(self._awake() + self._patience.timeout, ())
+            self._apply_hold()
+
     # -- progress of the start ---------------------------------------------------------------
 
     def _progress(self, *, knows_requester: bool = True) -> StartProgress:
@@ -697,6 +714,8 @@ class Dumps:
             self.folder.names, self.folder.shares = [], []
             await wait_for_event(self._hold_began, LOOK_INTERVAL)
             self._hold_began.clear()
+            if not self._replication.stalled:
+                self._seen_dumps = self.folder.all_names()
             await self._load_while_held()
             self.discard_copied()
             is_old = self._clock.monotonic() >= self._served_at + LOADED_LIFETIME

@@ -1914,6 +1914,35 @@ def test_a_stall_during_a_start_shifts_no_expiry(tmp_path: Path, request_number:
     run_cluster(scenario, size=0, partition_count=16)
 
 
+@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("paused_count", [1, 2])
+def test_a_resumed_member_loads_the_dump_of_the_one_that_replaced_it(
+    tmp_path: Path, paused_count: int, seed: int
+) -> None:
+    """The table does not show the writes of a member that has taken over and left."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        for _ in range(paused_count + 1):
+            last = await cluster.add_member(dump_dir=str(tmp_path))
+        await cluster.wait_for_convergence()
+        await last.map("shop").set_many({**COUNTERS, "deleted": 1})
+        for index in range(paused_count):
+            await cluster.pause(index)
+        await cluster.sleep(10.0)
+        await last.map("shop").set_many(dict.fromkeys(COUNTERS, 10))
+        await last.map("shop").delete("deleted")
+        await cluster.remove_member(last.index)
+
+        for index in range(paused_count):
+            await cluster.resume(index)
+        shop = cluster.member(seed % paused_count).map("shop")
+        results = await asyncio.gather(shop.get("deleted"), *map(shop.incr, COUNTERS))
+
+        assert [None, *[11] * len(COUNTERS)] == results
+
+    run_cluster(scenario, size=0, replica_count=3, partition_count=16, seed=seed)
+
+
 @pytest.mark.slow
 def test_new_workers_of_a_lone_host_with_a_wrong_clock_keep_the_time_of_the_majority(
     tmp_path: Path,
