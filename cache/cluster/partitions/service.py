@@ -565,7 +565,7 @@ class PartitionService:
             if is_complete or is_vouched or (fetched and now() >= deadline):
                 break
             await asyncio.sleep(RETRY_INTERVAL)
-        self._take_in(list(fetched.values()), mine=0)
+        self._take_in(list(fetched.values()))
         return uptime()
 
     async def _fetch_all(self, members: Iterable[Member], *, attempts: int = 1) -> list[_Fetched]:
@@ -578,13 +578,15 @@ class PartitionService:
 
         return [one for one in await asyncio.gather(*map(fetch, members)) if one is not None]
 
-    def _take_in(self, fetched: Sequence[_Fetched], *, mine: int) -> None:
+    def _take_in(self, fetched: Sequence[_Fetched]) -> None:
         """Absorb the tables of other members. Between two branches, prefer the one that more members use.
 
-        `mine` is the weight of this member's own vote, which is 0 after a stall.
+        A stalled member has no vote. Others may have served without it, and it has served nothing, even if it
+        has published tables since.
         """
         tables = [one.table for one in fetched]
-        used = Counter(table.id for table in (*tables, *[self.table] * mine))
+        voters = tables if self.stalls.is_stalled else [*tables, self.table]
+        used = Counter(table.id for table in voters)
         by_id = {table.id: table for table in (*tables, self.table)}
 
         def votes(table: Table) -> int:
@@ -683,7 +685,7 @@ class PartitionService:
             queried = [one for one in members if one.id != self._me]
             fetched = await self._fetch_all(queried, attempts=VOTE_ATTEMPTS) or fetched
         self._seen.update(dict.fromkeys(member.id for member in queried))
-        self._take_in(fetched, mine=1)
+        self._take_in(fetched)
         live = {member.id: None for member in members}
         for gone in [member for member in self._seen if member not in live]:
             del self._seen[gone]

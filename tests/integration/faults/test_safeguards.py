@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -317,6 +318,37 @@ async def test_an_owner_that_stalls_during_its_check_reads_nothing_old(
 
     assert 1 not in await run_on(cluster, owner, read_in_each_iteration)
     assert 2 == await cluster.member(owner).map("users").get(KEY)
+
+
+@cluster_test("simulated", size=2, partition_count=8)
+async def test_the_table_of_a_stalled_coordinator_loses_to_that_of_its_substitute(
+    cluster: TestCluster,
+) -> None:
+    """Further stalls make its requests for tables time out, so it acts on an old report before its check.
+
+    With that table, it would serve its old replicas until the entries of the substitute have arrived.
+    """
+    key, partitions = await _key_of(cluster, 0, 1), node_of(cluster, 0)._services.partitions
+    fetch, old = partitions._fetch, partitions.table
+
+    async def fetch_after_a_fork(*arguments: Any) -> object:  # Any: those of `_fetch`
+        if partitions.table is not old:
+            return await fetch(*arguments)
+        partitions._coordinator.strike(old.owned_by(cluster.member(0).id), cluster.member(1).id)
+        partitions._wake.set()
+        return None
+
+    await cluster.pause(0)
+    await cluster.sleep(10.0)
+    await cluster.member(1).map("users").set(key, 10)
+    substitute, adopted = node_of(cluster, 1).partition_table().id, []
+    partitions.subscribe(lambda _, new: adopted.append(new.id))
+    with patch.object(partitions, "_fetch", fetch_after_a_fork):
+        await cluster.resume(0)
+
+        assert 11 == await cluster.member(0).map("users").incr(key)
+    assert substitute in adopted
+    assert 1 == node_of(cluster, 0).stats().readings["partitions.forks_merged"]
 
 
 async def _key_of(cluster: TestCluster, owner: int, backup: int) -> int:
