@@ -6,6 +6,7 @@ A member reads the keys that it owns from its own memory. Other operations go to
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterable, Mapping
 from typing import TypeVar, cast
 
@@ -21,7 +22,7 @@ from cache.cluster.routing.access import MapAccess
 from cache.cluster.routing.batches import Batches
 from cache.cluster.routing.columns import Columns, Fetched
 from cache.cluster.routing.fan_out import FanOut
-from cache.cluster.routing.outcomes import BATCH_SHARE, UNBATCHED_MAX
+from cache.cluster.routing.outcomes import BATCH_SHARE, SLICE_SIZE, UNBATCHED_MAX
 from cache.cluster.routing.router import READ_TIMEOUT
 from cache.cluster.routing.state import CLOSED, MapState
 from cache.cluster.routing.updates import Updates
@@ -113,8 +114,19 @@ class DistributedMap(KeyOperations[V], AllKeysOperations[V], Cache[V]):
     # -- many keys ---------------------------------------------------------------------------
 
     async def get_many(self, keys: Iterable[K]) -> dict[K, V]:
-        """Return the values of those `keys` that are present: one request per member, in parallel."""
-        read, encoded = await self._read_many(self._access.columns(check_keys(keys)))
+        """Return the values of those `keys` that are present: one request per member, in parallel.
+
+        Many keys take several slices, as in `set_many`.
+        """
+        columns = self._access.columns(check_keys(keys))
+        values = await self._get_slice(columns.between(0, SLICE_SIZE))
+        for start in range(SLICE_SIZE, len(columns.keys), SLICE_SIZE):
+            await asyncio.sleep(0)
+            values |= await self._get_slice(columns.between(start, start + SLICE_SIZE))
+        return values
+
+    async def _get_slice(self, columns: Columns[K]) -> dict[K, V]:
+        read, encoded = await self._read_many(columns)
         try:
             values = self._access.decode_items(read, encoded)
         except CodecError:
@@ -153,15 +165,21 @@ class DistributedMap(KeyOperations[V], AllKeysOperations[V], Cache[V]):
     ) -> None:
         """Store all `items`, with one request per member, in parallel.
 
+        More than 4,096 items are stored in slices, one after the other. Each has its own `operation_timeout`.
+
         Raises:
             RejectedError: no item was stored.
             BatchError: its `failed` names the keys that were not, or may not have been, stored.
         """
         columns = self._access.columns(items)
         checked_tags = check_tags(tags)
-        encoded = {
-            key: self._access.encode(value, checked_tags, key=key) for key, value in items.items()
-        }
+        pairs, encode = list(items.items()), self._access.encode
+        encoded: dict[K, bytes] = {}
+        for start in range(0, len(pairs), SLICE_SIZE):
+            if start:
+                await asyncio.sleep(0)
+            part = pairs[start : start + SLICE_SIZE]
+            encoded |= {key: encode(value, checked_tags, key=key) for key, value in part}
         for key in columns.keys if self._flights.loading else ():
             self._flights.outdate(key)
         seconds = self._access.seconds(ttl)
@@ -169,7 +187,7 @@ class DistributedMap(KeyOperations[V], AllKeysOperations[V], Cache[V]):
         self._counts.sets += len(columns.keys)
 
     async def delete_many(self, keys: Iterable[K]) -> int:
-        """Remove `keys`; return how many were present.
+        """Remove `keys`; return how many were present. Many keys take several slices, as in `set_many`.
 
         Raises:
             RejectedError: no key was removed.

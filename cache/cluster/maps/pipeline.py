@@ -26,12 +26,17 @@ from cache.cluster.maps.messages import (
 )
 from cache.cluster.routing.access import MapAccess
 from cache.cluster.routing.delivery import Delivery, KeyCall
-from cache.cluster.routing.outcomes import BATCH_SHARE, raise_failed
+from cache.cluster.routing.outcomes import (
+    BATCH_SHARE,
+    SLICE_SIZE,
+    error_of_next_slices,
+    raise_failed,
+)
 from cache.cluster.routing.state import MapState
 from cache.cluster.wire.messages import NEVER
 from cache.cluster.wire.registry import Reply
 from cache.durations import DEFAULT
-from cache.errors import CacheError, ClosedError, IndeterminateError
+from cache.errors import CacheError, ClosedError, IndeterminateError, UnavailableError
 from cache.keys import Key, Ttl
 
 V = TypeVar("V")
@@ -147,6 +152,8 @@ class Pipeline(Generic[V]):
     later ones on that key are not tried. A pipeline is not a transaction: other callers may interleave, and
     some operations may fail while others are applied.
 
+    More than 4,096 operations run in slices, one after the other. Each has its own `operation_timeout`.
+
     Leaving the block raises `BatchError` if an operation failed, or `RejectedError` if all were rejected.
     `Pending.result` gives the outcome of each operation. If the block raises, nothing is sent.
     """
@@ -247,13 +254,31 @@ class Pipeline(Generic[V]):
     # -- sending -----------------------------------------------------------------------------
 
     async def _send(self, operations: Sequence[_Operation]) -> None:
+        """Send the operations slice by slice, and raise the error of the pipeline."""
+        refusal: CacheError | None = None
+        start = 0
         try:
             self._router.check()
+            for start in range(0, len(operations), SLICE_SIZE):
+                if start:
+                    await asyncio.sleep(0)  # A lone member replies at once.
+                part = operations[start : start + SLICE_SIZE]
+                if refusal is None:
+                    await self._send_slice(part)
+                    refusal = error_of_next_slices(one.error for one in part if one.error)
+                else:
+                    _refuse(part, refusal)
         except CacheError as error:
-            for operation in operations:
-                operation.outcome = error
-                operation.end()
+            _refuse(operations, error)
             raise
+        except asyncio.CancelledError:
+            _refuse(operations[start:], UnavailableError("not tried: the pipeline was cancelled"))
+            raise
+        failures = sum(operation.error is not None for operation in operations)
+        if failures:
+            raise_failed(_errors(operations), failures, len(operations), "operations")
+
+    async def _send_slice(self, operations: Sequence[_Operation]) -> None:
         for operation in operations if self._flights.loading else ():
             if operation.is_write:  # A load may have begun since the operation was queued.
                 self._flights.outdate(operation.key)
@@ -277,9 +302,14 @@ class Pipeline(Generic[V]):
             for operation in operations:
                 operation.end()
             self._router.operations.end(first)
-        failures = sum(operation.error is not None for operation in operations)
-        if failures:
-            raise_failed(_errors(operations), failures, len(operations), "operations")
+
+
+def _refuse(operations: Sequence[_Operation], error: CacheError) -> None:
+    """End those of `operations` that have no result yet with `error`."""
+    for operation in operations:
+        if not operation.pending._is_settled:
+            operation.outcome = error
+            operation.end()
 
 
 def _number(operations: Sequence[_Operation], first: int, finished_below: int) -> None:

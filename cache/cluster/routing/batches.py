@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -19,11 +20,16 @@ from cache.cluster.maps.messages import (
 )
 from cache.cluster.routing.columns import Columns, Fetched
 from cache.cluster.routing.delivery import Delivery, KeyCall
-from cache.cluster.routing.outcomes import BATCH_SHARE, raise_failed
+from cache.cluster.routing.outcomes import (
+    BATCH_SHARE,
+    SLICE_SIZE,
+    error_of_next_slices,
+    raise_failed,
+)
 from cache.cluster.routing.router import Router
 from cache.cluster.wire.messages import CODE_INDETERMINATE, CODE_UNAVAILABLE, NEVER
 from cache.errors import CacheError, IndeterminateError, RemoteProtocolError
-from cache.keys import K
+from cache.keys import K, Key
 
 # Any: the type of the keys
 SharedValues = Callable[[MemberId | None, Columns[Any]], list[bytes] | None]
@@ -107,14 +113,32 @@ class Batches:
         batched: Callable[[Columns[K], int, int], SetMany | DeleteMany],
         single: Callable[[K, bytes, int, int], Set | Modify],
     ) -> int:
-        """Write the keys in batches, then retry each failed key; return how many keys changed."""
-        operations, deadline = self._router.operations, self._router.deadline()
-        first = operations.begin(max(1, len(columns.keys)))
-        try:
-            changed, left = await self._send(columns, batched, first)
-            return changed + (await self._retry(columns, left, single, deadline) if left else 0)
-        finally:
-            operations.end(first)
+        """Write each slice in batches, then retry its failed keys; return how many keys changed."""
+        operations, count = self._router.operations, len(columns.keys)
+        changed = 0
+        failed: dict[Key, CacheError] = {}
+        for start in range(0, count, SLICE_SIZE):
+            if start:
+                await asyncio.sleep(0)  # A lone member replies at once.
+            part, deadline = columns.between(start, start + SLICE_SIZE), self._router.deadline()
+            first = operations.begin(len(part.keys))
+            try:
+                batch_count, left = await self._send(part, batched, first)
+                calls = await self._retry(part, left, single, deadline) if left else ()
+            finally:
+                operations.end(first)
+            changed += batch_count
+            if calls:
+                changed += sum(call.outcome != Value(None) for call in calls)
+                errors = {
+                    one.key: one.outcome for one in calls if isinstance(one.outcome, CacheError)
+                }
+                failed |= errors
+                if error := error_of_next_slices(errors.values()):
+                    failed |= dict.fromkeys(columns.keys[start + SLICE_SIZE :], error)
+                    break
+        raise_failed(failed, len(failed), count, "keys")
+        return changed
 
     async def _send(
         self,
@@ -157,8 +181,8 @@ class Batches:
         left: Mapping[K, tuple[int, int]],
         request: Callable[[K, bytes, int, int], Set | Modify],
         deadline: float,
-    ) -> int:
-        """Retry each failed key until `deadline`; return how many of them changed."""
+    ) -> list[KeyCall]:
+        """Retry each failed key until `deadline`; return their calls, each with its outcome."""
         places, delivery, calls = columns.places(), Delivery(self._router), []
         for key, (code, operation) in left.items():
             call = KeyCall(key, request(key, *places[key], operation))
@@ -169,9 +193,7 @@ class Batches:
             await delivery.retry(calls, deadline)
         finally:
             delivery.report_writes(calls)
-        failed = {call.key: call.outcome for call in calls if isinstance(call.outcome, CacheError)}
-        raise_failed(failed, len(failed), len(places), "keys")
-        return sum(call.outcome != Value(None) for call in calls)
+        return calls
 
     def _by_owner(self, columns: Columns[K]) -> list[tuple[MemberId | None, Columns[K]]]:
         limit = self._router.config.limits.batch_keys_max

@@ -12,8 +12,8 @@ from typing import Any
 
 from cache.cluster.ids import MemberId
 from cache.cluster.maps.messages import Pipelined, PipelineReplies
-from cache.cluster.routing.outcomes import NOT_APPLIED, UNBATCHED_MAX, each, uncertain
-from cache.cluster.routing.router import RETRIED, Router
+from cache.cluster.routing.outcomes import NOT_APPLIED, RETRIED, UNBATCHED_MAX, each, uncertain
+from cache.cluster.routing.router import Router
 from cache.cluster.transport.failures import failure_to_exception
 from cache.cluster.wire.encoding import decode_reply, encode_message
 from cache.cluster.wire.messages import Failure

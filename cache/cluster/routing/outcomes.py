@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from typing import Final, TypeVar
 
 from cache.errors import (
@@ -11,7 +11,10 @@ from cache.errors import (
     CacheError,
     ClosedError,
     IndeterminateError,
+    NoQuorumError,
+    NotOwnerError,
     OperationTimeoutError,
+    OverloadedError,
     RejectedError,
     UnavailableError,
 )
@@ -26,8 +29,17 @@ UNBATCHED_MAX: Final = 64
 BATCH_SHARE: Final = 0.5
 """Share of the operation timeout for a batch. The rest is for retries."""
 
+SLICE_SIZE: Final = 4096
+"""Most keys or operations that a call handles at once. A larger call runs in slices, one after the other.
+
+It would otherwise block the event loop for so long that the others declare its member dead.
+"""
+
 NAMED_MAX: Final = 3
 """Maximum number of keys in an error message."""
+
+RETRIED: Final = (IndeterminateError, NotOwnerError, OverloadedError, UnavailableError)
+"""Errors after which another attempt may succeed."""
 
 NOT_APPLIED: Final = (RejectedError, ClosedError)
 """Errors of an attempt without effect. They may be raised only if no earlier attempt can have had one."""
@@ -65,6 +77,19 @@ def uncertain(key: Key, error: CacheError) -> CacheError:
     if not isinstance(error, NOT_APPLIED):
         return error
     return IndeterminateError(f"the batch with {key!r} was not confirmed; then: {error}")
+
+
+def error_of_next_slices(errors: Iterable[Exception | None]) -> CacheError | None:
+    """Return the error of the slices after one with these errors, or None if the call may continue.
+
+    It ends at a timeout, because each further slice could wait as long, and could overtake the failed one.
+    """
+    for error in errors:
+        if isinstance(error, ClosedError):
+            return error
+        if isinstance(error, (*RETRIED, NoQuorumError)):
+            return UnavailableError(f"not tried after an earlier one: {error}")
+    return None
 
 
 def raise_failed(failed: Mapping[K, Exception], failures: int, count: int, what: str) -> None:

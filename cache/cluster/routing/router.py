@@ -26,7 +26,7 @@ from cache.cluster.owner.replies import ReplyOrAwaitable, confirmed, outcome
 from cache.cluster.partitions.table import Table
 from cache.cluster.replication.operations import LOWEST_INTERVAL, REPORT_INTERVAL, OperationIds
 from cache.cluster.routing.gather import Reads, Sets
-from cache.cluster.routing.outcomes import NOT_APPLIED, each, gave_up
+from cache.cluster.routing.outcomes import NOT_APPLIED, RETRIED, each, gave_up
 from cache.cluster.routing.routes import Route, routes_of
 from cache.cluster.routing.site import Site, TableSource
 from cache.cluster.shared_reads.caller import SharedReader
@@ -52,9 +52,6 @@ BACKOFF: Final = Backoff(first=0.002, longest=0.1)
 
 ATTEMPT_MIN: Final = 0.001
 """Minimum timeout of an attempt, in seconds."""
-
-RETRIED: Final = (IndeterminateError, NotOwnerError, OverloadedError, UnavailableError)
-"""Errors after which another attempt may succeed."""
 
 SILENT: Final = (OperationTimeoutError, StalledLinkError)
 """Errors of an attempt whose member does not respond."""
