@@ -92,6 +92,8 @@ class Header(_Record, frozen=True, tag=1):
     """Whether most hosts had confirmed `agreed`. Otherwise it may be the time of one wrong clock."""
     span: Span | None = None
     """The writer's delete history in agreed time, if `agreed` and `remembered` cannot give it."""
+    stalled_seconds: float = 0.0
+    """The time before the dump in which the writer was stalled and missed deletes; 0 if `may_be_outlived`."""
 
     def known_span(self) -> Span | None:
         """Return the dump's delete history in agreed time, or None if no majority has confirmed any time."""

@@ -326,7 +326,7 @@ class DumpFolder:
         }
 
     def all_names(self) -> set[str]:
-        """Return `other_names` and the names of the found dumps."""
+        """Return the names of the dumps in these folders, except ignored and unconfirmed ones."""
         return self.other_names() | {dump.path.stem for dump in self.found}
 
     def possible_successors(self) -> list[str]:
@@ -370,22 +370,23 @@ class DumpFolder:
         """Return whether a key of the dump may have lost its tombstone when an offer sent now arrives.
 
         A new dump can have old entries, if its writer ended right after a long pause. It is outlived if
-        another member kept running, like the replicas of a writer that had stayed.
+        another member kept running, like the replicas of a writer that had stayed. A shorter pause adds to
+        the age.
         """
         stalls = self._replication.partitions.stalls
         if dump.header.may_be_outlived and self.uptime >= stalls.outliving_seconds:
             return True
-        lifetime = self._config.tombstone_lifetime
+        lifetime, stalled = self._config.tombstone_lifetime, dump.header.stalled_seconds
         arrives_at = self.clock.monotonic() + min(CALL_TIMEOUT, lifetime / 2)
         agreed, is_age_exact = self._replication.clock.wall(), self._is_age_exact(dump.header)
         since = history.since(arrives_at, lifetime, agreed, is_age_exact=is_age_exact)
         if since is not None:
-            precedes = dump.header.precedes(since.time, self.boot, self.clock)
+            precedes = dump.header.precedes(since.time + stalled, self.boot, self.clock)
             if precedes and since.time <= agreed:  # Otherwise the agreed time has moved back.
                 return True
             if precedes is False and since.is_exact:  # A lower bound cannot prove that.
                 return False
-        return arrives_at - dump.written_at > history.reach(arrives_at, lifetime)
+        return arrives_at - dump.written_at + stalled > history.reach(arrives_at, lifetime)
 
     def valid_dumps(self, history: DeleteHistory) -> list[Dump]:
         """Return the found dumps that are still valid, and remove the others."""

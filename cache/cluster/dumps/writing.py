@@ -162,6 +162,7 @@ class DumpWriter:
         timestamp = self._replication.hlc.last
         remembered, runs = history.to_pass_on(now, self._config.tombstone_lifetime, timestamp)
         agreed, has_majority = self._replication.clock.wall(), self._timekeeping.has_majority
+        stalls = self._replication.partitions.stalls
         header = Header(
             cluster=self._config.cluster_name,
             partition_count=self._config.partition_count,
@@ -176,7 +177,8 @@ class DumpWriter:
             hlc=timestamp,
             runs=runs,
             agreed=agreed,
-            may_be_outlived=self._replication.partitions.stalls.may_be_outlived,
+            may_be_outlived=stalls.may_be_outlived,
+            stalled_seconds=0.0 if stalls.may_be_outlived else max(0.0, stalls.seconds),
             has_majority=has_majority,
             span=history.span_at(
                 now, self._config.tombstone_lifetime, agreed if has_majority else None

@@ -330,6 +330,32 @@ def test_a_member_that_dumps_as_it_resumes_restores_no_deleted_key(tmp_path: Pat
     )
 
 
+def test_a_shorter_pause_before_a_dump_adds_to_its_age(tmp_path: Path) -> None:
+    """Neither the pause nor the downtime alone outlasts the tombstones."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        for index in range(3):
+            await cluster.add_member(dump_dir=f"{tmp_path}/{index}", leave_timeout=5.0)
+        await cluster.wait_for_convergence()
+        entries = cluster.member(1).map("m")
+        await entries.set_many(KEYS)
+        leave = asyncio.ensure_future(cluster.remove_member(0))
+        await cluster.sleep(0.002)
+        await cluster.pause(0)
+        await cluster.sleep(10.0)
+        await entries.delete_many(list(DELETED))
+        await cluster.sleep(3 * LIFETIME)
+        await cluster.resume(0)
+        assert (await leave)["dumped"]
+        await cluster.sleep(3 * LIFETIME)
+
+        await cluster.restart(0)
+
+        assert KEPT == await read_all(cluster, 1)
+
+    run_cluster(scenario, size=0, seed=1, partition_count=16, tombstone_lifetime=5 * LIFETIME)
+
+
 def test_the_dump_of_a_member_that_was_suspended_with_the_others_is_loaded(tmp_path: Path) -> None:
     """It has the only replicas of its entries, and nobody has run without it."""
 

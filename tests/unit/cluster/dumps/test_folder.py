@@ -5,6 +5,7 @@ from __future__ import annotations
 from unittest.mock import Mock
 
 import pytest
+from msgspec.structs import replace
 
 from cache.cluster.config import ClusterConfig
 from cache.cluster.dumps.file import Header
@@ -13,9 +14,12 @@ from cache.cluster.dumps.rules import AgreedTime, DeleteHistory, Span
 from cache.metrics import Metrics
 
 
-@pytest.mark.parametrize(("age", "is_outlived"), [(500.0, False), (700.0, True)])
+@pytest.mark.parametrize(
+    ("age", "stalled", "is_outlived"),
+    [(500.0, 0.0, False), (700.0, 0.0, True), (500.0, 200.0, True)],
+)
 def test_a_lower_bound_of_the_time_keeps_no_dump_beyond_the_tombstones(
-    age: float, *, is_outlived: bool
+    age: float, stalled: float, *, is_outlived: bool
 ) -> None:
     """The cluster has run for 1,000 s after a reboot, and no majority has confirmed its time.
 
@@ -35,6 +39,7 @@ def test_a_lower_bound_of_the_time_keeps_no_dump_beyond_the_tombstones(
     history = DeleteHistory(began_at=0.0, span=Span(last_stop, last_stop, last_stop))
     written = clock.wall() - age
     header = Header("cache", 8, "last boot", 0.0, written, 0.0, agreed=written, has_majority=True)
+    header = replace(header, stalled_seconds=stalled)
     dump = Mock(header=header, written_at=clock.monotonic() - age)
 
     assert is_outlived == folder.is_outlived(dump, history)
