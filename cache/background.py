@@ -219,7 +219,7 @@ class LoopThread:
         raise ClosedError(TOO_LATE)
 
     def follow_parent(self) -> None:
-        """Let a member that starts on the running loop leave with the parent of this pool's child.
+        """Let a data member that starts on the running loop leave with the parent of this pool's child.
 
         Raises:
             ClosedError: the parent has left already.
@@ -351,7 +351,9 @@ class LoopThread:
                     loop.call_soon_threadsafe(loop.call_later, task_timeout, worker._hurry)
         try:
             self.exit()
-            if is_pool_child():  # No server ends a lifespan here.
+            if (
+                is_pool_child()
+            ):  # A pool's child has no lifespan that would close its async members.
                 async_members().begin_leave()
                 if running_loop() is None:
                     async_members().wait_while_busy()

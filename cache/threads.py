@@ -115,7 +115,7 @@ def is_python_exiting() -> bool:
 
 
 def can_set_signal_handler() -> bool:
-    """Return whether this is the main thread. Under gevent, `threading` denies that in most greenlets."""
+    """Return whether this is the main thread. `threading` mistakes gevent's greenlets for threads."""
     try:
         signal.signal(
             signal.SIGTERM, None

@@ -204,7 +204,7 @@ class Inspection:
         }
 
     def _lacks_data(self) -> bool:
-        """Return whether no member with data stays. For a host member, only those of its host count.
+        """Return whether every data member is absent or leaving. A host member counts only its own host.
 
         A process with `data=False` can keep the host member running while all workers are stopped.
         """
@@ -212,7 +212,7 @@ class Inspection:
         worker = self._membership.member(self._worker)
         if self._worker == self._replication.member or worker is None:
             return not members
-        return all(_place(one) != _place(worker) for one in members)
+        return all(_host_of(one) != _host_of(worker) for one in members)
 
     def _awaits_holder(self) -> bool:
         """Return whether a starting member is about to get replicas that the table does not show yet."""
@@ -286,8 +286,8 @@ class Inspection:
         }
 
 
-def _place(member: Member) -> tuple[str, str | None]:
-    """Return what the processes of one host share. Containers on one machine differ in the address."""
+def _host_of(member: Member) -> tuple[str, str | None]:
+    """Return the IP address and the machine that identify a member's host. Containers share the machine."""
     return parse_address(member.address)[0], member.host
 
 

@@ -86,7 +86,7 @@ class LimitsConfig:
     """
 
     batch_keys_max: int = 4096
-    """Keys per batch message. Larger batches are split."""
+    """Keys per batch message. Larger batches are split. A map's call sends at most 4,096 keys at once."""
 
     resp_clients_max: int = 1024
     """Open connections of Redis clients, including idle ones. One more gets an error and is closed."""

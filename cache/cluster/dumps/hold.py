@@ -39,7 +39,7 @@ class CallHold:
         """Whether a loss has followed the beginning of this round."""
 
     def begin(self, deadline: float, lost_holders: Iterable[MemberId]) -> None:
-        """Begin or extend the hold, because the partitions of `lost_holders` were lost."""
+        """Begin or extend the hold, because the partitions of `lost_holders` were lost, or after a stall."""
         self.is_active = self._is_round_outdated = True
         self._deadline = self._first_deadline = deadline
         self.lost_holders.update(lost_holders)

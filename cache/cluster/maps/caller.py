@@ -166,6 +166,7 @@ class DistributedMap(KeyOperations[V], AllKeysOperations[V], Cache[V]):
         """Store all `items`, with one request per member, in parallel.
 
         More than 4,096 items are stored in slices, one after the other. Each has its own `operation_timeout`.
+        Other tasks run in between, and must not change the values before the call has ended.
 
         Raises:
             RejectedError: no item was stored.

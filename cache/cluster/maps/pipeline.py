@@ -261,7 +261,9 @@ class Pipeline(Generic[V]):
             self._router.check()
             for start in range(0, len(operations), SLICE_SIZE):
                 if start:
-                    await asyncio.sleep(0)  # A lone member replies at once.
+                    await asyncio.sleep(
+                        0
+                    )  # Yield, because a lone member replies without suspending.
                 part = operations[start : start + SLICE_SIZE]
                 if refusal is None:
                     await self._send_slice(part)

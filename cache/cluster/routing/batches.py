@@ -113,32 +113,44 @@ class Batches:
         batched: Callable[[Columns[K], int, int], SetMany | DeleteMany],
         single: Callable[[K, bytes, int, int], Set | Modify],
     ) -> int:
-        """Write each slice in batches, then retry its failed keys; return how many keys changed."""
-        operations, count = self._router.operations, len(columns.keys)
-        changed = 0
+        """Write the keys slice by slice; return how many of them changed."""
+        changed, count = 0, len(columns.keys)
         failed: dict[Key, CacheError] = {}
         for start in range(0, count, SLICE_SIZE):
             if start:
-                await asyncio.sleep(0)  # A lone member replies at once.
-            part, deadline = columns.between(start, start + SLICE_SIZE), self._router.deadline()
-            first = operations.begin(len(part.keys))
-            try:
-                batch_count, left = await self._send(part, batched, first)
-                calls = await self._retry(part, left, single, deadline) if left else ()
-            finally:
-                operations.end(first)
-            changed += batch_count
-            if calls:
-                changed += sum(call.outcome != Value(None) for call in calls)
-                errors = {
-                    one.key: one.outcome for one in calls if isinstance(one.outcome, CacheError)
-                }
-                failed |= errors
-                if error := error_of_next_slices(errors.values()):
-                    failed |= dict.fromkeys(columns.keys[start + SLICE_SIZE :], error)
-                    break
+                await asyncio.sleep(0)  # Yield, because a lone member replies without suspending.
+            part = columns.between(start, start + SLICE_SIZE)
+            its_changed, its_failed = await self._write_slice(part, batched, single)
+            changed += its_changed
+            failed |= its_failed
+            if its_failed and (error := error_of_next_slices(its_failed.values())):
+                failed |= dict.fromkeys(columns.keys[start + SLICE_SIZE :], error)
+                break
         raise_failed(failed, len(failed), count, "keys")
         return changed
+
+    async def _write_slice(
+        self,
+        columns: Columns[K],
+        batched: Callable[[Columns[K], int, int], SetMany | DeleteMany],
+        single: Callable[[K, bytes, int, int], Set | Modify],
+    ) -> tuple[int, dict[Key, CacheError]]:
+        """Write the keys in batches, then retry each failed key.
+
+        Returns:
+            (number of changed keys, error of each key that has failed for good).
+        """
+        operations, deadline = self._router.operations, self._router.deadline()
+        first = operations.begin(len(columns.keys))
+        try:
+            changed, left = await self._send(columns, batched, first)
+            if not left:
+                return changed, {}
+            calls = await self._retry(columns, left, single, deadline)
+        finally:
+            operations.end(first)
+        failed = {call.key: call.outcome for call in calls if isinstance(call.outcome, CacheError)}
+        return changed + sum(call.outcome != Value(None) for call in calls), failed
 
     async def _send(
         self,

@@ -79,10 +79,11 @@ def uncertain(key: Key, error: CacheError) -> CacheError:
     return IndeterminateError(f"the batch with {key!r} was not confirmed; then: {error}")
 
 
-def error_of_next_slices(errors: Iterable[Exception | None]) -> CacheError | None:
+def error_of_next_slices(errors: Iterable[Exception]) -> CacheError | None:
     """Return the error of the slices after one with these errors, or None if the call may continue.
 
-    It ends at a timeout, because each further slice could wait as long, and could overtake the failed one.
+    A call stops after a timeout, because each further slice could wait as long, and could overtake the
+    failed one. It also stops after a lost quorum or a close.
     """
     for error in errors:
         if isinstance(error, ClosedError):
