@@ -5,6 +5,7 @@ from __future__ import annotations
 from random import Random
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import patch
 
 import pytest
 
@@ -21,6 +22,7 @@ from cache.errors import (
     IndeterminateError,
     NoQuorumError,
     OperationTimeoutError,
+    StoreError,
     UnavailableError,
 )
 
@@ -128,3 +130,28 @@ async def test_a_reply_of_any_length_pairs_each_key_with_its_own_value(count: in
     fetched = await batches(Owner(Many(values[:count]))).get(COLUMNS, 1.0)
 
     assert (COLUMNS.keys[:count], values[: min(count, 2)]) == fetched
+
+
+class SlicedOwner(Owner):
+    """Leaves the one key of each batch to a retry."""
+
+    def __init__(self, *alone: Reply | CacheError) -> None:
+        super().__init__(Outcomes([-CODE_NOT_OWNER]), *alone)
+
+
+async def test_a_later_slice_does_not_hide_the_error_of_an_earlier_one() -> None:
+    owner = SlicedOwner(StoreError("a is invalid"), Value(b""))
+
+    with patch("cache.cluster.routing.batches.SLICE_SIZE", 1), pytest.raises(BatchError) as raised:
+        await batches(owner).set(COLUMNS, ENCODED, 1.0)
+
+    assert (["a"], 2) == (list(raised.value.failed), len(owner.asked))
+
+
+async def test_no_slice_follows_the_loss_of_the_quorum() -> None:
+    owner = SlicedOwner(NoQuorumError("too few"), Value(b""))
+
+    with patch("cache.cluster.routing.batches.SLICE_SIZE", 1), pytest.raises(NoQuorumError):
+        await batches(owner).set(COLUMNS, ENCODED, 1.0)
+
+    assert 1 == len(owner.asked)
