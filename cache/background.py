@@ -351,9 +351,8 @@ class LoopThread:
                     loop.call_soon_threadsafe(loop.call_later, task_timeout, worker._hurry)
         try:
             self.exit()
-            if (
-                is_pool_child()
-            ):  # A pool's child has no lifespan that would close its async members.
+            # A pool's child has no lifespan that would close its async members.
+            if is_pool_child():
                 async_members().begin_leave()
                 if running_loop() is None:
                     async_members().wait_while_busy()

@@ -117,9 +117,8 @@ def is_python_exiting() -> bool:
 def can_set_signal_handler() -> bool:
     """Return whether this is the main thread. `threading` mistakes gevent's greenlets for threads."""
     try:
-        signal.signal(
-            signal.SIGTERM, None
-        )  # Python checks the thread before it refuses this handler.
+        # Python checks the thread before it refuses this handler.
+        signal.signal(signal.SIGTERM, None)
     except TypeError:
         return True
     except ValueError:

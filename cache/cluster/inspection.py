@@ -204,7 +204,7 @@ class Inspection:
         }
 
     def _lacks_data(self) -> bool:
-        """Return whether every data member is absent or leaving. A host member counts only its own host.
+        """Return whether no data member serves: on this host for a host member, otherwise in the cluster.
 
         A process with `data=False` can keep the host member running while all workers are stopped.
         """

@@ -261,9 +261,8 @@ class Pipeline(Generic[V]):
             self._router.check()
             for start in range(0, len(operations), SLICE_SIZE):
                 if start:
-                    await asyncio.sleep(
-                        0
-                    )  # Yield, because a lone member replies without suspending.
+                    # Yield, because a lone member replies without suspending.
+                    await asyncio.sleep(0)
                 part = operations[start : start + SLICE_SIZE]
                 if refusal is None:
                     await self._send_slice(part)
