@@ -568,13 +568,13 @@ class Dumps:
         """Begin a hold if a dump has appeared during a stall.
 
         Its writer may have replaced this member, acknowledged writes and left. No table shows that.
+        A leaving member loads no dump, and other hosts cannot load it. It relies on their tables instead.
         """
-        is_serving = self._stage in (Stage.SERVING, Stage.MIGRATING)
-        if (
-            is_serving
-            and self.folder.path is not None
-            and self.folder.all_names() - self._seen_dumps
-        ):
+        if self._stage is Stage.MIGRATING:
+            may_hold = self.folder.is_only_host or not self._others()
+        else:
+            may_hold = self._stage is Stage.SERVING
+        if may_hold and self.folder.path is not None and self.folder.all_names() - self._seen_dumps:
             self._hold.begin(self._awake() + self._patience.timeout, ())
             self._apply_hold()
 

@@ -1943,6 +1943,34 @@ def test_a_resumed_member_loads_the_dump_of_the_one_that_replaced_it(
     run_cluster(scenario, size=0, replica_count=3, partition_count=16, seed=seed)
 
 
+def test_a_leaving_member_serves_after_a_stall_although_its_sibling_has_dumped(
+    tmp_path: Path,
+) -> None:
+    """That dump is empty, and nobody on the host is left to load it."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        for host in (0, 1, 2, 2):
+            await cluster.add_member(dump_dir=f"{tmp_path}/{host}")
+        await cluster.wait_for_convergence()
+        shop = cluster.member(0).map("shop")
+        await shop.set_many({**COUNTERS, **dict.fromkeys(range(2000), bytes(2000))})
+        await cluster.remove_member(3)
+        for other in (0, 1):
+            cluster.link(2, other, bandwidth=100_000)
+        leave = asyncio.ensure_future(cluster.remove_member(2))
+        await cluster.sleep(0.01)
+        await cluster.pause(2)
+        await cluster.sleep(1.2)
+        await cluster.resume(2)
+        await cluster.sleep(0.5)
+
+        assert {2} == set(await asyncio.gather(*map(shop.incr, COUNTERS)))
+        assert not leave.done()
+        assert (await leave)["complete"]
+
+    run_cluster(scenario, size=0, partition_count=32, seed=1)
+
+
 @pytest.mark.slow
 def test_new_workers_of_a_lone_host_with_a_wrong_clock_keep_the_time_of_the_majority(
     tmp_path: Path,
