@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import atexit
+import sys
 import time
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
@@ -16,6 +17,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from cache.errors import ClosedError
+from cache.exits.children import is_pool_child
 from cache.exits.deadline import ExitDeadline
 from cache.forks import watch
 from cache.threads import running_loop, singleton
@@ -47,7 +49,7 @@ class AsyncMembers:
         self._members: dict[AsyncMember, None] = {}
         self._deadline: ExitDeadline | None = None
         """The end of the wait for the members; None until `begin_leave`."""
-        self._is_dumping = False
+        self._is_dumping = self._has_finalizer = False
 
     def add(self, member: AsyncMember) -> None:
         """Register a member before its start.
@@ -55,6 +57,9 @@ class AsyncMembers:
         Raises:
             ClosedError: the members of this process are leaving, so nothing would close the member.
         """
+        if not self._has_finalizer and is_pool_child():  # A forked child skips `atexit`.
+            self._has_finalizer = True
+            sys.modules["multiprocessing.util"].Finalize(None, self._dump, exitpriority=0)
         self._members[member] = None
         if self._deadline is not None:  # A leave that begins from now on finds the member.
             del self._members[member]

@@ -891,6 +891,14 @@ with multiprocessing.get_context("fork").Pool(1) as pool:  # Its end sends SIGTE
         child.recv()
 """
 
+UNCLOSED_IN_POOL: Final = """
+from concurrent.futures import ProcessPoolExecutor
+
+count = "import asyncio, cache; asyncio.new_event_loop().run_until_complete(cache.open(%r).incr('n'))"
+with ProcessPoolExecutor(1, multiprocessing.get_context("{method}")) as pool:
+    pool.submit(exec, count % (URL + sys.argv[1])).result()
+"""
+
 WARMED_UP: Final = """
 from concurrent.futures import ProcessPoolExecutor
 
@@ -1451,6 +1459,16 @@ def test_an_async_member_in_a_pool_leaves_at_its_own_sigterm(
     run: Run, *, keeps_running: bool
 ) -> None:
     assert (0, "") == run(ASYNC_JOB.format(keeps_running=keeps_running))
+
+    assert (0, "2") == run("print(open_shop().incr('n'))")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("method", ["fork", "forkserver", "spawn"])
+def test_the_end_of_a_pool_dumps_an_async_member_whose_loop_has_stopped(
+    run: Run, method: str
+) -> None:
+    assert (0, "") == run(UNCLOSED_IN_POOL.format(method=method))
 
     assert (0, "2") == run("print(open_shop().incr('n'))")
 
