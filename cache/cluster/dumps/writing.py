@@ -153,37 +153,13 @@ class DumpWriter:
             stage: `DUMPING` if this member has stopped serving, so that its replicas are final.
         """
         self._folder.relocate()
-        folder, clock, awaited = self._folder.path, self._folder.clock, self._folder.awaited
+        folder = self._folder.path
         assert folder is not None
         self._folder.discard()  # Older dumps must go even if the new one cannot be written.
-        now, count = clock.monotonic(), 0
+        now, count = self._folder.clock.monotonic(), 0
         name = dump_name(self._replication.member)
         owned, end = self._holdings(stage)
-        timestamp = self._replication.hlc.last
-        remembered, runs = history.to_pass_on(now, self._config.tombstone_lifetime, timestamp)
-        agreed, has_majority = self._replication.clock.wall(), self._timekeeping.has_majority
-        stalls = self._replication.partitions.stalls
-        header = Header(
-            cluster=self._config.cluster_name,
-            partition_count=self._config.partition_count,
-            boot=self._folder.boot,
-            monotonic=now,
-            wall=clock.wall(),
-            remembered=remembered,
-            owned=[] if awaited.is_waiting(now) else owned,
-            others=sorted(self.this_run),
-            awaited=awaited.report(now),
-            footprint=self._footprint if replicas else Footprint(),
-            hlc=timestamp,
-            runs=runs,
-            agreed=agreed,
-            may_be_outlived=stalls.may_be_outlived,
-            stalled_seconds=0.0 if stalls.may_be_outlived else max(0.0, stalls.seconds),
-            has_majority=has_majority,
-            span=history.span_at(
-                now, self._config.tombstone_lifetime, agreed if has_majority else None
-            ),
-        )
+        header = self._header(history, now, owned, has_entries=bool(replicas))
         try:
             with create(folder, name) as file:
                 self._announce()
@@ -210,6 +186,36 @@ class DumpWriter:
             return None
         self._written.add(count)
         return count
+
+    def _header(
+        self, history: DeleteHistory, now: float, owned: list[int], *, has_entries: bool
+    ) -> Header:
+        clock, awaited = self._folder.clock, self._folder.awaited
+        timestamp = self._replication.hlc.last
+        remembered, runs = history.to_pass_on(now, self._config.tombstone_lifetime, timestamp)
+        agreed, has_majority = self._replication.clock.wall(), self._timekeeping.has_majority
+        stalls = self._replication.partitions.stalls
+        return Header(
+            cluster=self._config.cluster_name,
+            partition_count=self._config.partition_count,
+            boot=self._folder.boot,
+            monotonic=now,
+            wall=clock.wall(),
+            remembered=remembered,
+            owned=[] if awaited.is_waiting(now) else owned,
+            others=sorted(self.this_run),
+            awaited=awaited.report(now),
+            footprint=self._footprint if has_entries else Footprint(),
+            hlc=timestamp,
+            runs=runs,
+            agreed=agreed,
+            may_be_outlived=stalls.may_be_outlived,
+            stalled_seconds=0.0 if stalls.may_be_outlived else max(0.0, stalls.seconds),
+            has_majority=has_majority,
+            span=history.span_at(
+                now, self._config.tombstone_lifetime, agreed if has_majority else None
+            ),
+        )
 
 
 def _blocks(partition: int, replica: PartitionReplica, now: float) -> Iterator[Block]:
