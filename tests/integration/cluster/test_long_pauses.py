@@ -302,22 +302,26 @@ def test_a_short_operation_timeout_does_not_end_the_wait_for_the_member_that_kep
     )
 
 
+async def dump_after_missed_deletes(cluster: TestCluster) -> None:
+    """Pause member 0 during its leave, delete keys, and let it dump when it resumes."""
+    entries = cluster.member(1).map("m")
+    await entries.set_many(KEYS)
+    leave = asyncio.ensure_future(cluster.remove_member(0))
+    await cluster.sleep(0.002)
+    await cluster.pause(0)
+    await cluster.sleep(10.0)
+    await entries.delete_many(list(DELETED))
+    await cluster.sleep(3 * LIFETIME)
+    await cluster.resume(0)
+    assert (await leave)["dumped"]
+
+
 def test_a_member_that_dumps_as_it_resumes_restores_no_deleted_key(tmp_path: Path) -> None:
     """Its `leave_timeout` has passed during the pause, so it dumps before it has checked its table."""
 
     async def scenario(cluster: TestCluster) -> None:
-        entries = cluster.member(1).map("m")
-        await entries.set_many(KEYS)
-        leave = asyncio.ensure_future(cluster.remove_member(0))
-        await cluster.sleep(0.002)
-        await cluster.pause(0)
-        await cluster.sleep(10.0)
-        await entries.delete_many(list(DELETED))
-        await cluster.sleep(3 * LIFETIME)
+        await dump_after_missed_deletes(cluster)
 
-        await cluster.resume(0)
-
-        assert (await leave)["dumped"]
         assert KEPT == await read_all(cluster, 1)
 
     run_cluster(
@@ -337,16 +341,7 @@ def test_a_shorter_pause_before_a_dump_adds_to_its_age(tmp_path: Path) -> None:
         for index in range(3):
             await cluster.add_member(dump_dir=f"{tmp_path}/{index}", leave_timeout=5.0)
         await cluster.wait_for_convergence()
-        entries = cluster.member(1).map("m")
-        await entries.set_many(KEYS)
-        leave = asyncio.ensure_future(cluster.remove_member(0))
-        await cluster.sleep(0.002)
-        await cluster.pause(0)
-        await cluster.sleep(10.0)
-        await entries.delete_many(list(DELETED))
-        await cluster.sleep(3 * LIFETIME)
-        await cluster.resume(0)
-        assert (await leave)["dumped"]
+        await dump_after_missed_deletes(cluster)
         await cluster.sleep(3 * LIFETIME)
 
         await cluster.restart(0)
