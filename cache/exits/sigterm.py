@@ -114,8 +114,8 @@ def track_async_member(member: AsyncMember, leave: Leave) -> Callable[[], None]:
     """Let `member` leave at SIGTERM and SIGHUP; return the function to call when it has stopped.
 
     If SIGTERM would kill the process, this sets a handler until the last async member has stopped. That
-    handler calls `leave`, too. It starts no thread to watch the main one, because a signal wakes the loop.
-    A pool's child gets a permanent handler with that thread, because its loop stops between two jobs.
+    handler calls `leave`, too. It needs no watchdog thread, because a signal wakes the event loop.
+    A pool's child gets a permanent handler with a watchdog thread, because its loop stops between two jobs.
 
     Raises:
         ClosedError: the members of this process are leaving, so nothing would close the member.

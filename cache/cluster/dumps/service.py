@@ -568,7 +568,8 @@ class Dumps:
         """Begin a hold if a dump has appeared during a stall.
 
         Its writer may have replaced this member, acknowledged writes and left. No table shows that.
-        A leaving member loads no dump, and other hosts cannot load it. It relies on their tables instead.
+        A leaving member loads no dump, and other hosts cannot see this folder. If they have members, the
+        leaving one relies on their tables instead.
         """
         if self._stage is Stage.MIGRATING:
             may_hold = self.folder.is_only_host or not self._others()

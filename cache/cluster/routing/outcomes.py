@@ -80,7 +80,7 @@ def uncertain(key: Key, error: CacheError) -> CacheError:
 
 
 def error_of_next_slices(errors: Iterable[Exception]) -> CacheError | None:
-    """Return the error of the slices after one with these errors, or None if the call may continue.
+    """Return the error for the remaining slices, or None to continue. `errors` are the last slice's.
 
     A call stops after a timeout, because each further slice could wait as long, and could overtake the
     failed one. It also stops after a lost quorum or a close.
