@@ -22,8 +22,9 @@ from cache.cluster.routing.access import MapAccess
 from cache.cluster.routing.batches import Batches
 from cache.cluster.routing.columns import Columns, Fetched
 from cache.cluster.routing.fan_out import FanOut
-from cache.cluster.routing.outcomes import BATCH_SHARE, SLICE_SIZE, UNBATCHED_MAX
+from cache.cluster.routing.outcomes import BATCH_SHARE, UNBATCHED_MAX
 from cache.cluster.routing.router import READ_TIMEOUT
+from cache.cluster.routing.slices import SLICE_BYTES, SLICE_SIZE, Slices
 from cache.cluster.routing.state import CLOSED, MapState
 from cache.cluster.routing.updates import Updates
 from cache.codec import decode_value
@@ -119,10 +120,11 @@ class DistributedMap(KeyOperations[V], AllKeysOperations[V], Cache[V]):
         Many keys take several slices, as in `set_many`.
         """
         columns = self._access.columns(check_keys(keys))
-        values = await self._get_slice(columns.between(0, SLICE_SIZE))
-        for start in range(SLICE_SIZE, len(columns.keys), SLICE_SIZE):
-            await asyncio.sleep(0)
-            values |= await self._get_slice(columns.between(start, start + SLICE_SIZE))
+        if len(columns.keys) <= SLICE_SIZE:
+            return await self._get_slice(columns)
+        values: dict[K, V] = {}
+        async for part in Slices(len(columns.keys)):
+            values |= await self._get_slice(columns.between(part.start, part.stop))
         return values
 
     async def _get_slice(self, columns: Columns[K]) -> dict[K, V]:
@@ -165,27 +167,33 @@ class DistributedMap(KeyOperations[V], AllKeysOperations[V], Cache[V]):
     ) -> None:
         """Store all `items`, with one request per member, in parallel.
 
-        More than 4,096 items are stored in slices, one after the other. Each has its own `operation_timeout`.
-        Other tasks run in between, and must not change the values before the call has ended.
+        More than 4,096 items or 4 MiB of values are stored in slices, one after the other. Each slice has its
+        own `operation_timeout`. Other tasks run in between, and must not change the values during the call.
 
         Raises:
             RejectedError: no item was stored.
             BatchError: its `failed` names the keys that were not, or may not have been, stored.
         """
         columns = self._access.columns(items)
-        checked_tags = check_tags(tags)
-        pairs, encode = list(items.items()), self._access.encode
-        encoded: dict[K, bytes] = {}
-        for start in range(0, len(pairs), SLICE_SIZE):
-            if start:
-                await asyncio.sleep(0)
-            part = pairs[start : start + SLICE_SIZE]
-            encoded |= {key: encode(value, checked_tags, key=key) for key, value in part}
+        encoded = await self._encode_all(items, check_tags(tags))
         for key in columns.keys if self._flights.loading else ():
             self._flights.outdate(key)
         seconds = self._access.seconds(ttl)
         await self._batches.set(columns, encoded, seconds)
         self._counts.sets += len(columns.keys)
+
+    async def _encode_all(self, items: Mapping[K, V], tags: tuple[str, ...]) -> dict[K, bytes]:
+        """Encode the values, and let the event loop run after each slice. Only encoding shows their sizes."""
+        encoded: dict[K, bytes] = {}
+        encode, count, size_bytes = self._access.encode, 0, 0
+        for key, value in list(items.items()):
+            if count == SLICE_SIZE or size_bytes > SLICE_BYTES:
+                count = size_bytes = 0
+                await asyncio.sleep(0)
+            encoded[key] = data = encode(value, tags, key=key)
+            count += 1
+            size_bytes += len(data)
+        return encoded
 
     async def delete_many(self, keys: Iterable[K]) -> int:
         """Remove `keys`; return how many were present. Many keys take several slices, as in `set_many`.

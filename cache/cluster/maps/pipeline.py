@@ -26,12 +26,8 @@ from cache.cluster.maps.messages import (
 )
 from cache.cluster.routing.access import MapAccess
 from cache.cluster.routing.delivery import Delivery, KeyCall
-from cache.cluster.routing.outcomes import (
-    BATCH_SHARE,
-    SLICE_SIZE,
-    error_of_next_slices,
-    raise_failed,
-)
+from cache.cluster.routing.outcomes import BATCH_SHARE, raise_failed
+from cache.cluster.routing.slices import Slices, error_of_next_slices
 from cache.cluster.routing.state import MapState
 from cache.cluster.wire.messages import NEVER
 from cache.cluster.wire.registry import Reply
@@ -152,7 +148,8 @@ class Pipeline(Generic[V]):
     later ones on that key are not tried. A pipeline is not a transaction: other callers may interleave, and
     some operations may fail while others are applied.
 
-    More than 4,096 operations run in slices, one after the other. Each has its own `operation_timeout`.
+    More than 4,096 operations or 4 MiB of written values run in slices, one after the other. Each slice has
+    its own `operation_timeout`.
 
     Leaving the block raises `BatchError` if an operation failed, or `RejectedError` if all were rejected.
     `Pending.result` gives the outcome of each operation. If the block raises, nothing is sent.
@@ -256,14 +253,11 @@ class Pipeline(Generic[V]):
     async def _send(self, operations: Sequence[_Operation]) -> None:
         """Send the operations slice by slice, and raise the error of the pipeline."""
         refusal: CacheError | None = None
-        start = 0
+        sizes = [_value_bytes(operation.message) for operation in operations]
         try:
             self._router.check()
-            for start in range(0, len(operations), SLICE_SIZE):
-                if start:
-                    # Yield, because a lone member replies without suspending.
-                    await asyncio.sleep(0)
-                part = operations[start : start + SLICE_SIZE]
+            async for places in Slices(len(operations), sizes):
+                part = operations[places]
                 if refusal is None:
                     await self._send_slice(part)
                     refusal = error_of_next_slices(one.error for one in part if one.error)
@@ -273,7 +267,7 @@ class Pipeline(Generic[V]):
             _refuse(operations, error)
             raise
         except asyncio.CancelledError:
-            _refuse(operations[start:], UnavailableError("not tried: the pipeline was cancelled"))
+            _refuse(operations, UnavailableError("not tried: the pipeline was cancelled"))
             raise
         failures = sum(operation.error is not None for operation in operations)
         if failures:
@@ -303,6 +297,13 @@ class Pipeline(Generic[V]):
             for operation in operations:
                 operation.end()
             self._router.operations.end(first)
+
+
+def _value_bytes(message: object) -> int:
+    """Return the size of the value or the arguments that a request sends."""
+    if isinstance(message, (Set, Modify)):
+        return len(message.value)
+    return len(message.arguments) if isinstance(message, Execute) else 0
 
 
 def _refuse(operations: Sequence[_Operation], error: CacheError) -> None:

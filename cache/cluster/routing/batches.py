@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from cache.cluster.ids import MemberId
@@ -20,13 +19,9 @@ from cache.cluster.maps.messages import (
 )
 from cache.cluster.routing.columns import Columns, Fetched
 from cache.cluster.routing.delivery import Delivery, KeyCall
-from cache.cluster.routing.outcomes import (
-    BATCH_SHARE,
-    SLICE_SIZE,
-    error_of_next_slices,
-    raise_failed,
-)
+from cache.cluster.routing.outcomes import BATCH_SHARE, raise_failed
 from cache.cluster.routing.router import Router
+from cache.cluster.routing.slices import Slices, error_of_next_slices
 from cache.cluster.wire.messages import CODE_INDETERMINATE, CODE_UNAVAILABLE, NEVER
 from cache.errors import CacheError, IndeterminateError, RemoteProtocolError
 from cache.keys import K, Key
@@ -69,7 +64,7 @@ class Batches:
         return keys, values
 
     async def set(self, columns: Columns[K], encoded: Mapping[K, bytes], seconds: float) -> None:
-        """Store the encoded values.
+        """Store the encoded values, which have the order of `columns`.
 
         Raises:
             RejectedError: no key was stored.
@@ -87,7 +82,7 @@ class Batches:
                 self._name, partition, place, encoded[key], seconds, operation, finished_below
             )
 
-        await self._write(columns, batched, single)
+        await self._write(columns, batched, single, list(map(len, encoded.values())))
 
     async def delete(self, columns: Columns[K]) -> int:
         """Remove the keys; return how many were present.
@@ -112,19 +107,18 @@ class Batches:
         columns: Columns[K],
         batched: Callable[[Columns[K], int, int], SetMany | DeleteMany],
         single: Callable[[K, bytes, int, int], Set | Modify],
+        sizes: Sequence[int] = (),
     ) -> int:
         """Write the keys slice by slice; return how many of them changed."""
         changed, count = 0, len(columns.keys)
         failed: dict[Key, CacheError] = {}
-        for start in range(0, count, SLICE_SIZE):
-            if start:
-                await asyncio.sleep(0)  # Yield, because a lone member replies without suspending.
-            part = columns.between(start, start + SLICE_SIZE)
-            its_changed, its_failed = await self._write_slice(part, batched, single)
+        async for part in Slices(count, sizes):
+            keys = columns.between(part.start, part.stop)
+            its_changed, its_failed = await self._write_slice(keys, batched, single)
             changed += its_changed
             failed |= its_failed
             if its_failed and (error := error_of_next_slices(its_failed.values())):
-                failed |= dict.fromkeys(columns.keys[start + SLICE_SIZE :], error)
+                failed |= dict.fromkeys(columns.keys[part.stop :], error)
                 break
         raise_failed(failed, len(failed), count, "keys")
         return changed

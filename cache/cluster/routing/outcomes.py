@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from typing import Final, TypeVar
 
 from cache.errors import (
@@ -11,7 +11,6 @@ from cache.errors import (
     CacheError,
     ClosedError,
     IndeterminateError,
-    NoQuorumError,
     NotOwnerError,
     OperationTimeoutError,
     OverloadedError,
@@ -28,12 +27,6 @@ UNBATCHED_MAX: Final = 64
 
 BATCH_SHARE: Final = 0.5
 """Share of the operation timeout for a batch. The rest is for retries."""
-
-SLICE_SIZE: Final = 4096
-"""Most keys or operations that a call handles at once. A larger call runs in slices, one after the other.
-
-It would otherwise block the event loop for so long that the others declare its member dead.
-"""
 
 NAMED_MAX: Final = 3
 """Maximum number of keys in an error message."""
@@ -77,20 +70,6 @@ def uncertain(key: Key, error: CacheError) -> CacheError:
     if not isinstance(error, NOT_APPLIED):
         return error
     return IndeterminateError(f"the batch with {key!r} was not confirmed; then: {error}")
-
-
-def error_of_next_slices(errors: Iterable[Exception]) -> CacheError | None:
-    """Return the error for the remaining slices, or None to continue. `errors` are the last slice's.
-
-    A call stops after a timeout, because each further slice could wait as long, and could overtake the
-    failed one. It also stops after a lost quorum or a close.
-    """
-    for error in errors:
-        if isinstance(error, ClosedError):
-            return error
-        if isinstance(error, (*RETRIED, NoQuorumError)):
-            return UnavailableError(f"not tried after an earlier one: {error}")
-    return None
 
 
 def raise_failed(failed: Mapping[K, Exception], failures: int, count: int, what: str) -> None:

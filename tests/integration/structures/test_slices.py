@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine
-from typing import Final
+from typing import Final, TypeVar
 
 import pytest
 
 from cache.cluster import DistributedMap, Node
-from cache.cluster.routing.outcomes import SLICE_SIZE
+from cache.cluster.routing.slices import SLICE_BYTES, SLICE_SIZE
 from cache.errors import (
     BatchError,
     IndeterminateError,
@@ -22,7 +22,19 @@ pytestmark = pytest.mark.sim
 
 KEYS: Final = range(2 * SLICE_SIZE + 1)
 
+V = TypeVar("V")
+
 Write = Callable[[DistributedMap[int]], Coroutine[None, None, None]]
+
+
+async def counts_during(write: Coroutine[None, None, None], entries: DistributedMap[V]) -> set[int]:
+    """Run `write`, and return the numbers of entries that another task has seen meanwhile."""
+    writing, counts = asyncio.ensure_future(write), set()
+    while not writing.done():
+        counts.add(entries.stats().entries)
+        await asyncio.sleep(0)
+    await writing
+    return counts
 
 
 async def set_many(numbers: DistributedMap[int]) -> None:
@@ -42,15 +54,10 @@ async def pipeline(numbers: DistributedMap[int]) -> None:
 @pytest.mark.parametrize("write", [set_many, delete_many, pipeline])
 def test_the_event_loop_runs_between_two_slices(write: Write) -> None:
     async def watch(node: Node) -> set[int]:
-        numbers, counts = node.map("numbers"), set()
+        numbers = node.map("numbers")
         if write is delete_many:
             await set_many(numbers)
-        writing = asyncio.ensure_future(write(numbers))
-        while not writing.done():
-            counts.add(numbers.stats().entries)
-            await asyncio.sleep(0)
-        await writing
-        return counts - {0, len(KEYS)}
+        return await counts_during(write(numbers), numbers) - {0, len(KEYS)}
 
     async def scenario(cluster: TestCluster) -> None:
         expected = {1, SLICE_SIZE + 1} if write is delete_many else {SLICE_SIZE, 2 * SLICE_SIZE}
@@ -125,3 +132,24 @@ def test_a_cancelled_pipeline_reports_which_slices_it_has_sent() -> None:
             sums[SLICE_SIZE].result()
 
     run_cluster(lambda cluster: cluster.member(0).run(cancel), size=1, partition_count=4)
+
+
+@pytest.mark.parametrize("is_pipelined", [False, True])
+def test_large_values_make_smaller_slices(*, is_pipelined: bool) -> None:
+    third = SLICE_BYTES // 3 + 1
+    items = dict(enumerate(map(bytes, [third, third, third, SLICE_BYTES + 1, 1, 1])))
+
+    async def write(blobs: DistributedMap[bytes]) -> None:
+        if not is_pipelined:
+            await blobs.set_many(items)
+            return
+        async with blobs.pipeline() as batch:
+            for key, value in items.items():
+                batch.set(key, value)
+
+    async def watch(node: Node) -> None:
+        blobs = node.map("blobs")
+        assert {2, 3, 4} == await counts_during(write(blobs), blobs) - {0, len(items)}
+        assert items == await blobs.get_many(items)
+
+    run_cluster(lambda cluster: cluster.member(0).run(watch), size=1, partition_count=4)

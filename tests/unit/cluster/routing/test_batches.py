@@ -142,7 +142,7 @@ class SlicedOwner(Owner):
 async def test_a_later_slice_does_not_hide_the_error_of_an_earlier_one() -> None:
     owner = SlicedOwner(StoreError("a is invalid"), Value(b""))
 
-    with patch("cache.cluster.routing.batches.SLICE_SIZE", 1), pytest.raises(BatchError) as raised:
+    with patch("cache.cluster.routing.slices.SLICE_SIZE", 1), pytest.raises(BatchError) as raised:
         await batches(owner).set(COLUMNS, ENCODED, 1.0)
 
     assert (["a"], 2) == (list(raised.value.failed), len(owner.asked))
@@ -151,7 +151,7 @@ async def test_a_later_slice_does_not_hide_the_error_of_an_earlier_one() -> None
 async def test_no_slice_follows_the_loss_of_the_quorum() -> None:
     owner = SlicedOwner(NoQuorumError("too few"), Value(b""))
 
-    with patch("cache.cluster.routing.batches.SLICE_SIZE", 1), pytest.raises(NoQuorumError):
+    with patch("cache.cluster.routing.slices.SLICE_SIZE", 1), pytest.raises(NoQuorumError):
         await batches(owner).set(COLUMNS, ENCODED, 1.0)
 
     assert 1 == len(owner.asked)
