@@ -26,8 +26,8 @@ CONFIRMATIONS: Final = "tests/integration/cluster/test_confirmations.py"
 
 WRITE_MUTATIONS: Final[tuple[Mutation, ...]] = (
     Mutation(
-        "clear a map before the copies did",
-        "Removals.clear",
+        "clear a map or invalidate tags before the copies did",
+        "_Attempt.reply",
         never("confirmations"),
         f"{CONFIRMATIONS}::test_removing_many_is_not_acknowledged_before_the_copies_did_it[simulated]",
     ),
@@ -42,12 +42,6 @@ WRITE_MUTATIONS: Final[tuple[Mutation, ...]] = (
         "Removals._delete",
         never("confirmations"),
         f"{REPEATED}::test_an_inherited_clear_returns_only_when_the_backup_has_its_last_step",
-    ),
-    Mutation(
-        "invalidate tags before the copies did",
-        "Removals.invalidate",
-        never("confirmations"),
-        f"{CONFIRMATIONS}::test_removing_many_is_not_acknowledged_before_the_copies_did_it[simulated]",
     ),
     Mutation(
         "send a write with a later stamp to those copies only that have not confirmed it",

@@ -182,6 +182,8 @@ class Counted(WireMessage, frozen=True, tag=73):
 
     count: int
     rejected: list[int]
+    has_more: bool = False
+    """Whether a large removal has finished some partitions, and left others to the next request."""
 
 
 class GetEntry(WireMessage, frozen=True, tag=74):

@@ -8,6 +8,9 @@ awaited between listing the keys and taking the timestamp, because a retry remov
 A removal that needs several writes also records its request, so that the next owner finishes it before it
 admits a write. An `incr` or a `touch` would otherwise give an old value a timestamp that the retry spares.
 
+An owner finishes a limited share of a large removal for each request, and the caller requests the remaining
+partitions. The backups thus keep up, and the caller can tell a long removal from an unresponsive owner.
+
 A write-through `clear` waits for the store, so no single timestamp describes it. It deletes the keys in
 ascending order, in steps. The record of each step has the count so far and the last key. A retry deletes all
 keys after that one, whatever their versions, and no others.
@@ -19,6 +22,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, contextmanager, nullcontext
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, NamedTuple
 
@@ -46,6 +50,12 @@ BATCH: Final = 256
 
 SLICE_KEYS: Final = 2_000
 """Keys to check before yielding to the event loop."""
+
+REQUEST_KEYS: Final = 8_192
+"""Removed keys after which a request begins no further partition."""
+
+REQUEST_SHARE: Final = 0.1
+"""Share of `operation_timeout` after which a request that has removed keys begins no further partition."""
 
 Confirmations = list[PendingWrite]
 """The writes that the replicas must confirm before a removal responds."""
@@ -90,6 +100,23 @@ class _Removal(NamedTuple):
     """The number of keys that the first attempt found."""
 
 
+@dataclass(slots=True)
+class _Attempt:
+    """The progress of one request; see `Counted` for the fields of its response."""
+
+    stops_at: float
+    count: int = 0
+    rejected: list[int] = field(default_factory=list)
+    has_more: bool = False
+    confirmations: Confirmations = field(default_factory=list)
+
+    async def reply(self) -> Counted:
+        """Wait for the replicas, and return the response."""
+        if self.confirmations:
+            await after(None, *self.confirmations)
+        return Counted(self.count, self.rejected, self.has_more)
+
+
 class Removals:
     """Handles `ClearEntries` and `InvalidateTags`."""
 
@@ -115,56 +142,51 @@ class Removals:
         """Changes per write. With the longest keys and map names, they fill approximately half a frame."""
         self._step_keys = max(1, min(self._batch // 2, limits.pending_writes_max // 4))
         """Keys per step of a `clear`. They fit into one write, and into a quarter of the key locks."""
-        self._attempts: dict[int, list[int]] = {}
-        """For each running operation: the list of rejected partitions that identifies its latest attempt."""
+        self._request_seconds = REQUEST_SHARE * replication.config.operation_timeout
+        self._attempts: dict[int, _Attempt] = {}
+        """The latest attempt of each running operation."""
 
     async def clear(self, message: ClearEntries, peer: Peer | None) -> Reply:
         """Delete the entries of a map, or of one of its namespaces."""
-        count, looked, deadline = 0, 0, self._stores.deadline()
+        looked, deadline = 0, self._stores.deadline()
         starts, has_store = key_starts(message.prefix), message.map in self._stores.writing
-        confirmations: Confirmations = []
-        with self._attempt(message.operation) as rejected:
-            for ownership in self._admitted(message, rejected):
+        with self._attempt(message.operation) as attempt:
+            for ownership in self._admitted(message, attempt):
                 self._stores.queue_intents(message.map, ownership)
                 self._leases.outdate_map(ownership.partition, message.map, starts)
                 if has_store and self._has_steps(ownership, message):
                     try:
-                        count += await self._remove_in_steps(
-                            ownership, message, confirmations, deadline, rejected
+                        attempt.count += await self._remove_in_steps(
+                            ownership, message, attempt, deadline
                         )
                     except RejectedError:
-                        if not count:
+                        if not attempt.count:
                             raise
                         # The caller must still receive the count of the earlier partitions.
-                        rejected.append(ownership.partition)
+                        attempt.rejected.append(ownership.partition)
                 else:
                     keys = self._keys(ownership, message)
-                    count += self._remove(ownership, message, keys, confirmations)
+                    attempt.count += self._remove(ownership, message, keys, attempt.confirmations)
                 looked += ownership.replica.entry_count
                 if looked > SLICE_KEYS:
                     looked = 0
                     await asyncio.sleep(0)
-        if confirmations:
-            await after(None, *confirmations)
-        return Counted(count=count, rejected=rejected)
+        return await attempt.reply()
 
     async def invalidate(self, message: InvalidateTags, peer: Peer | None) -> Reply:
         """Delete the entries of a map that have one of the tags."""
-        count, looked, tags = 0, 0, frozenset(message.tags)
-        confirmations: Confirmations = []
-        with self._attempt(message.operation) as rejected:
-            for ownership in self._admitted(message, rejected):
+        looked, tags = 0, frozenset(message.tags)
+        with self._attempt(message.operation) as attempt:
+            for ownership in self._admitted(message, attempt):
                 self._stores.queue_intents(message.map, ownership)
                 self._leases.invalidate(ownership.partition, message.map, message.tags)
                 keys = ownership.replica.tagged(message.map, tags, self._clock.monotonic())
-                count += self._remove(ownership, message, keys, confirmations)
+                attempt.count += self._remove(ownership, message, keys, attempt.confirmations)
                 looked += ownership.replica.entry_count
                 if looked > SLICE_KEYS:
                     looked = 0
                     await asyncio.sleep(0)
-        if confirmations:
-            await after(None, *confirmations)
-        return Counted(count=count, rejected=rejected)
+        return await attempt.reply()
 
     def finish_interrupted(self, ownership: Ownership) -> None:
         """Remove the keys that a former owner's removals have left, if their callers may still retry."""
@@ -198,8 +220,8 @@ class Removals:
         return [key for key in replica.keys(message.map, now) if key.startswith(starts)]
 
     @contextmanager
-    def _attempt(self, operation: int) -> Iterator[list[int]]:
-        """Register an attempt as the latest of its operation, and yield its list of rejected partitions.
+    def _attempt(self, operation: int) -> Iterator[_Attempt]:
+        """Register an attempt as the latest of its operation, and yield it.
 
         Earlier attempts then begin no further partition, because an empty one keeps no record. Otherwise:
 
@@ -207,25 +229,30 @@ class Removals:
         2. The caller writes a key of that partition.
         3. The first attempt reaches the partition and removes the key.
         """
-        rejected: list[int] = []
-        self._attempts[operation] = rejected
+        attempt = _Attempt(self._clock.monotonic() + self._request_seconds)
+        self._attempts[operation] = attempt
         try:
-            yield rejected
+            yield attempt
         finally:
-            if self._attempts.get(operation) is rejected:
+            if self._attempts.get(operation) is attempt:
                 del self._attempts[operation]
 
     def _admitted(
-        self, message: ClearEntries | InvalidateTags, rejected: list[int]
+        self, message: ClearEntries | InvalidateTags, attempt: _Attempt
     ) -> Iterator[Ownership]:
-        """Yield the partitions of `message` that this attempt may change, and add the others to `rejected`.
+        """Yield the partitions of `message` that this attempt may change, and reject the others.
 
         Raises:
             RejectedError: this member rejects writes; no key was removed.
         """
-        is_any = False
+        is_any, rejected, checked_count = False, attempt.rejected, 0
         for partition in message.partitions:
-            if self._attempts.get(message.operation) is not rejected:
+            if attempt.count > checked_count:
+                checked_count = attempt.count
+                attempt.has_more = (
+                    checked_count >= REQUEST_KEYS or self._clock.monotonic() >= attempt.stops_at
+                )
+            if attempt.has_more or self._attempts.get(message.operation) is not attempt:
                 rejected.append(partition)
                 continue
             try:
@@ -334,12 +361,7 @@ class Removals:
         return message.map in self._stores.through
 
     async def _remove_in_steps(
-        self,
-        ownership: Ownership,
-        message: ClearEntries,
-        confirmations: Confirmations,
-        deadline: float,
-        attempt: list[int],
+        self, ownership: Ownership, message: ClearEntries, attempt: _Attempt, deadline: float
     ) -> int:
         """Delete a map's keys of one partition from the store and from memory; return the total count.
 
@@ -357,10 +379,10 @@ class Removals:
                 keys = sorted({*keys, *set(written).intersection(self._keys(ownership, message))})
         self._check_current(ownership, message, attempt)
         unconfirmed = _unconfirmed(ownership, name, self._clock.monotonic())
-        confirmations += unconfirmed
+        attempt.confirmations += unconfirmed
         if record := self._replication.find(ownership, number, message.finished_below):
             repeated = _Removal(record, [], self._deletes_since(ownership, record))
-            self._commit(ownership, message, repeated, confirmations)
+            self._commit(ownership, message, repeated, attempt.confirmations)
             keys = [key for key in keys if record.resume_after and key > record.resume_after]
         else:
             result = _Result(0, self._replication.next_timestamp(), 0)
@@ -419,7 +441,7 @@ class Removals:
             await after(None, *confirmations)
 
     def _check_current(
-        self, ownership: Ownership, message: ClearEntries, attempt: list[int]
+        self, ownership: Ownership, message: ClearEntries, attempt: _Attempt
     ) -> None:
         """Raise a `RejectedError` unless an attempt that has waited may still change its partition."""
         if self._replication.admit(ownership.partition, frees=True) is not ownership:

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
+from cache.cluster.config.cluster import OPERATION_TIMEOUT_MAX
 from cache.cluster.ids import MemberId
 from cache.cluster.maps.messages import Counted
 from cache.cluster.queries.messages import EntriesPage
@@ -23,6 +25,8 @@ from cache.errors import (
 )
 
 T = TypeVar("T")
+
+TOO_LONG: Final = f"gave up after {OPERATION_TIMEOUT_MAX:g} s, the limit of one call"
 
 
 class _Progress:
@@ -58,6 +62,9 @@ class FanOut:
     async def remove(self, request: Callable[[list[int], int, int], Any], what: str) -> int:
         """Remove keys on every owner; return how many. Retries take effect once.
 
+        The timeout restarts whenever an owner has finished a part of a large removal. The whole call ends
+        within `OPERATION_TIMEOUT_MAX`, because owners recognise a retry only for that long.
+
         Args:
             request: builds the request from the partitions, the operation id and `OperationIds.lowest`.
             what: the name of the operation, for error messages.
@@ -83,7 +90,7 @@ class FanOut:
             if isinstance(error, UnavailableError):
                 text += (
                     ". Call it again for the remaining keys."
-                    " A large map or a slow store may need a longer operation_timeout"
+                    " A large partition or a slow store may need a longer operation_timeout"
                 )
             raise IndeterminateError(text) from error
         finally:
@@ -114,23 +121,34 @@ class FanOut:
                 assert isinstance(reply, Counted)
                 progress.total += reply.count
                 todo.extend(reply.rejected)
-            return None if todo else progress.total
+            has_more = any(isinstance(one, Counted) and one.has_more for one in replies)
+            return progress.total if has_more or not todo else None
 
-        return await self._until_done(advance, what, replies)
+        now = self._router.clock.monotonic
+        ends_at = now() + OPERATION_TIMEOUT_MAX
+        while todo:
+            if now() >= ends_at:
+                raise UnavailableError(TOO_LONG)
+            await self._until_done(advance, what, replies, ends_at)
+        return progress.total
 
     async def _until_done(
         self,
         advance: Callable[[float], Awaitable[T | None]],
         what: str,
         replies: Sequence[Reply | CacheError],
+        ends_at: float = math.inf,
     ) -> T:
         """Run `Router.until_done`. If it times out because of a store or a quorum, raise that error.
 
-        `advance` must keep the replies of its last round in `replies`.
+        `advance` must keep the replies of its last round in `replies`. The timeout ends by `ends_at`.
         """
+        deadline = min(self._router.deadline(), ends_at)
         try:
-            return await self._router.until_done(advance, what)
+            return await self._router.until_done(advance, what, deadline)
         except UnavailableError as error:
+            if self._router.clock.monotonic() >= ends_at:
+                raise UnavailableError(TOO_LONG) from error
             causes = (one for one in replies if isinstance(one, StoreError | NoQuorumError))
             raise next(causes, error) from None
 

@@ -597,7 +597,9 @@ class Router:
         """Wait up to `seconds` for a new table, because an outdated table causes most retries."""
         await self._retrying.wait(b"", seconds)
 
-    async def until_done(self, advance: Callable[[float], Awaitable[T | None]], what: str) -> T:
+    async def until_done(
+        self, advance: Callable[[float], Awaitable[T | None]], what: str, deadline: float
+    ) -> T:
         """Repeat the rounds of an operation on many partitions, until `advance` returns a result.
 
         `advance` takes the share of the operation timeout that is left.
@@ -614,6 +616,6 @@ class Router:
             return result
 
         try:
-            return await self._retry_until(send, self.deadline())
+            return await self._retry_until(send, deadline)
         except NotOwnerError as error:
             raise UnavailableError(str(error)) from error
