@@ -188,9 +188,11 @@ class DumpFolder:
                     " this user may write to, or turn dumps off with dump_lifetime=None (in a URL: none)"
                 ) from error
 
-    def relocate(self) -> None:
-        """Follow a folder that a sibling has configured since, because it may survive a reboot."""
-        self.path = next(iter(self._locate()), None)
+    def relocate(self) -> Sequence[Path]:
+        """Return the current `dump_folders`. A sibling may have configured one that survives a reboot."""
+        folders = self._locate()
+        self.path = next(iter(folders), None)
+        return folders
 
     def find(self) -> None:
         """Lock the dumps that wait in the folders; remove those that are too old."""

@@ -7,8 +7,9 @@ import logging
 import math
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
-from itertools import islice
-from typing import Final
+from itertools import islice, zip_longest
+from pathlib import Path
+from typing import BinaryIO, Final
 
 from cache.cluster.dumps.file import WAITING, Block, End, Evicted, Header, append, create
 from cache.cluster.dumps.folder import DumpFolder
@@ -145,46 +146,54 @@ class DumpWriter:
     async def write(
         self, replicas: Mapping[int, PartitionReplica], history: DeleteHistory, stage: Stage
     ) -> int | None:
-        """Replace the loaded dumps with a new one; return its number of entries, or None if the disk fails.
+        """Replace the loaded dumps with a new one; return its number of entries, or None if the disks fail.
+
+        The dump goes to the first of the `dump_folders` that takes it.
 
         Args:
             replicas: empty if other members have taken everything.
             history: the delete history to pass on.
             stage: `DUMPING` if this member has stopped serving, so that its replicas are final.
         """
-        self._folder.relocate()
-        folder = self._folder.path
-        assert folder is not None
+        folders = self._folder.relocate()
         self._folder.discard()  # Older dumps must go even if the new one cannot be written.
-        now, count = self._folder.clock.monotonic(), 0
-        name = dump_name(self._replication.member)
+        now, name = self._folder.clock.monotonic(), dump_name(self._replication.member)
         owned, end = self._holdings(stage)
         header = self._header(history, now, owned, has_entries=bool(replicas))
-        try:
-            with create(folder, name) as file:
-                self._announce()
-                append(file, header)
-                for partition, replica in list(replicas.items()):
-                    for block in _blocks(partition, replica, now):
-                        append(file, block)
-                        count += len(block.keys)
-                        self._replication.note_transfer()
-                        ExitDeadline.postpone()
-                        if not self.is_urgent:
-                            await asyncio.sleep(0)
-                    # An incomplete replica also lacks entries that were never evicted.
-                    for evictions in evictions_of(replica) if partition in self._held else ():
-                        append(file, Evicted(partition, evictions))
-                append(file, end)
-        except OSError as error:
-            with suppress(OSError):
-                (folder / f"{name}{WAITING}").unlink()
-            effect = "the next start here may not wait for the hosts that have the entries"
-            if replicas:
-                effect = "the entries of this member are lost"
-            logger.warning("dumps.not_written folder=%s error=%s: %s", folder, error, effect)
-            return None
-        self._written.add(count)
+        replicas = dict(replicas)  # `end` describes these, and a new table may remove some.
+        for folder, fallback in zip_longest(folders, folders[1:]):
+            try:
+                with create(folder, name) as file:
+                    self._announce()
+                    append(file, header)
+                    count = await self._append_replicas(file, replicas, now)
+                    append(file, end)
+            except OSError as error:
+                with suppress(OSError):
+                    (folder / f"{name}{WAITING}").unlink()
+                effect = _effect_of_failure(fallback, has_entries=bool(replicas))
+                logger.warning("dumps.not_written folder=%s error=%s: %s", folder, error, effect)
+            else:
+                self._written.add(count)
+                return count
+        return None
+
+    async def _append_replicas(
+        self, file: BinaryIO, replicas: Mapping[int, PartitionReplica], now: float
+    ) -> int:
+        """Write the entries and evictions of the replicas; return the number of entries."""
+        count = 0
+        for partition, replica in replicas.items():
+            for block in _blocks(partition, replica, now):
+                append(file, block)
+                count += len(block.keys)
+                self._replication.note_transfer()
+                ExitDeadline.postpone()
+                if not self.is_urgent:
+                    await asyncio.sleep(0)
+            # An incomplete replica also lacks entries that were never evicted.
+            for evictions in evictions_of(replica) if partition in self._held else ():
+                append(file, Evicted(partition, evictions))
         return count
 
     def _header(
@@ -216,6 +225,15 @@ class DumpWriter:
                 now, self._config.tombstone_lifetime, agreed if has_majority else None
             ),
         )
+
+
+def _effect_of_failure(fallback: Path | None, *, has_entries: bool) -> str:
+    """Describe the consequence of a failed dump, for its warning."""
+    if fallback is not None:
+        return f"trying {fallback}, which may not survive a reboot or a new container"
+    if has_entries:
+        return "the entries of this member are lost"
+    return "the next start here may not wait for the hosts that have the entries"
 
 
 def _blocks(partition: int, replica: PartitionReplica, now: float) -> Iterator[Block]:

@@ -1074,6 +1074,25 @@ async def test_a_disk_that_fails_is_a_warning(
     assert [] == dumps(folder)
 
 
+async def test_a_reload_keeps_the_entries_if_only_the_configured_folder_is_full(
+    folder: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    volume = folder / "volume"
+
+    def append(target: Any, record: Any) -> None:  # Any: as the real one
+        if isinstance(record, file.End) and file.dumps_in(volume / "shop"):
+            raise OSError(errno.ENOSPC, "No space left on device")
+        file.append(target, record)
+
+    monkeypatch.setattr(writing, "append", append)
+    async with worker(folder, dump_dir=str(volume)) as before:
+        await before.map("shop").set_many(KEYS)
+
+    assert "No space left on device: trying" in caplog.text
+    async with worker(folder, dump_dir=str(volume)) as after:
+        assert KEYS == await after.map("shop").get_many(KEYS)
+
+
 @pytest.mark.slow
 async def test_a_full_disk_after_a_complete_migration_reports_no_loss(
     folder: Path,
