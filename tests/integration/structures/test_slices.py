@@ -98,6 +98,7 @@ def test_the_event_loop_runs_between_two_slices_of_a_read() -> None:
     run_cluster(lambda cluster: cluster.member(0).run(read), size=1, partition_count=4)
 
 
+@pytest.mark.slow
 def test_a_pipeline_keeps_its_order_and_continues_after_an_invalid_operation() -> None:
     async def count(node: Node) -> None:
         numbers = node.map("numbers")
