@@ -27,7 +27,7 @@ from cache.cluster.routing.router import READ_TIMEOUT
 from cache.cluster.routing.slices import SLICE_BYTES, SLICE_SIZE, Slices
 from cache.cluster.routing.state import CLOSED, MapState
 from cache.cluster.routing.updates import Updates
-from cache.codec import decode_value
+from cache.codec import decode_value, total_size
 from cache.durations import DEFAULT, Wait
 from cache.errors import CodecError
 from cache.interface import Cache
@@ -128,7 +128,15 @@ class DistributedMap(KeyOperations[V], AllKeysOperations[V], Cache[V]):
         return values
 
     async def _get_slice(self, columns: Columns[K]) -> dict[K, V]:
-        read, encoded = await self._read_many(columns)
+        keys, encoded = await self._read_many(columns)
+        if total_size(encoded) <= SLICE_BYTES:
+            return self._decode_all(keys, encoded)
+        values: dict[K, V] = {}
+        async for part in Slices(len(keys), [len(one or b"") for one in encoded]):
+            values |= self._decode_all(keys[part], encoded[part])
+        return values
+
+    def _decode_all(self, read: list[K], encoded: list[bytes | None]) -> dict[K, V]:
         try:
             values = self._access.decode_items(read, encoded)
         except CodecError:

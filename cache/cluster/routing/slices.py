@@ -19,14 +19,14 @@ SLICE_SIZE: Final = 4096
 """Most keys or operations in a slice."""
 
 SLICE_BYTES: Final = 4 * 1024 * 1024
-"""Most bytes of values that a slice sends. A larger value gets a slice of its own."""
+"""Most bytes of values in a slice. A larger value gets a slice of its own."""
 
 
 class Slices:
     """Iterates over the slices of `count` items, and lets the event loop run between them.
 
     Args:
-        sizes: the bytes of each item's value; empty if the call sends no values.
+        sizes: the bytes of each item's value; empty if the items have no values.
     """
 
     __slots__ = ("_count", "_sizes", "_start")

@@ -151,6 +151,9 @@ def test_large_values_make_smaller_slices(*, is_pipelined: bool) -> None:
     async def watch(node: Node) -> None:
         blobs = node.map("blobs")
         assert {2, 3, 4} == await counts_during(write(blobs), blobs) - {0, len(items)}
-        assert items == await blobs.get_many(items)
+        reading = asyncio.ensure_future(blobs.get_many(items))
+        await asyncio.sleep(0)
+        assert 2 == blobs.stats().hits
+        assert items == await reading
 
     run_cluster(lambda cluster: cluster.member(0).run(watch), size=1, partition_count=4)
