@@ -74,7 +74,7 @@ class DistributedMap(KeyOperations[V], AllKeysOperations[V], Cache[V]):
         AllKeysOperations.__init__(self, access, state)
         self._state = state
         shared = None if access.shared is None else access.shared_values
-        self._batches = Batches(access.name, access.router, shared)
+        self._batches = Batches(access.name, access.router, shared, state.flights.outdate_each)
 
     @property
     def name(self) -> str:
@@ -184,8 +184,6 @@ class DistributedMap(KeyOperations[V], AllKeysOperations[V], Cache[V]):
         """
         columns = self._access.columns(items)
         encoded = await self._encode_all(items, check_tags(tags))
-        for key in columns.keys if self._flights.loading else ():
-            self._flights.outdate(key)
         seconds = self._access.seconds(ttl)
         await self._batches.set(columns, encoded, seconds)
         self._counts.sets += len(columns.keys)
@@ -211,8 +209,6 @@ class DistributedMap(KeyOperations[V], AllKeysOperations[V], Cache[V]):
             BatchError: its `failed` names the keys that were not, or may not have been, removed.
         """
         columns = self._access.columns(check_keys(keys))
-        for key in columns.keys:
-            self._flights.outdate(key)
         count = await self._batches.delete(columns)
         self._counts.deletes += count
         return count

@@ -274,9 +274,8 @@ class Pipeline(Generic[V]):
             raise_failed(_errors(operations), failures, len(operations), "operations")
 
     async def _send_slice(self, operations: Sequence[_Operation]) -> None:
-        for operation in operations if self._flights.loading else ():
-            if operation.is_write:  # A load may have begun since the operation was queued.
-                self._flights.outdate(operation.key)
+        # A load may have begun since an operation was queued.
+        self._flights.outdate_each(one.key for one in operations if one.is_write)
         deadline = self._router.deadline()
         first = self._router.operations.begin(len(operations) + 1)
         _number(operations, first, self._router.operations.lowest())

@@ -32,9 +32,20 @@ SharedValues = Callable[[MemberId | None, Columns[Any]], list[bytes] | None]
 
 
 class Batches:
-    """Sends columns of keys of one map to their owners."""
+    """Sends columns of keys of one map to their owners.
 
-    def __init__(self, name: str, router: Router, shared: SharedValues | None = None) -> None:
+    Args:
+        on_write: receives the keys of each slice before it is written.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        router: Router,
+        shared: SharedValues | None = None,
+        on_write: Callable[[Sequence[Key]], None] = lambda keys: None,
+    ) -> None:
+        self._on_write = on_write
         self._name = name
         self._router = router
         self._shared = shared
@@ -114,6 +125,7 @@ class Batches:
         failed: dict[Key, CacheError] = {}
         async for part in Slices(count, sizes):
             keys = columns.between(part.start, part.stop)
+            self._on_write(keys.keys)
             its_changed, its_failed = await self._write_slice(keys, batched, single)
             changed += its_changed
             failed |= its_failed

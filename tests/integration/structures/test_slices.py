@@ -157,3 +157,25 @@ def test_large_values_make_smaller_slices(*, is_pipelined: bool) -> None:
         assert items == await reading
 
     run_cluster(lambda cluster: cluster.member(0).run(watch), size=1, partition_count=4)
+
+
+def test_a_delete_outdates_a_load_that_began_between_its_slices() -> None:
+    async def load(node: Node) -> None:
+        numbers, is_released = node.map("numbers"), asyncio.Event()
+
+        async def old() -> str:
+            await is_released.wait()
+            return "old"
+
+        async def new() -> str:
+            return "new"
+
+        deleting = asyncio.ensure_future(numbers.delete_many(KEYS))
+        await asyncio.sleep(0)
+        loading = asyncio.ensure_future(numbers.get_or_set(KEYS[-1], old))
+        await deleting
+        asyncio.get_running_loop().call_later(0.5, is_released.set)
+
+        assert ["new", "old"] == [await numbers.get_or_set(KEYS[-1], new), await loading]
+
+    run_cluster(lambda cluster: cluster.member(0).run(load), size=2, partition_count=4)
