@@ -480,8 +480,10 @@ class Dumps:
                 " use SyncCache.start() or `async with`",
                 self._elapsed(start),
             )
-        is_first_to_wait = self.folder.awaited.is_waiting(now) and not start.is_ordinary_join
-        if start.phase is Phase.INCOMPLETE or is_first_to_wait:
+        # Any other host may have a valid dump, even if no member awaits it or knows its name.
+        has_other_folders = self.folder.path is not None and not self.folder.is_only_host
+        may_lack_dumps = has_other_folders or self.folder.awaited.is_waiting(now)
+        if start.phase is Phase.INCOMPLETE or (may_lack_dumps and not start.is_ordinary_join):
             self._expect_late_dumps(self._config.tombstone_lifetime)
         self._stage, self._start, self._served_at = Stage.SERVING, None, now
         self._starters = set() if self.folder.is_only_host else start.starters
@@ -858,9 +860,10 @@ class Dumps:
         if is_last and wall_of(self._replication.hlc.last) > self._clock.wall():
             await self.write()
         elif self.folder.path is not None and not self.folder.is_only_host:
+            is_waiting = self.folder.awaited.is_waiting(self._clock.monotonic())
             if not is_last:
                 await self._write({})
-            elif others or self.writer.this_run or self._config.peers:
+            elif others or self.writer.this_run or self._config.peers or is_waiting:
                 await self.write()
         self.folder.discard()
 

@@ -1,0 +1,43 @@
+"""A dump stays valid across restarts and stalls, and restores no key that was deleted meanwhile."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+from cache.testing import TestCluster, run_cluster
+
+pytestmark = [pytest.mark.sim, pytest.mark.slow]
+
+LIFETIME: Final = 100.0
+KEYS: Final = dict.fromkeys(range(40), 1)
+
+
+@pytest.mark.parametrize(("runs", "has_peers"), [((55, 55), True), ((5,), True), ((5,), False)])
+def test_a_late_host_restores_no_deleted_key_after_restarts(
+    tmp_path: Path, runs: tuple[int, ...], *, has_peers: bool
+) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        for index in range(2):
+            await cluster.add_member(dump_dir=str(tmp_path / str(index)))
+        await cluster.wait_for_convergence()
+        both = tuple(one.address for one in cluster.members)
+        await cluster.remove_member(0)
+        await cluster.member(1).map("shop").set_many(KEYS)
+        await cluster.remove_member(1)
+        for seconds in runs:
+            await cluster.restart(0, peers=both if has_peers else ())
+            await cluster.sleep(seconds)
+            await cluster.remove_member(0)
+        await cluster.restart(0, peers=both if has_peers else ())
+        shop = cluster.member(0).map("shop")
+
+        assert 0 == await shop.delete_many(range(20))
+        await cluster.restart(1, peers=both)
+        await cluster.wait_for_convergence()
+
+        assert dict.fromkeys(range(20, 40), 1) == await shop.get_many(KEYS)
+
+    run_cluster(scenario, size=0, partition_count=16, tombstone_lifetime=LIFETIME)
