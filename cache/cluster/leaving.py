@@ -156,8 +156,8 @@ class Leaving:
     def dump_without_loop(self) -> bool:
         """Write the dump that the end of the event loop has prevented or interrupted.
 
-        After a stall of `tombstone_lifetime`, this writes nothing. The new dump would count as the latest,
-        and the next start would remove the dumps of the members that have run meanwhile.
+        After a stall of `tombstone_lifetime`, this writes nothing, because the dump could restore keys
+        that other members have deleted meanwhile.
 
         Returns:
             Whether the caller must now stop this member, which may not serve again.

@@ -85,6 +85,14 @@ class DeleteHistory:
         """Whether the member has learned when its cluster started."""
         return self != DeleteHistory()
 
+    def after_stall(self, now: float, seconds: float) -> DeleteHistory:
+        """Return the history of a member that keeps its entries after a stall of `tombstone_lifetime`.
+
+        The stall counts as downtime. A dump from that time has later writes and deletes than the member, so
+        it must stay valid. Earlier dumps are invalid, because the member's tombstones have expired.
+        """
+        return DeleteHistory(now, seconds, seconds, self.runs) if self.is_known else self
+
     def began_stale(self, remembered_since: float) -> bool:
         """Return whether the first dumps are older than the deletes that a later one remembers."""
         return self.began_at - self.downtime < remembered_since < self.began_at

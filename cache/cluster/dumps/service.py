@@ -45,6 +45,7 @@ from cache.cluster.ids import Address, MemberId
 from cache.cluster.membership.members import Member, MemberState
 from cache.cluster.membership.service import JOIN_SECONDS, MembershipService
 from cache.cluster.partitions.service import QUORUM_WARNING_INTERVAL
+from cache.cluster.partitions.stalls import STALL_LIMIT
 from cache.cluster.partitions.table import Table, epoch_of
 from cache.cluster.replication.repair import Repair
 from cache.cluster.replication.replica import PartitionReplica
@@ -514,7 +515,8 @@ class Dumps:
 
     async def _send_found(self) -> None:
         """Send the entries of the found dumps to their owners, as far as the owners respond."""
-        if self.folder.awaits_time or not self._history.is_known:
+        stalls = self._replication.partitions.stalls
+        if self.folder.awaits_time or not self._history.is_known or stalls.may_be_outlived:
             return  # Valid dumps could be removed as outdated.
         for dump in self.folder.valid_dumps(self._history):
             try:
@@ -566,7 +568,19 @@ class Dumps:
             self._hold.expect(dumps, now)
             self._apply_hold()
 
-    def hold_after_stall(self) -> None:
+    def resume(self, *, is_outlived: bool) -> None:
+        """End a stall. `is_outlived` says whether other members have run on, see `Stalls`."""
+        if not is_outlived:
+            self._history = self._history_after_stall()
+        self._hold_after_stall()
+
+    def _history_after_stall(self) -> DeleteHistory:
+        stalls = self._replication.partitions.stalls
+        if not stalls.may_be_outlived:
+            return self._history
+        return self._history.after_stall(self._clock.monotonic(), stalls.seconds + STALL_LIMIT)
+
+    def _hold_after_stall(self) -> None:
         """Begin a hold if a dump has appeared during a stall.
 
         Its writer may have replaced this member, acknowledged writes and left. No table shows that.
@@ -631,6 +645,7 @@ class Dumps:
         )
 
     def _on_fetch_progress(self, message: FetchProgress, peer: Peer) -> Reply:
+        self._replication.partitions.stalls.check_not_outlived()  # `resume` may change the history.
         is_known = peer.member is not None and self._membership.member(peer.member) is not None
         return self._progress(knows_requester=is_known)
 
@@ -874,5 +889,5 @@ class Dumps:
         # The next start waits for the dumps that the hold still lacks.
         deadline = self._clock.monotonic() + self._config.tombstone_lifetime
         self.folder.awaited.renew(sorted(self._hold.awaited), deadline)
-        history = self._history if self._history.is_known else self._early_history
+        history = self._history_after_stall() if self._history.is_known else self._early_history
         return await self.writer.write(replicas, history, self._stage)

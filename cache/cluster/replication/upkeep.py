@@ -47,8 +47,8 @@ class Upkeep:
         self._timer: asyncio.TimerHandle | None = None
         self.on_valid: Callable[[float], None] = lambda until: None
         """Called with each new end of the validity."""
-        self.on_resume: Callable[[], None] = lambda: None
-        """Called after a stall, when the table is checked and before the member serves again."""
+        self.on_resume: Callable[[bool], None] = lambda is_outlived: None
+        """Called after a stall, before the member serves again. It receives the result of `revalidate`."""
         self._valid_version = 0
         """The version of the table when the validity was last extended."""
 
@@ -98,7 +98,7 @@ class Upkeep:
             watch.cancel()
             if is_outlived:
                 self._discard_outlived()
-            self.on_resume()
+            self.on_resume(is_outlived)
             replication.partitions.stalls.mark_checked()
             replication.validity.until = awake.until
 

@@ -41,3 +41,35 @@ def test_a_late_host_restores_no_deleted_key_after_restarts(
         assert dict.fromkeys(range(20, 40), 1) == await shop.get_many(KEYS)
 
     run_cluster(scenario, size=0, partition_count=16, tombstone_lifetime=LIFETIME)
+
+
+@pytest.mark.parametrize("then", ["serves", "closes", "is joined"])
+@pytest.mark.parametrize("gap", [LIFETIME - 20, LIFETIME, 3 * LIFETIME])
+def test_a_long_pause_does_not_outlive_the_dump_of_a_sibling(
+    tmp_path: Path, gap: float, then: str
+) -> None:
+    """Nobody has served since that dump, so it has the latest writes and deletes."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        for _ in range(2):
+            await cluster.add_member(dump_dir=str(tmp_path))
+        await cluster.wait_for_convergence()
+        shop = cluster.member(1).map("shop")
+        await shop.set_many({0: 0, -1: 0})
+        await cluster.pause(0)
+        await cluster.sleep(10.0)
+        await shop.set_many(KEYS)
+        await shop.delete(-1)
+        await cluster.remove_member(1)
+        await cluster.sleep(gap)
+
+        await cluster.resume(0)
+        if then == "closes":
+            await cluster.remove_member(0)
+        if then != "serves":
+            await cluster.restart(1)
+        await cluster.sleep(40.0)
+
+        assert KEYS == await cluster.members[0].map("shop").get_many([*KEYS, -1])
+
+    run_cluster(scenario, size=0, partition_count=16, tombstone_lifetime=LIFETIME)
