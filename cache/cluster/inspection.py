@@ -54,7 +54,7 @@ class NodeStats:
     orphans: int
     """Partitions held here that are still to be handed to their owner."""
     awaiting_dumps: int
-    """Owned partitions that reject calls until a dump is loaded; 0 below the member quorum."""
+    """Owned partitions that reject calls until a dump is loaded or a sibling resumes; 0 below the quorum."""
     entries: int
     """Live entries held here, including backups, locks, queued writes and messages.
 
@@ -117,7 +117,8 @@ class Inspection:
         replicas = self._replication.replicas.values()
         now = self._replication.clock.monotonic()
         settling = sum(one.only_settles for one in self._replication.owned.values())
-        awaits_dumps = self._replication.awaits_dumps and self._membership.standing().has_quorum
+        owned, has_quorum = self._replication.owned.keys(), self._membership.standing().has_quorum
+        waiting = owned if self._replication.awaits_dumps else owned & self._replication.held
         return NodeStats(
             name=member_name(me),
             address=self._membership.local().address,
@@ -132,7 +133,7 @@ class Inspection:
             migrating=sum(bool(row.joining) for row in rows),
             unsettled=self._partitions.unsettled() + settling,
             orphans=len(self._repair.orphans()),
-            awaiting_dumps=len(self._replication.owned) if awaits_dumps else 0,
+            awaiting_dumps=len(waiting) if has_quorum else 0,
             entries=sum(replica.live_total(now) for replica in replicas),
             bytes=sum(replica.size_bytes for replica in replicas),
             readings=readings,

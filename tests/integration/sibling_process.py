@@ -84,6 +84,14 @@ class Worker:
         assert self.node is not None
         return await self.node.map("m").get(key)
 
+    async def incr(self, keys: list[str]) -> list[int]:
+        assert self.node is not None
+        return [await self.node.map("m").incr(key) for key in keys]
+
+    async def waiting_partitions(self) -> int:
+        assert self.node is not None
+        return self.node.stats().awaiting_dumps
+
     async def fork(self) -> bool:
         """Fork a child that exits at once; return whether it had dropped the shared memory."""
         if not (child := os.fork()):

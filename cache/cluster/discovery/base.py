@@ -52,6 +52,10 @@ class Presence(ABC):
         """
         return None
 
+    def running(self) -> Sequence[Address]:
+        """Return the other members of this host whose processes run, even if they are paused."""
+        return ()
+
     def hold_starts(self, known: Collection[Address]) -> bool:
         """Keep other processes of this host from starting until `withdraw`.
 

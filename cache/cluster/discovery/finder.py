@@ -89,6 +89,14 @@ class Finder:
         """Whether all members are siblings, because this host has no address for other hosts."""
         return self.stream_paths is not None and self.host_member is None
 
+    def running(self) -> Sequence[Address]:
+        """See `Presence.running`. An error counts as no member."""
+        try:
+            return self._presence.running()
+        except (OSError, ConfigError) as error:
+            logger.debug("discovery.failed presence=%r error=%r", self._presence, error)
+            return ()
+
     def hold_starts(self, known: Collection[Address]) -> bool:
         """Keep other processes of this host from starting; see `Presence.hold_starts`.
 

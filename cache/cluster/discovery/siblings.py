@@ -321,9 +321,14 @@ class SiblingsPresence(Presence, StreamPaths):
             return ()
         self._register.refresh()
         self._touch_log()
-        found = [entry.address for entry in self._scan(self._register) if entry.has_joined]
+        found = self.running()
         host = None if self._host_member is None else self._host_member.advertise
         return found if host is None else [host, *found]
+
+    def running(self) -> Sequence[Address]:
+        """Return the siblings that have joined, and still hold the locks of their files."""
+        entries = () if self._register is None else self._scan(self._register)
+        return [entry.address for entry in entries if entry.has_joined]
 
     def _touch_log(self) -> None:
         """Touch the links and the host member's log, because cleaners remove old temporary files."""

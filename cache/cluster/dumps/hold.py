@@ -1,9 +1,13 @@
-"""Decides how long a member rejects calls while a dump has the entries of a lost partition. Pure.
+"""Decides how long a member rejects calls while a dump or a paused sibling has missing entries. Pure.
 
-The partition's last holder has loaded the dump, and was then killed or paused. Or it has written the dump,
+A lost partition's last holder has loaded a dump, and was then killed or paused. Or it has written the dump,
 because its migration timed out. A counter would restart on the empty partition, and then win over its sum in
 the dump. If the dump is on another host, a member must first start there, so that wait is shorter.
 A stalled member also waits for the dumps of those that have served in its place and left.
+
+On a single host, a file lock shows that a sibling that counts as dead is only paused or blocked. A hold
+also waits for such siblings, if only they have the latest entries. If no dump is involved, it covers only
+their partitions.
 
 A hold proceeds in rounds, like a `Start`. `service.py` calls `begin_round`, requests the progress of the
 other data members, loads the dumps that it can lock, and calls `advance`.
@@ -11,11 +15,11 @@ other data members, loads the dumps that it can lock, and calls `advance`.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 
 from cache.cluster.dumps.messages import UNSETTLED, StartProgress
 from cache.cluster.dumps.patience import Patience
-from cache.cluster.ids import MemberId
+from cache.cluster.ids import Address, MemberId
 
 
 class CallHold:
@@ -33,16 +37,38 @@ class CallHold:
         """The last holders of the lost partitions."""
         self.awaited: set[str] = set()
         """The names of those holders' dumps that no member has loaded since. They may be on other hosts."""
+        self.partitions: frozenset[int] | None = frozenset()
+        """The partitions whose calls are rejected; None for all."""
+        self.siblings: set[Address] = set()
+        """The addresses of the lost holders whose processes still ran at the loss."""
         self._patience = patience
         self._deadline = self._first_deadline = self._host_deadline = 0.0
         self._is_round_outdated = False
         """Whether a loss has followed the beginning of this round."""
 
-    def begin(self, deadline: float, lost_holders: Iterable[MemberId]) -> None:
+    def begin(
+        self,
+        deadline: float,
+        lost_holders: Iterable[MemberId],
+        *,
+        partitions: Iterable[int] | None = None,
+        siblings: Iterable[Address] = (),
+    ) -> None:
         """Begin or extend the hold, because the partitions of `lost_holders` were lost, or after a stall."""
         self.is_active = self._is_round_outdated = True
         self._deadline = self._first_deadline = deadline
-        self.lost_holders.update(lost_holders)
+        self._widen(lost_holders, partitions, siblings)
+
+    def _widen(
+        self,
+        holders: Iterable[MemberId],
+        partitions: Iterable[int] | None,
+        siblings: Iterable[Address],
+    ) -> None:
+        self.lost_holders.update(holders)
+        self.siblings.update(siblings)
+        if self.partitions is not None:
+            self.partitions = None if partitions is None else self.partitions.union(partitions)
 
     def expect(self, dumps: Iterable[str], now: float) -> None:
         """Let an active hold wait for these dumps, too."""
@@ -56,11 +82,12 @@ class CallHold:
         A new hold gets the other's deadline, and an active one keeps its own. Otherwise members that start
         in turn could extend a hold without end.
         """
-        if other.hold_seconds > 0 and not self.is_active:
-            self.begin(now + other.hold_seconds, other.lost_holders)
+        if other.hold_seconds <= 0:
+            return
+        if not self.is_active:
+            self.begin(now + other.hold_seconds, (), partitions=())
             self.expect(other.hold_dumps, now)
-        elif self.is_active:
-            self.lost_holders.update(other.lost_holders)
+        self._widen(other.lost_holders, other.hold_partitions, other.hold_siblings)
 
     def seconds_left(self, now: float) -> float:
         """Return the seconds until the deadline, or 0 without a hold."""
@@ -71,7 +98,12 @@ class CallHold:
         self._is_round_outdated = False
 
     def advance(
-        self, members: Mapping[MemberId, StartProgress | None], now: float, *, dumps: set[str]
+        self,
+        members: Mapping[MemberId, StartProgress | None],
+        now: float,
+        *,
+        dumps: set[str],
+        paused: Collection[Address] = (),
     ) -> bool:
         """End the round. End the hold if the owners have all entries, or if the deadline has passed.
 
@@ -79,6 +111,7 @@ class CallHold:
             members: the progress of all live data members, including this one; None without a response.
             now: the current instant.
             dumps: the names of the dumps in the folder that this member does not wait to load.
+            paused: the addresses of the siblings that run, but are no live members.
 
         Returns:
             Whether the hold has ended although entries may still be missing.
@@ -92,11 +125,13 @@ class CallHold:
             self._deadline = max(self._deadline, extended)
         if any(self.awaited.intersection(one.dumps) for one in responses if one.is_loading):
             self._host_deadline = now + self._patience.host_timeout  # The reader may be killed.
-        waits = self._is_round_outdated or self._waits(members, dumps)
+        awaits_sibling = not self.siblings.isdisjoint(paused)
+        waits = self._is_round_outdated or awaits_sibling or self._waits(members, dumps)
         awaits_host = bool(self.awaited)
         if (waits or (awaits_host and now < self._host_deadline)) and now < self._deadline:
             return False
-        self.is_active = False
+        self.is_active, self.partitions = False, frozenset()
+        self.siblings.clear()
         self.lost_holders.clear()
         self.awaited.clear()
         return waits or awaits_host

@@ -111,3 +111,7 @@ class StartProgress(WireMessage, frozen=True, tag=56):
     """Seconds for which a dump that the cluster has started without may still be loaded."""
     footprint: Footprint = Footprint()
     """The member's `DumpFolder.footprint`."""
+    hold_partitions: tuple[int, ...] | None = None
+    """The partitions that the member's hold covers; None for all."""
+    hold_siblings: tuple[Address, ...] = ()
+    """Addresses of the paused siblings that the member's hold waits for."""

@@ -45,7 +45,7 @@ from cache.cluster.ids import Address, MemberId
 from cache.cluster.membership.members import Member, MemberState
 from cache.cluster.membership.service import JOIN_SECONDS, MembershipService
 from cache.cluster.partitions.service import QUORUM_WARNING_INTERVAL
-from cache.cluster.partitions.stalls import STALL_LIMIT
+from cache.cluster.partitions.stalls import STALL_LIMIT, TableCheck
 from cache.cluster.partitions.table import Table, epoch_of
 from cache.cluster.replication.repair import Repair
 from cache.cluster.replication.replica import PartitionReplica
@@ -541,14 +541,15 @@ class Dumps:
         could have lost a later delete. It waits only for the dumps that `hold.py` describes. So does a
         starting member, if it serves as soon as it has met a serving member.
         """
-        lost = [old.rows[p] for p in new.changed_since(old) if new.rows[p].lost > old.rows[p].lost]
+        lost = [p for p in new.changed_since(old) if new.rows[p].lost > old.rows[p].lost]
         if not lost:
             return
         is_joining = self.folder.is_only_host or bool(self._start and self._start.is_ordinary_join)
         may_hold = self._stage is Stage.SERVING or (self._stage is Stage.STARTING and is_joining)
         # The first table also shows losses whose hold is over. `_query` follows a hold that is not.
         if may_hold and self.folder.path is not None and old.id.version:
-            self._hold_for({holder for row in lost for holder in row.replicas})
+            self._hold_for({holder for p in lost for holder in old.rows[p].replicas})
+            self._hold_for_paused(old, lost)
         if self._stage is Stage.STARTING and self._start and not self._start.is_ordinary_join:
             self._loss_count += 1
             self.folder.load_again()
@@ -568,9 +569,35 @@ class Dumps:
             self._hold.expect(dumps, now)
             self._apply_hold()
 
-    def resume(self, *, is_outlived: bool) -> None:
-        """End a stall. `is_outlived` says whether other members have run on, see `Stalls`."""
-        if not is_outlived:
+    def _hold_for_paused(self, old: Table, lost: Sequence[int]) -> None:
+        """Hold the `lost` partitions that a running sibling had in the table `old`.
+
+        With a single replica, every blocked worker would cause that wait, so its partitions start empty.
+        """
+        if self._replication.partitions.replica_count() > 1:
+            holders = {one: old.addresses[one] for p in lost for one in old.rows[p].replicas}
+            running = self._running(holders)
+            held = [p for p in lost if not running.keys().isdisjoint(old.rows[p].replicas)]
+            self._hold_for_siblings(running, held)
+
+    def _running(self, members: Mapping[MemberId, Address]) -> dict[MemberId, Address]:
+        """Return those of `members` whose processes are known to run, which requires a single host."""
+        running = self._finder.running() if self.folder.is_only_host and members else ()
+        return {one: address for one, address in members.items() if address in running}
+
+    def _hold_for_siblings(
+        self, siblings: Mapping[MemberId, Address], partitions: Sequence[int] | None
+    ) -> None:
+        if siblings:
+            deadline = self._awake() + self._patience.timeout
+            self._hold.begin(deadline, siblings, partitions=partitions, siblings=siblings.values())
+            self._apply_hold()
+
+    def resume(self, check: TableCheck) -> None:
+        """End a stall. Wait for the dumps and the paused siblings that may have later entries."""
+        if self._stage is Stage.SERVING and self.folder.path is not None:
+            self._hold_for_siblings(self._running(check.silent), None)
+        if not check.is_outlived:
             self._history = self._history_after_stall()
         self._hold_after_stall()
 
@@ -607,6 +634,7 @@ class Dumps:
         lacks_entries = is_leaving and self._last_loss() > self.writer.version_at_leave
         expects_vote = stage is Stage.SERVING and self._vote.expects_host()
         reports_dead = stage is Stage.STARTING or not self._config.data
+        held = self._hold.partitions
         return StartProgress(
             stage=Stage.DUMPING if lacks_entries else stage,
             is_loading=bool(self.folder.found) or may_dump or expects_vote,
@@ -633,6 +661,8 @@ class Dumps:
             worker=self._worker,
             loaded=self.folder.loaded_since(self._clock.monotonic() - LOADED_LIFETIME),
             hold_dumps=tuple(sorted(self._hold.awaited)),
+            hold_partitions=None if held is None else tuple(sorted(held)),
+            hold_siblings=tuple(sorted(self._hold.siblings)),
             wall=self._vote.own_time(),
             awaits_time=self.folder.awaits_time,
             since_transfer=self._clock.monotonic() - self._replication.transferred_at,
@@ -749,7 +779,8 @@ class Dumps:
 
     def _apply_hold(self) -> None:
         """Reject calls and wake `_watch_folder` during a hold; accept them after it."""
-        self._replication.set_awaiting_lost_dump(awaits=self._hold.is_active)
+        self._replication.hold_partitions(self._hold.partitions or frozenset())
+        self._replication.set_awaiting_lost_dump(awaits=self._hold.partitions is None)
         if self._hold.is_active:
             self._hold_began.set()
 
@@ -764,20 +795,21 @@ class Dumps:
             members = {one.id: responses.get(one.id) for one in self._others()}
             members[self._replication.member] = self._progress()
             dumps, remote = self.folder.other_names(), set(self._hold.awaited)
-            has_timed_out = self._hold.advance(members, self._awake(), dumps=dumps)
+            live = {one.address for one in self._membership.members()}
+            paused = self._hold.siblings.intersection(self._finder.running()) - live
+            has_timed_out = self._hold.advance(members, self._awake(), dumps=dumps, paused=paused)
             if has_timed_out:
                 lifetime = self._config.tombstone_lifetime
                 self.folder.awaited.renew(sorted(remote), self._clock.monotonic() + lifetime)
                 self._expect_late_dumps(lifetime)
-                logger.warning(
-                    "dumps.reader_absent dumps=%s: serving although their entries may still be missing."
-                    " No member started on their host within join_timeout, a worker was paused, or a load or"
-                    " merge made no progress for join_timeout + leave_timeout",
-                    sorted(dumps | remote),
-                )
+                _warn_of_missing_entries(dumps | remote, paused)
             self._apply_hold()
             if self._hold.is_active:
-                await asyncio.sleep(PROGRESS_INTERVAL)
+                # The members still serve other partitions, so they poll rarely until a sibling returns.
+                self._members_changed.clear()
+                await wait_for_event(
+                    self._members_changed, LOOK_INTERVAL if paused else PROGRESS_INTERVAL
+                )
 
     def discard_copied(self) -> None:
         """Remove the loaded dumps once their entries are merged, and have as many replicas as possible.
@@ -891,3 +923,20 @@ class Dumps:
         self.folder.awaited.renew(sorted(self._hold.awaited), deadline)
         history = self._history_after_stall() if self._history.is_known else self._early_history
         return await self.writer.write(replicas, history, self._stage)
+
+
+def _warn_of_missing_entries(dumps: set[str], paused: set[Address]) -> None:
+    """Log that a hold has timed out."""
+    if paused and not dumps:
+        logger.warning(
+            "dumps.siblings_paused addresses=%s: serving without their entries, so counters can restart."
+            " These workers have been paused or blocked for longer than join_timeout + leave_timeout",
+            sorted(paused),
+        )
+        return
+    logger.warning(
+        "dumps.reader_absent dumps=%s: serving although their entries may still be missing."
+        " No member started on their host within join_timeout, a worker was paused, or a load or"
+        " merge made no progress for join_timeout + leave_timeout",
+        sorted(dumps),
+    )

@@ -216,7 +216,7 @@ class MapOwner:
         return replica.get(map_name, key, self._clock.monotonic())
 
     def _is_complete_backup(self, partition: int) -> bool:
-        if partition in self._replication.owned:
+        if partition in self._replication.owned or partition in self._replication.held:
             return False
         if self._replication.awaits_dumps or self._replication.has_retired:
             return False

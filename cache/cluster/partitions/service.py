@@ -36,7 +36,7 @@ from cache.cluster.partitions.messages import (
     TableReply,
     Unreachable,
 )
-from cache.cluster.partitions.stalls import Stalls
+from cache.cluster.partitions.stalls import Stalls, TableCheck
 from cache.cluster.partitions.table import Table, TableVersion
 from cache.cluster.scope import Scope
 from cache.cluster.transport.rpc import Peer, RpcEndpoint
@@ -501,8 +501,8 @@ class PartitionService:
             logger.debug("partitions.fetch_failed member=%s error=%s", member.id, error)
             return None
 
-    async def revalidate(self) -> bool:
-        """Bring the table up to date after a stall, and return whether the others have outlived this member.
+    async def revalidate(self) -> TableCheck:
+        """Bring the table up to date after a stall.
 
         If all known members are gone, search for others, which may have replaced them during the stall.
         """
@@ -513,19 +513,29 @@ class PartitionService:
         awaits_network = may_be_outlived and len(hosts) > 1
         longest = min(LONG_SEARCH_TIMEOUT, uptime_min / 2) if awaits_network else 0.0
         search_until = now() + max(SEARCH_TIMEOUT, longest)
-        uptime = await self._check_with_members(uptime_min)
+        others = [one for one in self._membership.members() if one.id != self._me]
+        silent = {one.id: one.address for one in others if one.holds_data}
+
+        def note_response(member: Member, fetched: _Fetched) -> None:
+            # Only the first response counts, because a stalled member may end its own check meanwhile.
+            if silent.pop(member.id, None) and not fetched.is_stalled:
+                silent.clear()
+
+        uptime = await self._check_with_members(uptime_min, note_response)
         while known and not self._membership.other_addresses():
             with suppress(TimeoutError):
                 async with time_limit(search_until - now()):
                     await self._membership.search(known)
                     if awaits_network:
                         await asyncio.sleep(RETRY_INTERVAL)
-            uptime = await self._check_with_members(uptime_min)
+            uptime = await self._check_with_members(uptime_min, note_response)
             if not awaits_network or now() >= search_until:
                 break
-        return may_be_outlived and uptime >= uptime_min
+        return TableCheck(may_be_outlived and uptime >= uptime_min, silent)
 
-    async def _check_with_members(self, uptime_min: float) -> float:
+    async def _check_with_members(
+        self, uptime_min: float, on_response: Callable[[Member, _Fetched], None]
+    ) -> float:
         """Request the table of every member, absorb the responses, and return the longest uptime among them.
 
         Waits until all others have responded or count as dead, because a missing response proves nothing. The
@@ -544,6 +554,7 @@ class PartitionService:
         async def fetch(member: Member, timeout: float) -> None:
             if (one := await self._fetch(member, timeout)) is not None:
                 fetched[member.id] = one
+                on_response(member, one)
 
         def vouches(member: Member | None) -> bool:
             return member is not None and member.id in fetched and not fetched[member.id].is_stalled
@@ -595,8 +606,22 @@ class PartitionService:
         like_mine = [table for table in tables if table.descends_from(self.table.id)]
         forks = [table for table in tables if _are_forks(table, self.table)]
         for table in (*like_mine, *forks):
-            self._absorb(table, lead=votes(table) - votes(self.table))
+            if not (self.stalls.is_stalled and self._needs_merge(table)):
+                self._absorb(table, lead=votes(table) - votes(self.table))
             self._wake.set()
+
+    def _needs_merge(self, other: Table) -> bool:
+        """Return whether adopting `other` would hide the writes of this member's branch.
+
+        1. This member replaces a paused coordinator, acknowledges writes, and stalls.
+        2. The former coordinator resumes, and publishes a table that still lists this member as a backup.
+        3. This member adopts it. Nobody sees a split, so the owners serve their old entries.
+        """
+        return (
+            _are_forks(other, self.table)
+            and other.id.coordinator not in self.table.addresses
+            and any(self._me in row.replicas for row in other.rows)
+        )
 
     async def _compare_with_coordinator(self) -> None:
         """Periodically send the id of this member's table to the coordinator.

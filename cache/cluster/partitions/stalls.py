@@ -8,10 +8,11 @@ discards the replicas whose partitions the others have kept.
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Final
+from collections.abc import Callable, Mapping
+from typing import Final, NamedTuple
 
 from cache.cluster.config import ClusterConfig
+from cache.cluster.ids import Address, MemberId
 from cache.errors import OverloadedError
 
 STALL_LIMIT: Final = 1.0
@@ -31,6 +32,18 @@ class Validity:
 
     def __init__(self, until: float) -> None:
         self.until = until
+
+
+class TableCheck(NamedTuple):
+    """The result of a member's check of its table after a stall."""
+
+    is_outlived: bool
+    """Whether others have run for so long that this member's replicas could restore deleted keys."""
+    silent: Mapping[MemberId, Address]
+    """The data members that did not respond, and may have served in this member's place.
+
+    It is empty if a data member without a stall has responded, because that member's table shows who served.
+    """
 
 
 class Stalls:

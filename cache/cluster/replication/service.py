@@ -65,6 +65,8 @@ class ReplicationService:
     """Whether the quorum is missing because a cluster has not admitted this member."""
     _doubts_table_until = -math.inf
     """The instant until which a former coordinator's last table may matter; see `may_have_lost_table`."""
+    held: frozenset[int] = frozenset()
+    """The partitions that reject calls, because only paused siblings have their entries."""
     late_dumps_until = -math.inf
     """The instant until which an absent key may still arrive in the dump of a host that starts late."""
 
@@ -247,6 +249,12 @@ class ReplicationService:
         self._awaits_lost_dump = awaits
         self._update_awaits_dumps()
 
+    def hold_partitions(self, partitions: frozenset[int]) -> None:
+        """Replace `held`."""
+        changed, self.held = self.held ^ partitions, partitions
+        for partition in sorted(changed & self.owned.keys()):
+            self.refresh_serving(partition)
+
     def _update_awaits_dumps(self) -> None:
         if (awaits := self._awaits_last_run or self._awaits_lost_dump) != self.awaits_dumps:
             self.awaits_dumps = awaits
@@ -340,7 +348,13 @@ class ReplicationService:
         if ownership is None or not (ownership.serving or is_early) or self.has_retired:
             raise self.not_served(partition)
         if self.awaits_dumps and not merging:
-            raise NotOwnerError(f"{self.member} waits for the dumps of the last run")
+            raise NotOwnerError(
+                f"{self.member} waits for the dumps of the last run, or for a blocked worker"
+            )
+        if partition in self.held and not merging:
+            raise NotOwnerError(
+                f"all workers with the entries of partition {partition} are blocked or paused"
+            )
         return ownership
 
     def note_transfer(self) -> None:
@@ -554,7 +568,7 @@ class ReplicationService:
         """Recompute `serving` for one partition."""
         ownership = self.owned.get(partition)
         serves = ownership is not None and ownership.serving and self._has_quorum
-        serves = serves and not self.has_retired and not self.awaits_dumps
+        serves = serves and not (self.has_retired or self.awaits_dumps or partition in self.held)
         before, now = self.serving[partition], ownership.replica if ownership and serves else None
         if before is not None and before is not now and before.recent is not None:
             before.recent.stop_serving()

@@ -9,7 +9,7 @@ import math
 from collections.abc import Callable
 from typing import Final
 
-from cache.cluster.partitions.stalls import STALL_LIMIT, Validity
+from cache.cluster.partitions.stalls import STALL_LIMIT, TableCheck, Validity
 from cache.cluster.replication.commits import Commits
 from cache.cluster.replication.operations import KEPT_SECONDS
 from cache.cluster.replication.replica import PartitionReplica
@@ -47,8 +47,8 @@ class Upkeep:
         self._timer: asyncio.TimerHandle | None = None
         self.on_valid: Callable[[float], None] = lambda until: None
         """Called with each new end of the validity."""
-        self.on_resume: Callable[[bool], None] = lambda is_outlived: None
-        """Called after a stall, before the member serves again. It receives the result of `revalidate`."""
+        self.on_resume: Callable[[TableCheck], None] = lambda check: None
+        """Called after a stall, when the table is checked and before the member serves again."""
         self._valid_version = 0
         """The version of the table when the validity was last extended."""
 
@@ -94,11 +94,11 @@ class Upkeep:
             # The member must not serve during the check, so a separate validity detects a further stall.
             awake = Validity(replication.clock.monotonic() + STALL_LIMIT)
             watch = replication.scope.spawn(self._extend(awake), name="stay_awake")
-            is_outlived = await replication.partitions.revalidate()
+            check = await replication.partitions.revalidate()
             watch.cancel()
-            if is_outlived:
+            if check.is_outlived:
                 self._discard_outlived()
-            self.on_resume(is_outlived)
+            self.on_resume(check)
             replication.partitions.stalls.mark_checked()
             replication.validity.until = awake.until
 

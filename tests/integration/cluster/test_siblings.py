@@ -346,6 +346,77 @@ async def test_calls_wait_for_the_merge_with_the_paused_reader_of_a_dump(
         assert {2} == set(await sums)
 
 
+@asynccontextmanager
+async def counting_workers(
+    count: int, folder: Path, **settings: float
+) -> AsyncIterator[list[Worker]]:
+    """Run a settled cluster in which each of `KEYS` has the sum 1."""
+    async with workers(count) as team:
+        for worker in team:
+            await worker.do("start", directory=str(folder), operation_timeout=30, **settings)
+        await agree(lambda: all_do(team, "members"), count)
+
+        async def are_settled() -> bool:
+            return all(await all_do(team, "settled"))
+
+        await eventually(are_settled, within=20, what="a settled cluster")
+        await team[0].do("incr", keys=KEYS)
+        yield team
+
+
+async def until_waiting(worker: Worker) -> None:
+    await eventually(lambda: worker.do("waiting_partitions"), within=20, what="a hold")
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.parametrize("healthy", [0, 2])
+@pytest.mark.parametrize("end", ["resume", "join and resume", "kill", "timeout"])
+async def test_calls_wait_while_all_holders_of_their_key_are_paused(
+    folder: Path, healthy: int, end: str
+) -> None:
+    """Worker 0 is the coordinator. Counters restart only if their holders never return."""
+    seconds = 1.0 if end == "timeout" else 60.0
+    async with (
+        counting_workers(3, folder, join_timeout=seconds, leave_timeout=seconds) as team,
+        workers(1) as (joiner,),
+    ):
+        caller, paused = team[healthy], [one for one in team if one is not team[healthy]]
+        for worker in paused:
+            worker.process.send_signal(signal.SIGSTOP)
+        await until_waiting(caller)
+        assert await caller.do("waiting_partitions") < config(folder).partition_count
+        if end == "join and resume":
+            await joiner.do("start", directory=str(folder))
+            await until_waiting(joiner)
+
+        sums = asyncio.ensure_future(caller.do("incr", keys=KEYS))
+        for worker in () if end == "timeout" else paused:
+            worker.process.send_signal(signal.SIGKILL if end == "kill" else signal.SIGCONT)
+
+        assert ({2} if "resume" in end else {1, 2}) == set(await sums)
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.parametrize("order", [1, -1])
+async def test_a_resumed_worker_waits_for_the_paused_one_that_replaced_it(
+    folder: Path, order: int
+) -> None:
+    async with counting_workers(2, folder) as team:
+        first, second = team[::order]
+        first.process.send_signal(signal.SIGSTOP)
+        assert {2} == set(await second.do("incr", keys=KEYS))
+        second.process.send_signal(signal.SIGSTOP)
+        first.process.send_signal(signal.SIGCONT)
+        await until_waiting(first)
+
+        sums = asyncio.ensure_future(first.do("incr", keys=KEYS))
+        second.process.send_signal(signal.SIGCONT)
+
+        assert {3} == set(await sums)
+
+
 @pytest.mark.processes
 async def test_a_start_reports_that_the_only_other_worker_was_killed(
     folder: Path, caplog: pytest.LogCaptureFixture
