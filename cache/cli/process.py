@@ -76,15 +76,21 @@ class NodeProcess:
             self._stopping = True
             scope.spawn(node.close(), name="close")
 
+        def stop_once() -> None:
+            if not self._stopping:
+                stop()
+
         def at_end_of_input() -> None:
             if not os.read(STDIN, 4096):
                 loop.remove_reader(STDIN)
-                if not self._stopping:
-                    stop()
+                stop_once()
 
         with suppress(NotImplementedError):  # Windows: Ctrl-C is a KeyboardInterrupt instead.
             loop.add_signal_handler(signal.SIGTERM, stop)
             loop.add_signal_handler(signal.SIGINT, stop)
+            # A closed terminal may send SIGHUP twice, and `nohup` ignores it.
+            if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
+                loop.add_signal_handler(signal.SIGHUP, stop_once)
             if self._stop_at_eof:
                 loop.add_reader(STDIN, at_end_of_input)
 

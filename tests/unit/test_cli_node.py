@@ -7,6 +7,7 @@ import json
 import logging
 import math
 import signal
+import sys
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from unittest.mock import patch
@@ -196,3 +197,20 @@ async def test_a_signal_interrupts_the_start_unless_the_node_has_taken_over_entr
 
     async with Node(config) as after:
         assert (code, entries) == (exit_code, await after.map("shop").get_many(entries))
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+async def test_a_node_leaves_gracefully_at_sighup() -> None:
+    process = await asyncio.create_subprocess_exec(
+        *(sys.executable, "-m", "cache", "node", "--bind", "127.0.0.1:0", "--json"),
+        stdout=asyncio.subprocess.PIPE,
+        preexec_fn=lambda: signal.signal(signal.SIGHUP, signal.SIG_DFL),
+    )
+    assert process.stdout is not None
+    await process.stdout.readline()
+
+    process.send_signal(signal.SIGHUP)
+    output, _ = await process.communicate()
+
+    assert (0, "drained") == (process.returncode, json.loads(output or "{}").get("event"))
