@@ -315,6 +315,8 @@ class Node:
         services.dumps.prepare()
         services.leaving.start()  # Before the join, because partitions can move here during it.
         services.membership.may_form_cluster = not self._is_beside_port
+        was_last = bool(services.dumps.folder.owned)
+        services.membership.follows_full_stop = was_last and not self._finder.running()
         # A sibling, or a member that loads dumps, may stall briefly. Wait for it, because it has the data.
         has_data = self._finder.is_only_host or services.dumps.folder.is_busy()
         hand_over_time = self.config.leave_timeout if has_data else 0.0
