@@ -610,6 +610,7 @@ import celery.signals
 from billiard.common import reset_signals
 
 open_shop().incr("n")
+signal.signal(signal.SIGQUIT, signal.SIG_DFL)  # A shell's background job ignores it.
 reset_signals()
 try:
     signal.raise_signal(signal.{first})
