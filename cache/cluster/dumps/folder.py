@@ -204,7 +204,7 @@ class DumpFolder:
                 ) from error
 
     def relocate(self) -> Sequence[Path]:
-        """Return the current `dump_folders`. A sibling may have configured one that survives a reboot."""
+        """Update `path`, because a sibling may have configured a folder since; return all `dump_folders`."""
         folders = self._locate()
         self.path = next(iter(folders), None)
         return folders

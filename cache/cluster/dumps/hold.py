@@ -1,4 +1,4 @@
-"""Decides how long a member rejects calls while a dump or a paused sibling has missing entries. Pure.
+"""Decides how long a member rejects calls while only a dump or a paused sibling has some entries. Pure.
 
 A lost partition's last holder has loaded a dump, and was then killed or paused. Or it has written the dump,
 because its migration timed out. A counter would restart on the empty partition, and then win over its sum in

@@ -570,15 +570,17 @@ class Dumps:
             self._apply_hold()
 
     def _hold_for_paused(self, old: Table, lost: Sequence[int]) -> None:
-        """Hold the `lost` partitions that a running sibling had in the table `old`.
+        """Hold the `lost` partitions if a running sibling may have their entries.
 
         With a single replica, every blocked worker would cause that wait, so its partitions start empty.
         """
         if self._replication.partitions.replica_count() > 1:
             holders = {one: old.addresses[one] for p in lost for one in old.rows[p].replicas}
-            running = self._running(holders)
-            held = [p for p in lost if not running.keys().isdisjoint(old.rows[p].replicas)]
-            self._hold_for_siblings(running, held)
+            # An earlier table may have dropped a paused backup, which still has the entries.
+            for one in (*self._membership.dead_members(), *self._others()):
+                if one.holds_data and one.state is not MemberState.ALIVE:
+                    holders[one.id] = one.address
+            self._hold_for_siblings(self._running(holders), lost)
 
     def _running(self, members: Mapping[MemberId, Address]) -> dict[MemberId, Address]:
         """Return those of `members` whose processes are known to run, which requires a single host."""

@@ -71,6 +71,8 @@ class TableReply(WireMessage, frozen=True, tag=32):
     table: TableRecord | None
     uptime: SecondsRemaining = 0.0
     """After `FetchTable`: seconds for which the peer has held data without a long stall."""
+    awaits_entries: bool = False
+    """After `FetchTable`: whether the peer serves nothing, because others may have later entries."""
 
 
 class CaughtUp(WireMessage, frozen=True, tag=33):

@@ -107,6 +107,7 @@ class _Fetched(NamedTuple):
     table: Table
     is_stalled: bool
     uptime: float
+    awaits_entries: bool
 
 
 class PartitionService:
@@ -138,6 +139,8 @@ class PartitionService:
         """Partitions whose last replicas the latest table has given up."""
         self.expects_dumps = False
         """Whether this member starts or leaves with dumps. Then only the start shows what was lost."""
+        self.awaits_entries = False
+        """See `TableReply.awaits_entries`."""
         self.stalls = Stalls(config, clock.monotonic)
         self._listeners: list[TableListener] = []
         self._releaser: Releaser | None = None
@@ -327,7 +330,13 @@ class PartitionService:
 
     def _on_fetch(self, message: FetchTable, peer: Peer) -> Reply:
         record = self.table.to_record()
-        return TableReply(not self.stalls.is_stalled, self._table_id(), record, self.stalls.uptime)
+        return TableReply(
+            not self.stalls.is_stalled,
+            self._table_id(),
+            record,
+            self.stalls.uptime,
+            self.awaits_entries,
+        )
 
     def _on_caught_up(self, message: CaughtUp, peer: Peer) -> Reply:
         pairs = [
@@ -496,13 +505,18 @@ class PartitionService:
             if response.table is None:
                 return None
             table = Table.from_record(response.table, self._config.partition_count)
-            return _Fetched(table, is_stalled=not response.accepted, uptime=response.uptime)
+            return _Fetched(
+                table,
+                is_stalled=not response.accepted,
+                uptime=response.uptime,
+                awaits_entries=response.awaits_entries,
+            )
         except CacheError as error:
             logger.debug("partitions.fetch_failed member=%s error=%s", member.id, error)
             return None
 
-    async def revalidate(self) -> TableCheck:
-        """Bring the table up to date after a stall.
+    async def revalidate(self, before: Table) -> TableCheck:
+        """Bring the table up to date after a stall that began with the table `before`.
 
         If all known members are gone, search for others, which may have replaced them during the stall.
         """
@@ -513,12 +527,12 @@ class PartitionService:
         awaits_network = may_be_outlived and len(hosts) > 1
         longest = min(LONG_SEARCH_TIMEOUT, uptime_min / 2) if awaits_network else 0.0
         search_until = now() + max(SEARCH_TIMEOUT, longest)
-        others = [one for one in self._membership.members() if one.id != self._me]
-        silent = {one.id: one.address for one in others if one.holds_data}
+        holders = {one for row in before.rows for one in (*row.replicas, *row.joining)} - {self._me}
+        silent = {one: address for one, address in before.addresses.items() if one in holders}
 
         def note_response(member: Member, fetched: _Fetched) -> None:
             # Only the first response counts, because a stalled member may end its own check meanwhile.
-            if silent.pop(member.id, None) and not fetched.is_stalled:
+            if silent.pop(member.id, None) and not (fetched.is_stalled or fetched.awaits_entries):
                 silent.clear()
 
         uptime = await self._check_with_members(uptime_min, note_response)

@@ -42,7 +42,7 @@ class TableCheck(NamedTuple):
     silent: Mapping[MemberId, Address]
     """The data members that did not respond, and may have served in this member's place.
 
-    It is empty if a data member without a stall has responded, because that member's table shows who served.
+    It is empty if one of them has responded and serves, because that member's table shows who served.
     """
 
 

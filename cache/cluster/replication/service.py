@@ -250,14 +250,14 @@ class ReplicationService:
         self._update_awaits_dumps()
 
     def hold_partitions(self, partitions: frozenset[int]) -> None:
-        """Replace `held`."""
+        """Reject calls for these partitions, and release all others."""
         changed, self.held = self.held ^ partitions, partitions
         for partition in sorted(changed & self.owned.keys()):
             self.refresh_serving(partition)
 
     def _update_awaits_dumps(self) -> None:
         if (awaits := self._awaits_last_run or self._awaits_lost_dump) != self.awaits_dumps:
-            self.awaits_dumps = awaits
+            self.awaits_dumps = self.partitions.awaits_entries = awaits
             self._refresh_all()
 
     def retire(self) -> None:

@@ -49,8 +49,8 @@ class Upkeep:
         """Called with each new end of the validity."""
         self.on_resume: Callable[[TableCheck], None] = lambda check: None
         """Called after a stall, when the table is checked and before the member serves again."""
-        self._valid_version = 0
-        """The version of the table when the validity was last extended."""
+        self._valid_table = replication.partitions.table
+        """The table when the validity was last extended."""
 
     def on_sweep(self, sweep: Callable[[float], None]) -> None:
         """Call `sweep` with the current instant every `SWEEP_INTERVAL`, before any entry is swept."""
@@ -94,7 +94,7 @@ class Upkeep:
             # The member must not serve during the check, so a separate validity detects a further stall.
             awake = Validity(replication.clock.monotonic() + STALL_LIMIT)
             watch = replication.scope.spawn(self._extend(awake), name="stay_awake")
-            check = await replication.partitions.revalidate()
+            check = await replication.partitions.revalidate(self._valid_table)
             watch.cancel()
             if check.is_outlived:
                 self._discard_outlived()
@@ -103,7 +103,7 @@ class Upkeep:
             replication.validity.until = awake.until
 
     def _note_valid(self, until: float) -> None:
-        self._valid_version = self._replication.partitions.table.id.version
+        self._valid_table = self._replication.partitions.table
         self.on_valid(until)
 
     def _discard_outlived(self) -> None:
@@ -114,7 +114,7 @@ class Upkeep:
         replication, count = self._replication, 0
         for partition, replica in list(replication.replicas.items()):
             row = replication.partitions.table.rows[partition]
-            if replication.member not in row.replicas and row.lost <= self._valid_version:
+            if replication.member not in row.replicas and row.lost <= self._valid_table.id.version:
                 count += replica.value_count
                 replication.drop_replica(partition)
         if count:

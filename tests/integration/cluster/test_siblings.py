@@ -23,6 +23,7 @@ from cache.cluster import ClusterConfig, Node, Siblings, siblings_config
 from cache.cluster.discovery.register import Register
 from cache.cluster.discovery.siblings import SiblingsPresence
 from cache.cluster.dumps.file import FIRST_LINE, READ, open_locked
+from cache.cluster.partitions.coordinator import Coordinator
 from cache.errors import ConfigError, NoQuorumError, UnavailableError
 from tests.integration import sibling_process
 from tests.integration.waiting import eventually
@@ -450,6 +451,59 @@ async def test_a_host_restarts_while_its_only_peer_hangs(folder: Path) -> None:
         await start(1)
 
         assert {2} == set(await team[1].do("incr", keys=KEYS))
+
+
+async def pause_until_dead(paused: Worker, others: list[Worker]) -> None:
+    paused.process.send_signal(signal.SIGSTOP)
+    await agree(lambda: all_do(others, "members"), len(others))
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+async def test_a_resumed_worker_does_not_rely_on_one_that_waits_itself(folder: Path) -> None:
+    async with counting_workers(3, folder, replica_count=3) as (last, first, second):
+        first.process.send_signal(signal.SIGSTOP)
+        await pause_until_dead(second, [last])
+        assert {2} == set(await last.do("incr", keys=KEYS))
+        last.process.send_signal(signal.SIGSTOP)
+        for worker in (first, second):
+            worker.process.send_signal(signal.SIGCONT)
+            await until_waiting(worker)
+
+        sums = asyncio.ensure_future(second.do("incr", keys=KEYS))
+        last.process.send_signal(signal.SIGCONT)
+
+        assert {3} == set(await sums)
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+async def test_calls_wait_for_a_dropped_backup_if_the_last_holder_is_killed(folder: Path) -> None:
+    """The coordinator ignores the reports of new replicas, so that the kill precedes the repair."""
+    async with AsyncExitStack() as stack:
+        node = await stack.enter_async_context(Node(config(folder, operation_timeout=30)))
+        paused, killed = team = await stack.enter_async_context(workers(2))
+        await all_do(team, "start", directory=str(folder))
+
+        async def has_owners(count: int) -> bool:
+            return count == len(set(node.partition_table().owners))
+
+        async def are_settled() -> bool:
+            return await has_owners(3) and node.stats().settled
+
+        await eventually(are_settled, within=20, what="a settled cluster")
+        await killed.do("incr", keys=KEYS)
+        with patch.object(Coordinator, "caught_up"):
+            paused.process.send_signal(signal.SIGSTOP)
+            await eventually(
+                lambda: has_owners(2), within=20, what="a table without the paused worker"
+            )
+            await killed.kill()
+            await eventually(lambda: has_owners(1), within=20, what="a table without both workers")
+
+        assert node.stats().awaiting_dumps
+        paused.process.send_signal(signal.SIGCONT)
+        assert {2} == {await node.map("m").incr(key) for key in KEYS}
 
 
 @pytest.mark.processes
