@@ -599,6 +599,8 @@ class Dumps:
         """End a stall. Wait for the dumps and the paused siblings that may have later entries."""
         if self._stage is Stage.SERVING and self.folder.path is not None:
             self._hold_for_siblings(self._running(check.silent), None)
+            if check.silent and not self.folder.is_only_host:  # They may have dumped and left.
+                self._expect_late_dumps(self._config.tombstone_lifetime)
         if not check.is_outlived:
             self._history = self._history_after_stall()
         self._hold_after_stall()

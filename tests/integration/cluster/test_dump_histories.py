@@ -100,3 +100,30 @@ def test_hosts_restart_beside_one_that_has_hung_since_before_their_stop(
         assert KEYS == await cluster.member(0).map("shop").get_many([*KEYS, -1])
 
     run_cluster(scenario, size=0, partition_count=16)
+
+
+@pytest.mark.parametrize("gap", [10.0, 2 * LIFETIME])
+def test_deletes_after_a_pause_outlast_the_dump_of_a_host_that_left_during_it(
+    tmp_path: Path, gap: float
+) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        for index in range(2):
+            await cluster.add_member(dump_dir=str(tmp_path / str(index)))
+        both = tuple(one.address for one in cluster.members)
+        await cluster.sleep(2 * LIFETIME)
+        await cluster.pause(0)
+        await cluster.sleep(10.0)
+        await cluster.member(1).map("shop").set_many(KEYS)
+        await cluster.remove_member(1)
+        await cluster.sleep(gap)
+        await cluster.resume(0)
+        await cluster.sleep(40.0)
+        shop = cluster.member(0).map("shop")
+
+        await shop.delete_many(range(20))
+        await cluster.restart(1, peers=both)
+        await cluster.wait_for_convergence()
+
+        assert dict.fromkeys(range(20, 40), 1) == await shop.get_many(KEYS)
+
+    run_cluster(scenario, size=0, partition_count=16, tombstone_lifetime=LIFETIME)
