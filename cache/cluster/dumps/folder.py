@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import logging
 import math
 import os
@@ -198,9 +199,16 @@ class DumpFolder:
                 check_owners(folder)
                 tempfile.TemporaryFile(dir=folder).close()
             except OSError as error:
+                remedy = "make it a folder that this user may write to"
+                if error.errno in (errno.ENOSPC, errno.EDQUOT):
+                    remedy = "free some space or inodes"
+                    # Another folder can take the dump. Only an existing one has had its owners checked.
+                    if len(self._locate()) > 1 and folder.is_dir():
+                        logger.warning("dumps.folder_full folder=%s: %s", folder, remedy)
+                        return
                 raise ConfigError(
-                    f"{name}={given!r}: no dump can be written there ({error}); make it a folder that"
-                    " this user may write to, or turn dumps off with dump_lifetime=None (in a URL: none)"
+                    f"{name}={given!r}: no dump can be written there ({error}); {remedy},"
+                    " or turn dumps off with dump_lifetime=None (in a URL: none)"
                 ) from error
 
     def relocate(self) -> Sequence[Path]:

@@ -1089,6 +1089,9 @@ async def test_a_reload_keeps_the_entries_if_only_the_configured_folder_is_full(
         await before.map("shop").set_many(KEYS)
 
     assert "No space left on device: trying" in caplog.text
+    monkeypatch.setattr(
+        "tempfile.TemporaryFile", Mock(side_effect=OSError(errno.ENOSPC, "no inodes"))
+    )
     async with worker(folder, dump_dir=str(volume)) as after:
         assert KEYS == await after.map("shop").get_many(KEYS)
 
