@@ -114,7 +114,11 @@ def dump_folders(config: ClusterConfig, environment: Environment, finder: Finder
 
 
 def has_dump_of_full_stop(config: ClusterConfig, environment: Environment, finder: Finder) -> bool:
-    """Return whether a member can load a dump whose writer still owned partitions when it stopped."""
+    """Return whether a member can load a recent dump whose writer still owned partitions when it stopped.
+
+    Another host may have run since an older dump, and may discard its tombstones before the two merge.
+    """
+    age_max = min(config.dump_lifetime or 0.0, config.tombstone_lifetime / 2)
     paths = [
         one for folder in dump_folders(config, environment, finder) for one in dumps_in(folder)
     ]
@@ -122,7 +126,7 @@ def has_dump_of_full_stop(config: ClusterConfig, environment: Environment, finde
         header.owned
         and (header.cluster, header.partition_count)
         == (config.cluster_name, config.partition_count)
-        and header.age(environment.clock_origin, environment.clock) <= (config.dump_lifetime or 0.0)
+        and header.age(environment.clock_origin, environment.clock) <= age_max
         for header in filter(None, map(header_of, paths))
     )
 

@@ -166,7 +166,7 @@ class MembershipService:
         self.note_listeners: list[Callable[[str, MemberId], None]] = []
         """Called with the name of each logged event, such as "member.suspect", and the member concerned."""
         self.follows_full_stop = False
-        """Whether this host has the dump of a full stop, and no other member of it runs."""
+        """Whether this host has the dump of a recent full stop, and no other member of it runs."""
         self.may_form_cluster = True
         """Whether `join` may form a cluster, or join one whose members are all leaving."""
         self.gate: JoinGate | None = None

@@ -8,6 +8,7 @@ from typing import Final
 
 import pytest
 
+from cache.errors import UnavailableError
 from cache.testing import TestCluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
@@ -125,5 +126,32 @@ def test_deletes_after_a_pause_outlast_the_dump_of_a_host_that_left_during_it(
         await cluster.wait_for_convergence()
 
         assert dict.fromkeys(range(20, 40), 1) == await shop.get_many(KEYS)
+
+    run_cluster(scenario, size=0, partition_count=16, tombstone_lifetime=LIFETIME)
+
+
+async def stop_two_hosts(cluster: TestCluster, folder: Path) -> tuple[str, ...]:
+    """Fill two hosts with `KEYS`, stop them together, and return their addresses."""
+    for index in range(2):
+        await cluster.add_member(dump_dir=str(folder / str(index)))
+    await cluster.wait_for_convergence()
+    peers = tuple(one.address for one in cluster.members)
+    await cluster.member(0).map("shop").set_many(KEYS)
+    await asyncio.gather(*map(cluster.remove_member, range(2)))
+    return peers
+
+
+def test_a_host_with_an_old_dump_does_not_start_beside_a_hung_one(tmp_path: Path) -> None:
+    """The hung host has run since, so the dump could restore keys that it has deleted."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        peers = await stop_two_hosts(cluster, tmp_path)
+        await cluster.restart(1, peers=peers)
+        await cluster.sleep(LIFETIME)
+        await cluster.pause(1)
+
+        with pytest.raises(UnavailableError, match="none admitted"):
+            await cluster.restart(0, peers=peers)
+        await cluster.resume(1)
 
     run_cluster(scenario, size=0, partition_count=16, tombstone_lifetime=LIFETIME)
