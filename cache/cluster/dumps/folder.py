@@ -175,6 +175,8 @@ class DumpFolder:
         self.awaited = AwaitedDumps()
         self.last_run: list[str] = []
         """Names of the other dumps that the found ones mention."""
+        self.expects_late_dumps = False
+        """Whether a found dump has `Header.expects_late_dumps`."""
         self.uptime = 0.0
         """The longest `StartProgress.uptime` of this member and of those that it queried last."""
         self.awaits_time = False
@@ -285,6 +287,7 @@ class DumpFolder:
                 self._replication.hlc.next_timestamp(header.agreed)
             self.owned.update(header.owned)
             self.last_run += header.others
+            self.expects_late_dumps |= header.expects_late_dumps
             self.awaited.merge(header.awaited, self.clock.monotonic())
             shares = [Share(header.owned)] if self.is_only_host else []
             self.found.append(Dump(path, file, header, self.clock.monotonic() - age, shares))

@@ -481,9 +481,7 @@ class Dumps:
                 " use SyncCache.start() or `async with`",
                 self._elapsed(start),
             )
-        # Any other host may have a valid dump, even if no member awaits it or knows its name.
-        has_other_folders = self.folder.path is not None and not self.folder.is_only_host
-        may_lack_dumps = has_other_folders or self.folder.awaited.is_waiting(now)
+        may_lack_dumps = self._late_dumps_seconds() > 0 or self.folder.awaited.is_waiting(now)
         if start.phase is Phase.INCOMPLETE or (may_lack_dumps and not start.is_ordinary_join):
             self._expect_late_dumps(self._config.tombstone_lifetime)
         self._stage, self._start, self._served_at = Stage.SERVING, None, now
@@ -506,6 +504,12 @@ class Dumps:
         """
         until = self._clock.monotonic() + seconds
         self._replication.late_dumps_until = max(self._replication.late_dumps_until, until)
+
+    def _late_dumps_seconds(self) -> float:
+        """Return the seconds for which a missing dump may still arrive. They restart with the cluster."""
+        if self._stage is Stage.STARTING and self.folder.expects_late_dumps:
+            return self._config.tombstone_lifetime
+        return max(0.0, self._replication.late_dumps_until - self._clock.monotonic())
 
     def _has_entries(self) -> bool:
         return any(replica.entry_count for replica in self._replication.replicas.values())
@@ -673,9 +677,7 @@ class Dumps:
             lacks_members=self._lacks_members(),
             is_late=self._is_late(),
             footprint=self.folder.footprint,
-            late_dumps_seconds=max(
-                0.0, self._replication.late_dumps_until - self._clock.monotonic()
-            ),
+            late_dumps_seconds=self._late_dumps_seconds(),
         )
 
     def _on_fetch_progress(self, message: FetchProgress, peer: Peer) -> Reply:
@@ -911,10 +913,9 @@ class Dumps:
         if is_last and wall_of(self._replication.hlc.last) > self._clock.wall():
             await self.write()
         elif self.folder.path is not None and not self.folder.is_only_host:
-            is_waiting = self.folder.awaited.is_waiting(self._clock.monotonic())
             if not is_last:
                 await self._write({})
-            elif others or self.writer.this_run or self._config.peers or is_waiting:
+            elif others or self.writer.this_run or self._config.peers or self._late_dumps_seconds():
                 await self.write()
         self.folder.discard()
 

@@ -221,6 +221,7 @@ class DumpWriter:
             may_be_outlived=stalls.may_be_outlived,
             stalled_seconds=0.0 if stalls.may_be_outlived else max(0.0, stalls.seconds),
             has_majority=has_majority,
+            expects_late_dumps=now < self._replication.late_dumps_until,
             span=history.span_at(
                 now, self._config.tombstone_lifetime, agreed if has_majority else None
             ),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from itertools import product
 from pathlib import Path
 from typing import Final
 
@@ -17,7 +18,7 @@ LIFETIME: Final = 100.0
 KEYS: Final = dict.fromkeys(range(40), 1)
 
 
-@pytest.mark.parametrize(("runs", "has_peers"), [((55, 55), True), ((5,), True), ((5,), False)])
+@pytest.mark.parametrize(("runs", "has_peers"), list(product([(5,), (55, 55)], [True, False])))
 def test_a_late_host_restores_no_deleted_key_after_restarts(
     tmp_path: Path, runs: tuple[int, ...], *, has_peers: bool
 ) -> None:
@@ -155,3 +156,17 @@ def test_a_host_with_an_old_dump_does_not_start_beside_a_hung_one(tmp_path: Path
         await cluster.resume(1)
 
     run_cluster(scenario, size=0, partition_count=16, tombstone_lifetime=LIFETIME)
+
+
+def test_deletes_of_absent_keys_use_no_memory_after_a_complete_restart(tmp_path: Path) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        peers = await stop_two_hosts(cluster, tmp_path)
+        await asyncio.gather(*(cluster.restart(index, peers=peers) for index in range(2)))
+        await cluster.wait_for_convergence()
+
+        await cluster.member(0).map("shop").delete_many(range(100, 200))
+
+        replicas = cluster.member(0).node._services.replication.replicas.values()
+        assert len(KEYS) == sum(one.entry_count for one in replicas)
+
+    run_cluster(scenario, size=0, partition_count=16)
