@@ -40,7 +40,7 @@ class CallHold:
         self.partitions: frozenset[int] | None = frozenset()
         """The partitions whose calls are rejected; None for all."""
         self.siblings: set[Address] = set()
-        """The addresses of the lost holders whose processes still ran at the loss."""
+        """The addresses of the siblings that may have the entries, and whose processes still ran."""
         self._patience = patience
         self._deadline = self._first_deadline = self._host_deadline = 0.0
         self._is_round_outdated = False
@@ -88,6 +88,10 @@ class CallHold:
             self.begin(now + other.hold_seconds, (), partitions=())
             self.expect(other.hold_dumps, now)
         self._widen(other.lost_holders, other.hold_partitions, other.hold_siblings)
+
+    def note_members(self, live: Mapping[Address, MemberId]) -> None:
+        """Count the awaited siblings among the `live` members as lost holders, whose merge takes time."""
+        self.lost_holders.update(one for address, one in live.items() if address in self.siblings)
 
     def seconds_left(self, now: float) -> float:
         """Return the seconds until the deadline, or 0 without a hold."""

@@ -579,31 +579,29 @@ class Dumps:
         With a single replica, every blocked worker would cause that wait, so its partitions start empty.
         """
         if self._replication.partitions.replica_count() > 1:
-            holders = {one: old.addresses[one] for p in lost for one in old.rows[p].replicas}
+            holders = {old.addresses[one] for p in lost for one in old.rows[p].replicas}
             # An earlier table may have dropped a paused backup, which still has the entries.
-            for one in (*self._membership.dead_members(), *self._others()):
-                if one.holds_data and one.state is not MemberState.ALIVE:
-                    holders[one.id] = one.address
-            self._hold_for_siblings(self._running(holders), lost)
+            suspects = {one.address for one in self._others() if one.state is not MemberState.ALIVE}
+            self._hold_for_siblings(holders | suspects | self._dead_holders(), lost)
 
-    def _running(self, members: Mapping[MemberId, Address]) -> dict[MemberId, Address]:
-        """Return those of `members` whose processes are known to run, which requires a single host."""
-        running = self._finder.running() if self.folder.is_only_host and members else ()
-        return {one: address for one, address in members.items() if address in running}
-
-    def _hold_for_siblings(
-        self, siblings: Mapping[MemberId, Address], partitions: Sequence[int] | None
-    ) -> None:
-        if siblings:
+    def _hold_for_siblings(self, addresses: set[Address], partitions: Sequence[int] | None) -> None:
+        """Begin a hold if a process with one of `addresses` is known to run, which requires a single host."""
+        if self.folder.is_only_host and (running := addresses.intersection(self._finder.running())):
             deadline = self._awake() + self._patience.timeout
-            self._hold.begin(deadline, siblings, partitions=partitions, siblings=siblings.values())
+            self._hold.begin(deadline, (), partitions=partitions, siblings=running)
             self._apply_hold()
+
+    def _unknown_siblings(self) -> set[Address]:
+        """Return the running siblings that are neither live nor dead members."""
+        known = (*self._membership.members(), *self._membership.dead_members())
+        return set(self._finder.running()) - {one.address for one in known}
 
     def resume(self, check: TableCheck) -> None:
         """End a stall. Wait for the dumps and the paused siblings that may have later entries."""
-        if self._stage is Stage.SERVING and self.folder.path is not None:
-            self._hold_for_siblings(self._running(check.silent), None)
-            if check.silent and not self.folder.is_only_host:  # They may have dumped and left.
+        if check.silent and self._stage is Stage.SERVING and self.folder.path is not None:
+            successors = set() if self._others() else self._unknown_siblings()
+            self._hold_for_siblings({*check.silent.values(), *successors}, None)
+            if not self.folder.is_only_host:  # The silent members may have dumped and left.
                 self._expect_late_dumps(self._config.tombstone_lifetime)
         if not check.is_outlived:
             self._history = self._history_after_stall()
@@ -801,8 +799,9 @@ class Dumps:
             members = {one.id: responses.get(one.id) for one in self._others()}
             members[self._replication.member] = self._progress()
             dumps, remote = self.folder.other_names(), set(self._hold.awaited)
-            live = {one.address for one in self._membership.members()}
-            paused = self._hold.siblings.intersection(self._finder.running()) - live
+            live = {one.address: one.id for one in self._membership.members()}
+            self._hold.note_members(live)
+            paused = self._hold.siblings.intersection(self._finder.running()) - live.keys()
             has_timed_out = self._hold.advance(members, self._awake(), dumps=dumps, paused=paused)
             if has_timed_out:
                 lifetime = self._config.tombstone_lifetime

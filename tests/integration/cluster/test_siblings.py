@@ -506,6 +506,24 @@ async def test_calls_wait_for_a_dropped_backup_if_the_last_holder_is_killed(fold
         assert {2} == {await node.map("m").incr(key) for key in KEYS}
 
 
+@pytest.mark.slow
+@pytest.mark.processes
+async def test_a_resumed_worker_waits_for_a_paused_one_that_it_never_knew(folder: Path) -> None:
+    async with counting_workers(2, folder) as (first, replaced), workers(1) as (successor,):
+        await pause_until_dead(first, [replaced])
+        await successor.do("start", directory=str(folder))
+        await replaced.do("stop")
+        assert {2} == set(await successor.do("incr", keys=KEYS))
+        successor.process.send_signal(signal.SIGSTOP)
+        first.process.send_signal(signal.SIGCONT)
+        await until_waiting(first)
+
+        sums = asyncio.ensure_future(first.do("incr", keys=KEYS))
+        successor.process.send_signal(signal.SIGCONT)
+
+        assert {3} == set(await sums)
+
+
 @pytest.mark.processes
 async def test_a_start_reports_that_the_only_other_worker_was_killed(
     folder: Path, caplog: pytest.LogCaptureFixture
