@@ -19,7 +19,7 @@ from typing import Final, NamedTuple, TypeVar
 from cache.asyncio_cleanup import FutureWaiters, time_limit
 from cache.clock import Clock
 from cache.cluster.config import ClusterConfig
-from cache.cluster.ids import MemberId, parse_address
+from cache.cluster.ids import Address, MemberId, parse_address
 from cache.cluster.membership.members import Member, MemberState, quorum_count
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.partitions.coordinator import Coordinator, elect
@@ -516,7 +516,7 @@ class PartitionService:
             return None
 
     async def revalidate(self, before: Table) -> TableCheck:
-        """Bring the table up to date after a stall that began with the table `before`.
+        """Bring the table up to date after a stall. `before` is a table from just before the stall.
 
         If all known members are gone, search for others, which may have replaced them during the stall.
         """
@@ -527,8 +527,9 @@ class PartitionService:
         awaits_network = may_be_outlived and len(hosts) > 1
         longest = min(LONG_SEARCH_TIMEOUT, uptime_min / 2) if awaits_network else 0.0
         search_until = now() + max(SEARCH_TIMEOUT, longest)
-        holders = {one for row in before.rows for one in (*row.replicas, *row.joining)} - {self._me}
-        silent = {one: address for one, address in before.addresses.items() if one in holders}
+        # `before` may lack a member that joined just before the stall.
+        silent = _holders(before) | _holders(self.table)
+        silent.pop(self._me, None)
 
         def note_response(member: Member, fetched: _Fetched) -> None:
             # Only the first response counts, because a stalled member may end its own check meanwhile.
@@ -855,6 +856,12 @@ class _TableUpdates:
             message = PushTable(table.to_record()) if base is None else table.changes_record(base)
             self._made[known] = message
         return message
+
+
+def _holders(table: Table) -> dict[MemberId, Address]:
+    """Return the members that hold a partition, with their addresses."""
+    listed = {one for row in table.rows for one in (*row.replicas, *row.joining)}
+    return {one: address for one, address in table.addresses.items() if one in listed}
 
 
 def _are_forks(one: Table, other: Table) -> bool:
