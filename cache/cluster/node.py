@@ -27,7 +27,6 @@ from cache.cluster.consistent.earlier_log import folder_in_use, record_host_fold
 from cache.cluster.discovery.finder import Finder
 from cache.cluster.discovery.siblings import Siblings
 from cache.cluster.discovery.standbys import Standbys
-from cache.cluster.dumps.folder import has_dump_of_full_stop
 from cache.cluster.environment import Environment, member_name, store_of
 from cache.cluster.feed import COUNT_MAX
 from cache.cluster.ids import (
@@ -316,7 +315,6 @@ class Node:
         services.dumps.prepare()
         services.leaving.start()  # Before the join, because partitions can move here during it.
         services.membership.may_form_cluster = not self._is_beside_port
-        services.membership.follows_full_stop = self._follows_full_stop()
         # A sibling, or a member that loads dumps, may stall briefly. Wait for it, because it has the data.
         has_data = self._finder.is_only_host or services.dumps.folder.is_busy()
         hand_over_time = self.config.leave_timeout if has_data else 0.0
@@ -419,13 +417,6 @@ class Node:
         if self._is_beside_port and (self._draining.locked() or self._drain_result):
             node._services.membership.announce_leaving()
         return node
-
-    def _follows_full_stop(self) -> bool:
-        """See `MembershipService.follows_full_stop`. A host member checks the folders of its worker."""
-        worker = self._worker or self
-        if worker._finder.running() or self._services.dumps.folder.is_busy():
-            return False
-        return has_dump_of_full_stop(worker.config, worker._environment, worker._finder)
 
     def _awaits_worker(self) -> bool:
         """Return whether this is a host member whose worker does not serve yet, or is not in its view."""

@@ -335,11 +335,3 @@ def dumps_in(folder: Path) -> list[Path]:
     with suppress(OSError):  # The folder may not exist.
         return [one for one in folder.iterdir() if one.suffix in (WAITING, READ) and is_dump(one)]
     return []
-
-
-def header_of(path: Path) -> Header | None:
-    """Return the header of a dump without locking it, or None if it cannot be read."""
-    with suppress(OSError), _open(path) as file:
-        if isinstance(first := next(records(file), None), Header):
-            return first
-    return None

@@ -29,7 +29,6 @@ from cache.cluster.dumps.file import (
     Record,
     age_of,
     dumps_in,
-    header_of,
     is_dump,
     open_locked,
     records,
@@ -111,24 +110,6 @@ def dump_folders(config: ClusterConfig, environment: Environment, finder: Finder
     if config.data_dir is not None and environment.has_folders:
         return (Path(config.data_dir),)
     return ()
-
-
-def has_dump_of_full_stop(config: ClusterConfig, environment: Environment, finder: Finder) -> bool:
-    """Return whether a member can load a recent dump whose writer still owned partitions when it stopped.
-
-    Another host may have run since an older dump, and may discard its tombstones before the two merge.
-    """
-    age_max = min(config.dump_lifetime or 0.0, config.tombstone_lifetime / 2)
-    paths = [
-        one for folder in dump_folders(config, environment, finder) for one in dumps_in(folder)
-    ]
-    return any(
-        header.owned
-        and (header.cluster, header.partition_count)
-        == (config.cluster_name, config.partition_count)
-        and header.age(environment.clock_origin, environment.clock) <= age_max
-        for header in filter(None, map(header_of, paths))
-    )
 
 
 class DumpFolder:

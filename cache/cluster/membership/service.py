@@ -165,8 +165,6 @@ class MembershipService:
         self._subscribers: list[Callable[[], None]] = []
         self.note_listeners: list[Callable[[str, MemberId], None]] = []
         """Called with the name of each logged event, such as "member.suspect", and the member concerned."""
-        self.follows_full_stop = False
-        """Whether this host has the dump of a recent full stop, and no other member of it runs."""
         self.may_form_cluster = True
         """Whether `join` may form a cluster, or join one whose members are all leaving."""
         self.gate: JoinGate | None = None
@@ -462,11 +460,9 @@ class MembershipService:
 
         A second, empty cluster would miss every key and add keys that already exist. A peer that does not
         accept the connection may not have started yet. A sibling on the only host that does not respond is
-        paused, and must not keep the application from starting. After a full stop, a hung peer counts like an
-        absent one, because this member has the entries of the last run.
+        paused, and must not keep the application from starting.
         """
-        ignores_silence = self._finder.is_only_host or self.follows_full_stop
-        kinds = OverloadedError if ignores_silence else RUNNING_PEER_ERRORS
+        kinds = OverloadedError if self._finder.is_only_host else RUNNING_PEER_ERRORS
         signs = [response for response in responses if isinstance(response, kinds)]
         if signs:
             raise UnavailableError(

@@ -78,32 +78,6 @@ def test_a_long_pause_does_not_outlive_the_dump_of_a_sibling(
     run_cluster(scenario, size=0, partition_count=16, tombstone_lifetime=LIFETIME)
 
 
-@pytest.mark.parametrize("size", [2, 3])
-def test_hosts_restart_beside_one_that_has_hung_since_before_their_stop(
-    tmp_path: Path, size: int
-) -> None:
-    async def scenario(cluster: TestCluster) -> None:
-        for index in range(size):
-            await cluster.add_member(dump_dir=str(tmp_path / str(index)))
-        await cluster.wait_for_convergence()
-        peers, healthy = tuple(one.address for one in cluster.members), range(1, size)
-        await cluster.member(1).map("shop").set(-1, 0)
-        await cluster.pause(0)
-        await cluster.sleep(20.0)
-        await cluster.member(1).map("shop").set_many(KEYS)
-        await cluster.member(1).map("shop").delete(-1)
-        await asyncio.gather(*map(cluster.remove_member, healthy))
-
-        await asyncio.gather(*(cluster.restart(index, peers=peers) for index in healthy))
-
-        assert KEYS == await cluster.member(1).map("shop").get_many([*KEYS, -1])
-        await cluster.resume(0)
-        await cluster.wait_for_convergence()
-        assert KEYS == await cluster.member(0).map("shop").get_many([*KEYS, -1])
-
-    run_cluster(scenario, size=0, partition_count=16)
-
-
 @pytest.mark.parametrize("gap", [10.0, 2 * LIFETIME])
 def test_deletes_after_a_pause_outlast_the_dump_of_a_host_that_left_during_it(
     tmp_path: Path, gap: float

@@ -27,7 +27,6 @@ from cache.cluster.partitions.coordinator import Coordinator
 from cache.errors import ConfigError, NoQuorumError, UnavailableError
 from tests.integration import sibling_process
 from tests.integration.waiting import eventually
-from tests.ports import free_port
 
 ROUNDS = int(os.environ.get("SIBLING_ROUNDS", "5"))
 """Starts of eight processes at once; more by hand."""
@@ -417,40 +416,6 @@ async def test_a_resumed_worker_waits_for_the_paused_one_that_replaced_it(
         second.process.send_signal(signal.SIGCONT)
 
         assert {3} == set(await sums)
-
-
-@pytest.mark.slow
-@pytest.mark.processes
-async def test_a_host_restarts_while_its_only_peer_hangs(folder: Path) -> None:
-    peers = [f"127.0.0.1:{free_port()}" for _ in range(2)]
-    settings = {
-        "peers": peers,
-        "secret": "shared secret",
-        "join_timeout": 1,
-        "operation_timeout": 30,
-    }
-    async with workers(2) as team:
-
-        async def start(index: int) -> None:
-            await team[index].do(
-                "start", directory=str(folder / str(index)), bind=peers[index], **settings
-            )
-
-        async def is_alone() -> bool:
-            return len(await team[1].do("members")) == 2  # The worker and its host member.
-
-        for index in range(2):
-            (folder / str(index)).mkdir(mode=0o700)
-            await start(index)
-        await agree(lambda: all_do(team, "members"), 4)
-        team[0].process.send_signal(signal.SIGSTOP)
-        await eventually(is_alone, within=30, what="the death of the hung host")
-        await team[1].do("incr", keys=KEYS)
-        await team[1].do("stop")
-
-        await start(1)
-
-        assert {2} == set(await team[1].do("incr", keys=KEYS))
 
 
 async def pause_until_dead(paused: Worker, others: list[Worker]) -> None:
