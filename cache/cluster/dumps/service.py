@@ -591,16 +591,15 @@ class Dumps:
             self._hold.begin(deadline, (), partitions=partitions, siblings=running)
             self._apply_hold()
 
-    def _unknown_siblings(self) -> set[Address]:
-        """Return the running siblings that are neither live nor dead members."""
-        known = (*self._membership.members(), *self._membership.dead_members())
-        return set(self._finder.running()) - {one.address for one in known}
+    def _paused_siblings(self) -> set[Address]:
+        """Return the siblings that run, but are no live members."""
+        return set(self._finder.running()) - {one.address for one in self._membership.members()}
 
     def resume(self, check: TableCheck) -> None:
         """End a stall. Wait for the dumps and the paused siblings that may have later entries."""
         if check.silent and self._stage is Stage.SERVING and self.folder.path is not None:
-            successors = set() if self._others() else self._unknown_siblings()
-            self._hold_for_siblings({*check.silent.values(), *successors}, None)
+            successors = set() if self._others() else self._paused_siblings()
+            self._hold_for_siblings({*check.silent, *successors}, None)
             if not self.folder.is_only_host:  # The silent members may have dumped and left.
                 self._expect_late_dumps(self._config.tombstone_lifetime)
         if not check.is_outlived:
@@ -799,9 +798,8 @@ class Dumps:
             members = {one.id: responses.get(one.id) for one in self._others()}
             members[self._replication.member] = self._progress()
             dumps, remote = self.folder.other_names(), set(self._hold.awaited)
-            live = {one.address: one.id for one in self._membership.members()}
-            self._hold.note_members(live)
-            paused = self._hold.siblings.intersection(self._finder.running()) - live.keys()
+            self._hold.note_members({one.address: one.id for one in self._membership.members()})
+            paused = self._hold.siblings & self._paused_siblings()
             has_timed_out = self._hold.advance(members, self._awake(), dumps=dumps, paused=paused)
             if has_timed_out:
                 lifetime = self._config.tombstone_lifetime

@@ -8,11 +8,11 @@ discards the replicas whose partitions the others have kept.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
 from cache.cluster.config import ClusterConfig
-from cache.cluster.ids import Address, MemberId
+from cache.cluster.ids import Address
 from cache.errors import OverloadedError
 
 STALL_LIMIT: Final = 1.0
@@ -39,7 +39,7 @@ class TableCheck(NamedTuple):
 
     is_outlived: bool
     """Whether others have run for so long that this member's replicas could restore deleted keys."""
-    silent: Mapping[MemberId, Address]
+    silent: Sequence[Address]
     """The data members that did not respond, and may have served in this member's place.
 
     It is empty if one of them has responded and serves, because that member's table shows who served.
