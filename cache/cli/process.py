@@ -106,7 +106,7 @@ class NodeProcess:
         self._report(event, line)
 
     def _report(self, event: Mapping[str, Any], line: str) -> None:  # Any: JSON values
-        with suppress(BrokenPipeError):  # The node keeps running if its output is closed.
+        with suppress(OSError):  # The node keeps running if its pipe or terminal is closed.
             say(json.dumps(event) if self._as_json else line)
 
 
