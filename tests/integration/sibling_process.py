@@ -92,6 +92,11 @@ class Worker:
         assert self.node is not None
         return self.node.stats().awaiting_dumps
 
+    async def has_valid_table(self) -> bool:
+        """Return whether a stall that began now would count from the current table."""
+        assert self.node is not None
+        return self.node._services.upkeep._valid_table is self.node.partition_table()
+
     async def fork(self) -> bool:
         """Fork a child that exits at once; return whether it had dropped the shared memory."""
         if not (child := os.fork()):

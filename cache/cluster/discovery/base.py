@@ -52,9 +52,12 @@ class Presence(ABC):
         """
         return None
 
-    def running(self) -> Sequence[Address]:
-        """Return the other members of this host whose processes run, even if they are paused."""
-        return ()
+    def running(self) -> dict[Address, int]:
+        """Return this host's running or paused members, each with the version of its last `record_table`."""
+        return {}
+
+    def record_table(self, version: int) -> None:  # noqa: B027  (optional)
+        """Called when the node begins to use a partition table. Must not raise."""
 
     def hold_starts(self, known: Collection[Address]) -> bool:
         """Keep other processes of this host from starting until `withdraw`.

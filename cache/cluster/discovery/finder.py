@@ -89,13 +89,17 @@ class Finder:
         """Whether all members are siblings, because this host has no address for other hosts."""
         return self.stream_paths is not None and self.host_member is None
 
-    def running(self) -> Sequence[Address]:
-        """See `Presence.running`. An error counts as no member."""
+    def running(self) -> dict[Address, int]:
+        """Return this host's running members with their table versions, or none if that lookup fails."""
         try:
             return self._presence.running()
         except (OSError, ConfigError) as error:
             logger.debug("discovery.failed presence=%r error=%r", self._presence, error)
-            return ()
+            return {}
+
+    def record_table(self, version: int) -> None:
+        """Notify the discovery that the node begins to use a partition table."""
+        self._presence.record_table(version)
 
     def hold_starts(self, known: Collection[Address]) -> bool:
         """Keep other processes of this host from starting; see `Presence.hold_starts`.

@@ -49,6 +49,8 @@ MEMBER: Final = ".member"
 SOCKET: Final = ".sock"
 UNFINISHED: Final = ".new"
 SECRET_BYTES: Final = 32
+VERSION_DIGITS: Final = 20
+"""Fixed width of a table's version, so that an entry stays valid JSON while it is overwritten."""
 ENTRIES_MAX: Final = 1024
 """Maximum entries read. No sensible host runs more workers of one application."""
 
@@ -71,6 +73,8 @@ class Registration:
     """Address at which other hosts look for this application, if they do."""
     cluster_digest: str | None = None
     """Hash of the cluster's name and secret. Processes with equal ones admit each other."""
+    table_version: int = 0
+    """Version of the last partition table that the process has used as a data member."""
 
 
 class Register:
@@ -82,7 +86,7 @@ class Register:
         self._lock: int | None = None
         self.is_lock_shared = False
         self._entry: int | None = None
-        self._text = ""
+        self._fields: dict[str, object] = {}
         self._suffix = JOINING
         self._secret = ""
         self.dead_count = 0
@@ -186,13 +190,13 @@ class Register:
             entry["host_address"] = host_address
         if cluster_digest is not None:
             entry["cluster_digest"] = cluster_digest
-        self._text = json.dumps(entry) + "\n"
+        self._fields = {**entry, "table_version": "0" * VERSION_DIGITS}
         self._suffix = JOINING
         self._write_entry()
 
     def _write_entry(self) -> None:
         draft = self.folder / f"{self.id}{UNFINISHED}"
-        descriptor = write_private(draft, self._text)
+        descriptor = write_private(draft, json.dumps(self._fields) + "\n")
         locked = lock_file(descriptor)
         assert locked, "nobody else knows this name"
         draft.rename(self._entry_path())
@@ -207,6 +211,12 @@ class Register:
         before = self._entry_path()
         self._suffix = MEMBER
         before.rename(self._entry_path())
+
+    def record_table(self, version: int) -> None:
+        """Write `Registration.table_version`, which siblings can read even while this process is paused."""
+        if self._entry is not None:
+            self._fields["table_version"] = str(version).zfill(VERSION_DIGITS)
+            os.pwrite(self._entry, json.dumps(self._fields).encode(), 0)
 
     def refresh(self) -> None:
         """Touch or restore this process's files, because cleaners remove old temporary files."""
@@ -323,6 +333,7 @@ def _parse(path: Path, content: bytes) -> Registration | None:
             has_joined=path.suffix == MEMBER,
             host_address=data.get("host_address"),
             cluster_digest=data.get("cluster_digest"),
+            table_version=int(data.get("table_version", 0)),
         )
     except (CacheError, ValueError, KeyError, TypeError) as error:
         logger.warning("siblings.bad_entry path=%s error=%r", path, error)

@@ -321,14 +321,20 @@ class SiblingsPresence(Presence, StreamPaths):
             return ()
         self._register.refresh()
         self._touch_log()
-        found = self.running()
+        found = list(self.running())
         host = None if self._host_member is None else self._host_member.advertise
         return found if host is None else [host, *found]
 
-    def running(self) -> Sequence[Address]:
-        """Return the siblings that have joined, and still hold the locks of their files."""
+    def running(self) -> dict[Address, int]:
+        """Return the siblings that have joined and still lock their files, with their table versions."""
         entries = () if self._register is None else self._scan(self._register)
-        return [entry.address for entry in entries if entry.has_joined]
+        return {entry.address: entry.table_version for entry in entries if entry.has_joined}
+
+    def record_table(self, version: int) -> None:
+        """Write the version to this member's file."""
+        if self._register is not None:
+            with suppress(OSError):  # A resumed sibling then does not wait for this member.
+                self._register.record_table(version)
 
     def _touch_log(self) -> None:
         """Touch the links and the host member's log, because cleaners remove old temporary files."""

@@ -148,6 +148,8 @@ class Dumps:
         replication.rpc.register(FetchProgress, self._on_fetch_progress)
         membership.subscribe(self._members_changed.set)
         replication.partitions.subscribe(self._on_table)
+        if folder.is_only_host and self._config.data:
+            replication.partitions.subscribe(lambda _, new: finder.record_table(new.id.version))
 
     # -- start -------------------------------------------------------------------------------
 
@@ -599,7 +601,10 @@ class Dumps:
         """End a stall. Wait for the dumps and the paused siblings that may have later entries."""
         if check.silent and self._stage is Stage.SERVING and self.folder.path is not None:
             successors = set() if self._others() else self._paused_siblings()
-            self._hold_for_siblings({*check.silent, *successors}, None)
+            # A sibling needs a later table to acknowledge a write without this member.
+            versions = self._finder.running()
+            ahead = {one for one, version in versions.items() if version > check.version_before}
+            self._hold_for_siblings(ahead & {*check.silent, *successors}, None)
             if not self.folder.is_only_host:  # The silent members may have dumped and left.
                 self._expect_late_dumps(self._config.tombstone_lifetime)
         if not check.is_outlived:

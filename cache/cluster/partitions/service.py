@@ -546,7 +546,9 @@ class PartitionService:
             uptime = await self._check_with_members(uptime_min, note_response)
             if not awaits_network or now() >= search_until:
                 break
-        return TableCheck(may_be_outlived and uptime >= uptime_min, list(silent.values()))
+        return TableCheck(
+            may_be_outlived and uptime >= uptime_min, before.id.version, list(silent.values())
+        )
 
     async def _check_with_members(
         self, uptime_min: float, on_response: Callable[[Member, _Fetched], None]

@@ -39,6 +39,8 @@ class TableCheck(NamedTuple):
 
     is_outlived: bool
     """Whether others have run for so long that this member's replicas could restore deleted keys."""
+    version_before: int
+    """The version of a table that this member used just before the stall."""
     silent: Sequence[Address]
     """The data members that did not respond, and may have served in this member's place.
 

@@ -24,6 +24,7 @@ from cache.cluster.discovery.register import Register
 from cache.cluster.discovery.siblings import SiblingsPresence
 from cache.cluster.dumps.file import FIRST_LINE, READ, open_locked
 from cache.cluster.partitions.coordinator import Coordinator
+from cache.cluster.partitions.stalls import STALL_LIMIT
 from cache.errors import ConfigError, NoQuorumError, UnavailableError
 from tests.integration import sibling_process
 from tests.integration.waiting import eventually
@@ -487,6 +488,24 @@ async def test_a_resumed_worker_waits_for_a_paused_one_that_it_never_knew(folder
         successor.process.send_signal(signal.SIGCONT)
 
         assert {3} == set(await sums)
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+async def test_a_resumed_worker_does_not_wait_for_one_that_has_hung_throughout(
+    folder: Path,
+) -> None:
+    """A hold would outlast the timeout of the calls."""
+    async with counting_workers(2, folder, leave_timeout=120) as (resumed, hung):
+        await eventually(lambda: resumed.do("has_valid_table"), within=20, what="a valid table")
+        hung.process.send_signal(signal.SIGSTOP)
+        resumed.process.send_signal(signal.SIGSTOP)
+        sums = asyncio.ensure_future(resumed.do("incr", keys=KEYS))
+        await asyncio.wait([sums], timeout=2 * STALL_LIMIT)
+
+        resumed.process.send_signal(signal.SIGCONT)
+
+        assert {2} == set(await sums)
 
 
 @pytest.mark.processes
