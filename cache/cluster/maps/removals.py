@@ -107,14 +107,15 @@ class _Attempt:
     stops_at: float
     count: int = 0
     rejected: list[int] = field(default_factory=list)
-    has_more: bool = False
+    postponed: Sequence[int] = ()
+    """The partitions for the next request. They precede `rejected`, whose failure would block them."""
     confirmations: Confirmations = field(default_factory=list)
 
     async def reply(self) -> Counted:
         """Wait for the replicas, and return the response."""
         if self.confirmations:
             await after(None, *self.confirmations)
-        return Counted(self.count, self.rejected, self.has_more)
+        return Counted(self.count, [*self.postponed, *self.rejected], bool(self.postponed))
 
 
 class Removals:
@@ -242,17 +243,19 @@ class Removals:
     ) -> Iterator[Ownership]:
         """Yield the partitions of `message` that this attempt may change, and reject the others.
 
+        Once the attempt has done its share, postpone all remaining partitions.
+
         Raises:
             RejectedError: this member rejects writes; no key was removed.
         """
         is_any, rejected, checked_count = False, attempt.rejected, 0
-        for partition in message.partitions:
+        for place, partition in enumerate(message.partitions):
             if attempt.count > checked_count:
                 checked_count = attempt.count
-                attempt.has_more = (
-                    checked_count >= REQUEST_KEYS or self._clock.monotonic() >= attempt.stops_at
-                )
-            if attempt.has_more or self._attempts.get(message.operation) is not attempt:
+                if checked_count >= REQUEST_KEYS or self._clock.monotonic() >= attempt.stops_at:
+                    attempt.postponed = message.partitions[place:]
+                    return
+            if self._attempts.get(message.operation) is not attempt:
                 rejected.append(partition)
                 continue
             try:
