@@ -55,7 +55,7 @@ from cache.cluster.transport.rpc import Peer
 from cache.cluster.waiters import wait_for_event
 from cache.cluster.wire.registry import Reply
 from cache.coroutines import run_at_once
-from cache.errors import CacheError, ClosedError
+from cache.errors import CacheError, ClosedError, OverloadedError
 
 logger = logging.getLogger(__name__)
 
@@ -143,13 +143,15 @@ class Dumps:
         """The dumps that other starting members have loaded, until all partitions have their backups."""
         self._seen_dumps: set[str] = set()
         """The names of the dumps that were in the folder at the last check outside a stall."""
+        self._replicated_table = replication.partitions.table
+        """On a single host, the last table in which every partition had a backup."""
         self._hold_began = asyncio.Event()
         """Wakes `_watch_folder` when a hold begins."""
         replication.rpc.register(FetchProgress, self._on_fetch_progress)
         membership.subscribe(self._members_changed.set)
         replication.partitions.subscribe(self._on_table)
         if folder.is_only_host and self._config.data:
-            replication.partitions.subscribe(lambda _, new: finder.record_table(new.id.version))
+            replication.partitions.subscribe(self._record_table)
 
     # -- start -------------------------------------------------------------------------------
 
@@ -582,9 +584,27 @@ class Dumps:
         """
         if self._replication.partitions.replica_count() > 1:
             holders = {old.addresses[one] for p in lost for one in old.rows[p].replicas}
-            # An earlier table may have dropped a paused backup, which still has the entries.
-            suspects = {one.address for one in self._others() if one.state is not MemberState.ALIVE}
-            self._hold_for_siblings(holders | suspects | self._dead_holders(), lost)
+            awaits_dump = self._hold.partitions is None
+            self._hold_for_siblings(
+                holders if awaits_dump else holders | self._dropped_backups(), lost
+            )
+
+    def _dropped_backups(self) -> set[Address]:
+        """Return the unresponsive siblings whose replicas the cluster has not rebuilt yet."""
+        healthy = {
+            one.address for one in self._membership.members() if one.state is MemberState.ALIVE
+        }
+        table = self._replicated_table
+        return {
+            address
+            for address, version in self._finder.running().items()
+            if version > table.id.version or (version and address in table.addresses.values())
+        } - healthy
+
+    def _record_table(self, _: Table, table: Table) -> None:
+        self._finder.record_table(table.id.version)
+        if all(len(row.replicas) > 1 for row in table.rows):
+            self._replicated_table = table
 
     def _hold_for_siblings(self, addresses: set[Address], partitions: Sequence[int] | None) -> None:
         """Begin a hold if a process with one of `addresses` is known to run, which requires a single host."""
@@ -600,11 +620,10 @@ class Dumps:
     def resume(self, check: TableCheck) -> None:
         """End a stall. Wait for the dumps and the paused siblings that may have later entries."""
         if check.silent and self._stage is Stage.SERVING and self.folder.path is not None:
-            successors = set() if self._others() else self._paused_siblings()
             # A sibling needs a later table to acknowledge a write without this member.
             versions = self._finder.running()
             ahead = {one for one, version in versions.items() if version > check.version_before}
-            self._hold_for_siblings(ahead & {*check.silent, *successors}, None)
+            self._hold_for_siblings(ahead & {*check.silent, *self._paused_siblings()}, None)
             if not self.folder.is_only_host:  # The silent members may have dumped and left.
                 self._expect_late_dumps(self._config.tombstone_lifetime)
         if not check.is_outlived:
@@ -684,6 +703,9 @@ class Dumps:
 
     def _on_fetch_progress(self, message: FetchProgress, peer: Peer) -> Reply:
         self._replication.partitions.stalls.check_not_outlived()  # `resume` may change the history.
+        if self.folder.is_only_host and self._stage is Stage.SERVING and self._replication.stalled:
+            # A starting member would otherwise miss the hold that `resume` may begin.
+            raise OverloadedError("the member was stalled, and is checking its table")
         is_known = peer.member is not None and self._membership.member(peer.member) is not None
         return self._progress(knows_requester=is_known)
 

@@ -508,6 +508,28 @@ async def test_a_resumed_worker_does_not_wait_for_one_that_has_hung_throughout(
         assert {2} == set(await sums)
 
 
+@pytest.mark.slow
+@pytest.mark.processes
+async def test_a_worker_that_joins_a_resumed_one_shares_its_wait(folder: Path) -> None:
+    async with counting_workers(2, folder) as (first, second), workers(1) as (joiner,):
+        await pause_until_dead(first, [second])
+        assert {2} == set(await second.do("incr", keys=KEYS))
+        second.process.send_signal(signal.SIGSTOP)
+        await joiner.do("import_all")
+        starting = asyncio.ensure_future(
+            joiner.do("start", directory=str(folder), operation_timeout=30)
+        )
+        await asyncio.wait([starting], timeout=1.5)  # The join then ends during the table check.
+        first.process.send_signal(signal.SIGCONT)
+        await starting
+        await until_waiting(joiner)
+
+        sums = asyncio.ensure_future(joiner.do("incr", keys=KEYS))
+        second.process.send_signal(signal.SIGCONT)
+
+        assert {3} == set(await sums)
+
+
 @pytest.mark.processes
 async def test_a_start_reports_that_the_only_other_worker_was_killed(
     folder: Path, caplog: pytest.LogCaptureFixture
