@@ -145,6 +145,8 @@ class Dumps:
         """The names of the dumps that were in the folder at the last check outside a stall."""
         self._replicated_table = replication.partitions.table
         """On a single host, the last table in which every partition had a backup."""
+        self._held_since = math.inf
+        """The beginning of the stall whose dumps the hold waits for."""
         self._hold_began = asyncio.Event()
         """Wakes `_watch_folder` when a hold begins."""
         replication.rpc.register(FetchProgress, self._on_fetch_progress)
@@ -523,8 +525,8 @@ class Dumps:
 
     async def _send_found(self) -> None:
         """Send the entries of the found dumps to their owners, as far as the owners respond."""
-        stalls = self._replication.partitions.stalls
-        if self.folder.awaits_time or not self._history.is_known or stalls.may_be_outlived:
+        may_change = self._replication.stalled and self._history_after_stall() is not self._history
+        if self.folder.awaits_time or not self._history.is_known or may_change:
             return  # Valid dumps could be removed as outdated.
         for dump in self.folder.valid_dumps(self._history):
             try:
@@ -630,11 +632,17 @@ class Dumps:
             self._history = self._history_after_stall()
         self._hold_after_stall()
 
+    def _idle_since(self) -> float:
+        """Return the instant at which a stalled member last served. A hold joins consecutive stalls."""
+        return min(self._held_since, self._replication.validity.until - STALL_LIMIT)
+
     def _history_after_stall(self) -> DeleteHistory:
-        stalls = self._replication.partitions.stalls
-        if not stalls.may_be_outlived:
+        now = self._clock.monotonic()
+        if (
+            seconds := now - self._idle_since()
+        ) <= self._replication.partitions.stalls.outliving_seconds + STALL_LIMIT:
             return self._history
-        return self._history.after_stall(self._clock.monotonic(), stalls.seconds + STALL_LIMIT)
+        return self._history.after_stall(now, seconds)
 
     def _hold_after_stall(self) -> None:
         """Begin a hold if a dump has appeared during a stall.
@@ -649,6 +657,7 @@ class Dumps:
             may_hold = self._stage is Stage.SERVING
         if may_hold and self.folder.path is not None and self.folder.all_names() - self._seen_dumps:
             self._hold.begin(self._awake() + self._patience.timeout, ())
+            self._held_since = self._idle_since()
             self._apply_hold()
 
     # -- progress of the start ---------------------------------------------------------------
@@ -813,6 +822,8 @@ class Dumps:
         self._replication.set_awaiting_lost_dump(awaits=self._hold.partitions is None)
         if self._hold.is_active:
             self._hold_began.set()
+        else:
+            self._held_since = math.inf
 
     async def _load_while_held(self) -> None:
         """Load the dumps that no process has locked, and wait for the members that load the others."""

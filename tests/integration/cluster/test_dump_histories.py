@@ -46,7 +46,7 @@ def test_a_late_host_restores_no_deleted_key_after_restarts(
     run_cluster(scenario, size=0, partition_count=16, tombstone_lifetime=LIFETIME)
 
 
-@pytest.mark.parametrize("then", ["serves", "closes", "is joined"])
+@pytest.mark.parametrize("then", ["serves", "closes", "is joined", "pauses again"])
 @pytest.mark.parametrize("gap", [LIFETIME - 20, LIFETIME, 3 * LIFETIME])
 def test_a_long_pause_does_not_outlive_the_dump_of_a_sibling(
     tmp_path: Path, gap: float, then: str
@@ -69,7 +69,12 @@ def test_a_long_pause_does_not_outlive_the_dump_of_a_sibling(
         await cluster.resume(0)
         if then == "closes":
             await cluster.remove_member(0)
-        if then != "serves":
+        if then == "pauses again":
+            await cluster.sleep(0.01)
+            await cluster.pause(0)
+            await cluster.sleep(LIFETIME + 5)
+            await cluster.resume(0)
+        elif then != "serves":
             await cluster.restart(1)
         await cluster.sleep(40.0)
 
