@@ -37,6 +37,7 @@ from cache.cluster.dumps.loading import DumpLoader
 from cache.cluster.dumps.messages import UNSETTLED, FetchProgress, Stage, StartProgress
 from cache.cluster.dumps.patience import Patience
 from cache.cluster.dumps.rules import DeleteHistory
+from cache.cluster.dumps.siblings import PausedSiblings
 from cache.cluster.dumps.start import Phase, Start, common_history, history_of, knows_last_run
 from cache.cluster.dumps.vote import ClockVote
 from cache.cluster.dumps.writing import DumpWriter, dump_name, other_data_members
@@ -143,17 +144,13 @@ class Dumps:
         """The dumps that other starting members have loaded, until all partitions have their backups."""
         self._seen_dumps: set[str] = set()
         """The names of the dumps that were in the folder at the last check outside a stall."""
-        self._replicated_table = replication.partitions.table
-        """On a single host, the last table in which every partition had a backup."""
+        self._siblings = PausedSiblings(finder, membership, replication.partitions)
         self._held_since = math.inf
         """The beginning of the stall whose dumps the hold waits for."""
-        self._hold_began = asyncio.Event()
-        """Wakes `_watch_folder` when a hold begins."""
+        self._hold_began = asyncio.Event()  # It wakes `_watch_folder`.
         replication.rpc.register(FetchProgress, self._on_fetch_progress)
         membership.subscribe(self._members_changed.set)
         replication.partitions.subscribe(self._on_table)
-        if folder.is_only_host and self._config.data:
-            replication.partitions.subscribe(self._record_table)
 
     # -- start -------------------------------------------------------------------------------
 
@@ -585,47 +582,23 @@ class Dumps:
         With a single replica, every blocked worker would cause that wait, so its partitions start empty.
         """
         if self._replication.partitions.replica_count() > 1:
-            holders = {old.addresses[one] for p in lost for one in old.rows[p].replicas}
-            awaits_dump = self._hold.partitions is None
-            self._hold_for_siblings(
-                holders if awaits_dump else holders | self._dropped_backups(), lost
-            )
+            siblings = self._siblings.holders(old, lost)
+            if (
+                self._hold.partitions is not None
+            ):  # Otherwise a dump or a substitute has later entries.
+                siblings |= self._siblings.dropped_backups()
+            self._hold_for_siblings(siblings, lost)
 
-    def _dropped_backups(self) -> set[Address]:
-        """Return the unresponsive siblings whose replicas the cluster has not rebuilt yet."""
-        healthy = {
-            one.address for one in self._membership.members() if one.state is MemberState.ALIVE
-        }
-        table = self._replicated_table
-        return {
-            address
-            for address, version in self._finder.running().items()
-            if version > table.id.version or (version and address in table.addresses.values())
-        } - healthy
-
-    def _record_table(self, _: Table, table: Table) -> None:
-        self._finder.record_table(table.id.version)
-        if all(len(row.replicas) > 1 for row in table.rows):
-            self._replicated_table = table
-
-    def _hold_for_siblings(self, addresses: set[Address], partitions: Sequence[int] | None) -> None:
-        """Begin a hold if a process with one of `addresses` is known to run, which requires a single host."""
-        if self.folder.is_only_host and (running := addresses.intersection(self._finder.running())):
+    def _hold_for_siblings(self, siblings: set[Address], partitions: Sequence[int] | None) -> None:
+        if siblings:
             deadline = self._awake() + self._patience.timeout
-            self._hold.begin(deadline, (), partitions=partitions, siblings=running)
+            self._hold.begin(deadline, (), partitions=partitions, siblings=siblings)
             self._apply_hold()
-
-    def _paused_siblings(self) -> set[Address]:
-        """Return the siblings that run, but are no live members."""
-        return set(self._finder.running()) - {one.address for one in self._membership.members()}
 
     def resume(self, check: TableCheck) -> None:
         """End a stall. Wait for the dumps and the paused siblings that may have later entries."""
         if check.silent and self._stage is Stage.SERVING and self.folder.path is not None:
-            # A sibling needs a later table to acknowledge a write without this member.
-            versions = self._finder.running()
-            ahead = {one for one, version in versions.items() if version > check.version_before}
-            self._hold_for_siblings(ahead & {*check.silent, *self._paused_siblings()}, None)
+            self._hold_for_siblings(self._siblings.substitutes(check), None)
             if not self.folder.is_only_host:  # The silent members may have dumped and left.
                 self._expect_late_dumps(self._config.tombstone_lifetime)
         if not check.is_outlived:
@@ -637,10 +610,8 @@ class Dumps:
         return min(self._held_since, self._replication.validity.until - STALL_LIMIT)
 
     def _history_after_stall(self) -> DeleteHistory:
-        now = self._clock.monotonic()
-        if (
-            seconds := now - self._idle_since()
-        ) <= self._replication.partitions.stalls.outliving_seconds + STALL_LIMIT:
+        now, stalls = self._clock.monotonic(), self._replication.partitions.stalls
+        if (seconds := now - self._idle_since()) <= stalls.outliving_seconds + STALL_LIMIT:
             return self._history
         return self._history.after_stall(now, seconds)
 
@@ -837,7 +808,7 @@ class Dumps:
             members[self._replication.member] = self._progress()
             dumps, remote = self.folder.other_names(), set(self._hold.awaited)
             self._hold.note_members({one.address: one.id for one in self._membership.members()})
-            paused = self._hold.siblings & self._paused_siblings()
+            paused = self._hold.siblings & self._siblings.absent()
             has_timed_out = self._hold.advance(members, self._awake(), dumps=dumps, paused=paused)
             if has_timed_out:
                 lifetime = self._config.tombstone_lifetime

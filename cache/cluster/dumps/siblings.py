@@ -1,0 +1,69 @@
+"""Finds the paused or blocked siblings that may have entries which the live members lack.
+
+Gossip declares such a sibling dead. On a single host, its file shows that its process still runs, and which
+table it has used last. `hold.py` decides how long the members wait for it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from cache.cluster.discovery.finder import Finder
+from cache.cluster.ids import Address
+from cache.cluster.membership.members import MemberState
+from cache.cluster.membership.service import MembershipService
+from cache.cluster.partitions.service import PartitionService
+from cache.cluster.partitions.stalls import TableCheck
+from cache.cluster.partitions.table import Table
+
+
+class PausedSiblings:
+    """Compares the siblings' files with the member list. With other hosts, all results are empty."""
+
+    def __init__(
+        self, finder: Finder, membership: MembershipService, partitions: PartitionService
+    ) -> None:
+        self._finder = finder
+        self._membership = membership
+        self._replicated = partitions.table
+        """The last table in which every partition had a backup."""
+        if finder.is_only_host and membership.local().holds_data:
+            partitions.subscribe(self._on_table)
+
+    def absent(self) -> set[Address]:
+        """Return the siblings that run, but are no live members."""
+        return self._versions().keys() - {one.address for one in self._membership.members()}
+
+    def holders(self, table: Table, partitions: Sequence[int]) -> set[Address]:
+        """Return the running siblings that `table` lists as replicas of `partitions`."""
+        listed = {table.addresses.get(one) for p in partitions for one in table.rows[p].replicas}
+        return {address for address in self._versions() if address in listed}
+
+    def dropped_backups(self) -> set[Address]:
+        """Return the unresponsive siblings whose replicas the cluster has not rebuilt yet."""
+        healthy = {
+            one.address for one in self._membership.members() if one.state is MemberState.ALIVE
+        }
+        table = self._replicated
+        return {
+            address
+            for address, version in self._versions().items()
+            if version > table.id.version or (version and address in table.addresses.values())
+        } - healthy
+
+    def substitutes(self, check: TableCheck) -> set[Address]:
+        """Return the unresponsive siblings that may have served during this member's stall.
+
+        A sibling needs a later table to acknowledge a write without this member.
+        """
+        ahead = {one for one, version in self._versions().items() if version > check.version_before}
+        return ahead & {*check.silent, *self.absent()}
+
+    def _versions(self) -> dict[Address, int]:
+        """Return the table version of each running sibling. A lite member has the version 0."""
+        return self._finder.running() if self._finder.is_only_host else {}
+
+    def _on_table(self, old: Table, new: Table) -> None:
+        self._finder.record_table(new.id.version)
+        if all(len(row.replicas) > 1 for row in new.rows):
+            self._replicated = new
