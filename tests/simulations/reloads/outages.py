@@ -23,6 +23,7 @@ from unittest.mock import patch
 
 from cache.cluster import ClusterConfig, Node
 from cache.cluster.dumps import file, writing
+from cache.cluster.dumps.messages import Stage
 from cache.cluster.opened import ClusterCache
 from cache.errors import CacheError, NoQuorumError
 from cache.testing.sim.world import ProcessKilledError, SimProcess, World
@@ -60,6 +61,11 @@ def run(seed: int, folder: Path, outage_count: int) -> list[str]:
             for one in itertools.chain(*hosts.files.values()):
                 one.close()
     return worker.violations(folder / "journal", alarms=())
+
+
+def _has_handed_over(node: Node) -> bool:
+    """Return whether a node has left its entries to others. Its last table may still list it as a backup."""
+    return node._services.replication.has_retired and node._services.dumps._stage is Stage.MIGRATING
 
 
 @dataclass
@@ -194,7 +200,7 @@ class _Hosts:
     def _has_backups(self, victim: _Worker) -> bool:
         """Return whether each partition has a replica on another running worker, in all their tables."""
         nodes = [one.node for one in self._running.values() if one.node and one is not victim]
-        others = {node.id for node in nodes if not node._drain_result}
+        others = {node.id for node in nodes if not (node._drain_result or _has_handed_over(node))}
         rows = [row for node in nodes for row in node._services.partitions.table.rows]
         is_backed = all(not others.isdisjoint(row.replicas) for row in rows)
         return self._config.replica_count > 1 and bool(others) and is_backed
