@@ -25,7 +25,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Mapping, Sequence
 from functools import partial
 from typing import Final
 
@@ -137,7 +137,7 @@ class Dumps:
         self._served_at = -math.inf
         self._starters: set[MemberId] = set()
         """Members that were still starting at `_served_at`. Siblings without other hosts need no wait."""
-        self._members_changed = asyncio.Event()
+        self._members_changed, self._resumed = asyncio.Event(), asyncio.Event()
         self._patience = Patience.of(self._config)
         self._hold = CallHold(self._patience)
         self._readers: dict[MemberId, tuple[str, ...]] = {}
@@ -509,7 +509,7 @@ class Dumps:
         self._replication.late_dumps_until = max(self._replication.late_dumps_until, until)
 
     def _late_dumps_seconds(self) -> float:
-        """Return the seconds for which a missing dump may still arrive. They restart with the cluster."""
+        """Return the seconds for which a missing dump may still arrive. A full restart renews them."""
         if self._stage is Stage.STARTING and self.folder.expects_late_dumps:
             return self._config.tombstone_lifetime
         return max(0.0, self._replication.late_dumps_until - self._clock.monotonic())
@@ -604,6 +604,7 @@ class Dumps:
         if not check.is_outlived:
             self._history = self._history_after_stall()
         self._hold_after_stall()
+        self._resumed.set()
 
     def _idle_since(self) -> float:
         """Return the instant at which a stalled member last served. A hold joins consecutive stalls."""
@@ -681,11 +682,22 @@ class Dumps:
             late_dumps_seconds=self._late_dumps_seconds(),
         )
 
-    def _on_fetch_progress(self, message: FetchProgress, peer: Peer) -> Reply:
+    def _on_fetch_progress(self, message: FetchProgress, peer: Peer) -> Reply | Awaitable[Reply]:
         self._replication.partitions.stalls.check_not_outlived()  # `resume` may change the history.
         if self.folder.is_only_host and self._stage is Stage.SERVING and self._replication.stalled:
-            # A starting member would otherwise miss the hold that `resume` may begin.
+            return self._progress_after_stall(peer)
+        return self._progress_for(peer)
+
+    async def _progress_after_stall(self, peer: Peer) -> Reply:
+        """Respond after `resume`, because a starting member must share the hold that it may begin."""
+        self._resumed.clear()
+        if self._replication.stalled:
+            await wait_for_event(self._resumed, PROGRESS_TIMEOUT)
+        if self._replication.stalled:
             raise OverloadedError("the member was stalled, and is checking its table")
+        return self._progress_for(peer)
+
+    def _progress_for(self, peer: Peer) -> Reply:
         is_known = peer.member is not None and self._membership.member(peer.member) is not None
         return self._progress(knows_requester=is_known)
 

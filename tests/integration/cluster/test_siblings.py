@@ -23,8 +23,10 @@ from cache.cluster import ClusterConfig, Node, Siblings, siblings_config
 from cache.cluster.discovery.register import Register
 from cache.cluster.discovery.siblings import SiblingsPresence
 from cache.cluster.dumps.file import FIRST_LINE, READ, open_locked
+from cache.cluster.dumps.messages import FetchProgress, StartProgress
 from cache.cluster.partitions.coordinator import Coordinator
 from cache.cluster.partitions.stalls import STALL_LIMIT
+from cache.cluster.transport.rpc import Peer
 from cache.errors import ConfigError, NoQuorumError, UnavailableError
 from tests.integration import sibling_process
 from tests.integration.waiting import eventually
@@ -528,6 +530,23 @@ async def test_a_worker_that_joins_a_resumed_one_shares_its_wait(folder: Path) -
         second.process.send_signal(signal.SIGCONT)
 
         assert {3} == set(await sums)
+
+
+@pytest.mark.slow
+async def test_a_stalled_worker_reports_its_progress_once_it_has_checked_its_table(
+    folder: Path,
+) -> None:
+    """A starting worker would never get a response from a busy one that rejected the request instead."""
+    async with Node(config(folder)) as node:
+        services = node._services
+        services.replication.validity.until -= 2 * STALL_LIMIT
+
+        with patch("cache.cluster.dumps.service.PROGRESS_TIMEOUT", 15.0):
+            response = services.dumps._on_fetch_progress(FetchProgress(), Peer(None, None))
+            assert isinstance(response, Awaitable)
+            assert isinstance(await response, StartProgress)
+
+        assert not services.replication.stalled
 
 
 @pytest.mark.processes
