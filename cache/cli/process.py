@@ -67,18 +67,20 @@ class NodeProcess:
         return OK if receipt["complete"] else NOT_FOUND
 
     def _watch_signals(self, node: Node, scope: Scope) -> None:
-        """Close the node on the first signal, and exit at once on the second."""
-        loop = asyncio.get_running_loop()
-
-        def stop() -> None:
-            if self._stopping:
-                os._exit(INTERRUPTED)
-            self._stopping = True
-            scope.spawn(node.close(), name="close")
+        """Close the node on the first signal, and exit at once on the second SIGTERM or SIGINT."""
+        loop, is_signalled = asyncio.get_running_loop(), False
 
         def stop_once() -> None:
             if not self._stopping:
-                stop()
+                self._stopping = True
+                scope.spawn(node.close(), name="close")
+
+        def stop() -> None:
+            nonlocal is_signalled
+            if is_signalled:
+                os._exit(INTERRUPTED)
+            is_signalled = True
+            stop_once()
 
         def at_end_of_input() -> None:
             if not os.read(STDIN, 4096):

@@ -201,7 +201,8 @@ async def test_a_signal_interrupts_the_start_unless_the_node_has_taken_over_entr
 
 @pytest.mark.slow
 @pytest.mark.processes
-async def test_a_node_leaves_gracefully_at_sighup() -> None:
+@pytest.mark.parametrize("then", [signal.SIGHUP, signal.SIGTERM])
+async def test_a_node_leaves_gracefully_at_sighup(then: signal.Signals) -> None:
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", "cache", "node", "--bind", "127.0.0.1:0", "--json"),
         stdout=asyncio.subprocess.PIPE,
@@ -210,7 +211,9 @@ async def test_a_node_leaves_gracefully_at_sighup() -> None:
     assert process.stdout is not None
     await process.stdout.readline()
 
-    process.send_signal(signal.SIGHUP)
+    # The pause lets both signals arrive before the leave ends.
+    for number in (signal.SIGSTOP, signal.SIGHUP, then, signal.SIGCONT):
+        process.send_signal(number)
     output, _ = await process.communicate()
 
     assert (0, "drained") == (process.returncode, json.loads(output or "{}").get("event"))
