@@ -178,7 +178,7 @@ class ClearEntries(WireMessage, frozen=True, tag=72):
 
 
 class Counted(WireMessage, frozen=True, tag=73):
-    """A number of entries, and the partitions that this member did not serve."""
+    """A number of entries, and the partitions that this member has rejected or postponed."""
 
     count: int
     rejected: list[int]
