@@ -6,6 +6,7 @@ from collections.abc import Callable, Coroutine
 import pytest
 
 from cache.cluster import DistributedMap, StoreConfig
+from cache.cluster.maps import removals
 from cache.testing import RecordingStore, TestCluster, run_cluster
 from tests.integration.inside import node_of
 
@@ -45,8 +46,11 @@ def test_a_write_that_reports_no_effect_spares_a_later_one(
     run_cluster(scenario, size=1, partition_count=1)
 
 
-def test_the_first_attempt_of_a_clear_spares_writes_that_follow_its_retry() -> None:
+def test_the_first_attempt_of_a_clear_spares_writes_that_follow_its_retry(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """The retry passes two empty partitions while the first attempt waits for a backup, then for a write."""
+    monkeypatch.setattr(removals, "REQUEST_SHARE", 1.0)  # A shorter request would need no retry.
     rows = RecordingStore()
 
     async def scenario(cluster: TestCluster) -> None:
