@@ -583,9 +583,8 @@ class Dumps:
         """
         if self._replication.partitions.replica_count() > 1:
             siblings = self._siblings.holders(old, lost)
-            if (
-                self._hold.partitions is not None
-            ):  # Otherwise a dump or a substitute has later entries.
+            # A hold of all partitions waits for a dump or a substitute, which has later entries.
+            if self._hold.partitions is not None:
                 siblings |= self._siblings.dropped_backups()
             self._hold_for_siblings(siblings, lost)
 
