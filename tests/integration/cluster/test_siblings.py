@@ -368,6 +368,13 @@ async def counting_workers(
         yield team
 
 
+async def incr_and_resume(caller: Worker, paused: Worker) -> set[int]:
+    """Increment `KEYS` on `caller` while `paused` resumes; return the sums."""
+    sums = asyncio.ensure_future(caller.do("incr", keys=KEYS))
+    paused.process.send_signal(signal.SIGCONT)
+    return set(await sums)
+
+
 async def until_waiting(worker: Worker) -> None:
     await eventually(lambda: worker.do("waiting_partitions"), within=20, what="a hold")
 
@@ -415,10 +422,7 @@ async def test_a_resumed_worker_waits_for_the_paused_one_that_replaced_it(
         first.process.send_signal(signal.SIGCONT)
         await until_waiting(first)
 
-        sums = asyncio.ensure_future(first.do("incr", keys=KEYS))
-        second.process.send_signal(signal.SIGCONT)
-
-        assert {3} == set(await sums)
+        assert {3} == await incr_and_resume(first, second)
 
 
 async def pause_until_dead(paused: Worker, others: list[Worker]) -> None:
@@ -438,10 +442,7 @@ async def test_a_resumed_worker_does_not_rely_on_one_that_waits_itself(folder: P
             worker.process.send_signal(signal.SIGCONT)
             await until_waiting(worker)
 
-        sums = asyncio.ensure_future(second.do("incr", keys=KEYS))
-        last.process.send_signal(signal.SIGCONT)
-
-        assert {3} == set(await sums)
+        assert {3} == await incr_and_resume(second, last)
 
 
 @pytest.mark.slow
@@ -486,10 +487,7 @@ async def test_a_resumed_worker_waits_for_a_paused_one_that_it_never_knew(folder
         first.process.send_signal(signal.SIGCONT)
         await until_waiting(first)
 
-        sums = asyncio.ensure_future(first.do("incr", keys=KEYS))
-        successor.process.send_signal(signal.SIGCONT)
-
-        assert {3} == set(await sums)
+        assert {3} == await incr_and_resume(first, successor)
 
 
 @pytest.mark.slow
@@ -526,10 +524,7 @@ async def test_a_worker_that_joins_a_resumed_one_shares_its_wait(folder: Path) -
         await starting
         await until_waiting(joiner)
 
-        sums = asyncio.ensure_future(joiner.do("incr", keys=KEYS))
-        second.process.send_signal(signal.SIGCONT)
-
-        assert {3} == set(await sums)
+        assert {3} == await incr_and_resume(joiner, second)
 
 
 @pytest.mark.slow
