@@ -6,8 +6,8 @@ the dump. If the dump is on another host, a member must first start there, so th
 A stalled member also waits for the dumps of those that have served in its place and left.
 
 On a single host, a file lock shows that a sibling that counts as dead is only paused or blocked. A hold
-also waits for such siblings, if only they have the latest entries. If no dump is involved, it covers only
-their partitions.
+also waits for such siblings, if only they have the latest entries. That hold covers the lost partitions.
+It covers all partitions if it also waits for a dump, or if this member has stalled.
 
 A hold proceeds in rounds, like a `Start`. `service.py` calls `begin_round`, requests the progress of the
 other data members, loads the dumps that it can lock, and calls `advance`.
