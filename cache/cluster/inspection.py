@@ -118,7 +118,7 @@ class Inspection:
         now = self._replication.clock.monotonic()
         settling = sum(one.only_settles for one in self._replication.owned.values())
         owned, has_quorum = self._replication.owned.keys(), self._membership.standing().has_quorum
-        waiting = owned if self._replication.awaits_dumps else owned & self._replication.held
+        waiting = list(filter(self._replication.awaits_entries, owned))
         return NodeStats(
             name=member_name(me),
             address=self._membership.local().address,

@@ -216,9 +216,9 @@ class MapOwner:
         return replica.get(map_name, key, self._clock.monotonic())
 
     def _is_complete_backup(self, partition: int) -> bool:
-        if partition in self._replication.owned or partition in self._replication.held:
+        if partition in self._replication.owned or self._replication.has_retired:
             return False
-        if self._replication.awaits_dumps or self._replication.has_retired:
+        if self._replication.awaits_entries(partition):
             return False
         rows = self._replication.partitions.table.rows
         return 0 <= partition < len(rows) and self._replication.member in rows[partition].replicas

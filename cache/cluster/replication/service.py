@@ -255,6 +255,10 @@ class ReplicationService:
         for partition in sorted(changed & self.owned.keys()):
             self.refresh_serving(partition)
 
+    def awaits_entries(self, partition: int) -> bool:
+        """Return whether a dump or a blocked worker may have later entries of a partition."""
+        return self.awaits_dumps or partition in self.held
+
     def _update_awaits_dumps(self) -> None:
         if (awaits := self._awaits_last_run or self._awaits_lost_dump) != self.awaits_dumps:
             self.awaits_dumps = self.partitions.awaits_entries = awaits
@@ -568,7 +572,7 @@ class ReplicationService:
         """Recompute `serving` for one partition."""
         ownership = self.owned.get(partition)
         serves = ownership is not None and ownership.serving and self._has_quorum
-        serves = serves and not (self.has_retired or self.awaits_dumps or partition in self.held)
+        serves = serves and not (self.has_retired or self.awaits_entries(partition))
         before, now = self.serving[partition], ownership.replica if ownership and serves else None
         if before is not None and before is not now and before.recent is not None:
             before.recent.stop_serving()

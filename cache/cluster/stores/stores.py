@@ -453,7 +453,8 @@ class Stores:
         """Return whether a write to a store may start for a partition."""
         now = self._replication.clock.monotonic()
         is_owner = self._replication.owned.get(ownership.partition) is ownership
-        return is_owner and ownership.serving and now >= ownership.stores_resume_at
+        is_current = ownership.serving and not self._replication.awaits_entries(ownership.partition)
+        return is_owner and is_current and now >= ownership.stores_resume_at
 
     def is_locked(self, map_name: str, key: bytes) -> bool:
         """Return whether a write-through call holds or awaits the lock of a key."""

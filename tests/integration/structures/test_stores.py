@@ -1817,3 +1817,33 @@ def test_a_full_queue_admits_the_calls_that_queue_nothing() -> None:
 
     config = StoreConfig(store=rows, write="behind", queue_max=1)
     run_cluster(lambda cluster: cluster.member(0).run(calls), size=1, stores={"users": config})
+
+
+@pytest.mark.parametrize("awaited", ["a dump", "a blocked worker"])
+def test_a_partition_that_awaits_entries_flushes_no_queued_write(awaited: str) -> None:
+    """The awaited entries may include a later write of the key, which the store already has."""
+    rows = RecordingStore()
+
+    async def calls(node: Node) -> None:
+        users, replication = node.map("users"), node._services.replication
+        await users.set_many({"ada": 1, "bob": 1})
+
+        if awaited == "a dump":
+            replication.set_awaiting_lost_dump(awaits=True)
+        else:
+            replication.hold_partitions(frozenset([users.partition_of("ada")]))
+
+    async def release(node: Node) -> None:
+        node._services.replication.set_awaiting_lost_dump(awaits=False)
+        node._services.replication.hold_partitions(frozenset())
+
+    async def scene(cluster: TestCluster) -> None:
+        await cluster.member(0).run(calls)
+        await cluster.sleep(5.0)
+        assert ({} if awaited == "a dump" else {"bob": 1}) == rows.rows
+
+        await cluster.member(0).run(release)
+        await _flushed(cluster)
+        assert {"ada": 1, "bob": 1} == rows.rows
+
+    run_cluster(scene, size=1, stores={"users": StoreConfig(store=rows, write="behind")})
