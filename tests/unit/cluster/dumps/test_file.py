@@ -6,10 +6,12 @@ import os
 from dataclasses import dataclass
 from pathlib import Path
 
+import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
+from xxhash import xxh3_64_digest
 
 from cache.cluster.dumps.file import (
     FIRST_LINE,
@@ -59,6 +61,20 @@ def test_a_dump_is_read_as_it_was_written(tmp_path: Path) -> None:
     assert [HEADER, *BLOCKS, END] == read(path)
     assert path.stat().st_mode & 0o777 == 0o600
     assert [path] == list(path.parent.iterdir())
+
+
+@pytest.mark.parametrize("length", range(7, len(Header.__struct_fields__) + 3))
+def test_the_header_of_an_earlier_or_later_version_is_read(tmp_path: Path, length: int) -> None:
+    """A deploy can upgrade or downgrade the library, so new fields come last and have defaults."""
+    first_fields = [1, "cache", 8, "boot", 100.0, 5_000.0, 60.0]
+    fields = [*first_fields, *msgspec.to_builtins(HEADER)[7:], "a later field"]
+    content = msgspec.msgpack.encode(fields[:length])
+    path = tmp_path / f"one{WAITING}"
+    path.write_bytes(
+        b"cachegrid dump 1\n" + len(content).to_bytes(4) + xxh3_64_digest(content) + content
+    )
+
+    assert [HEADER] == read(path)
 
 
 def test_a_torn_dump_gives_the_records_before_the_tear(tmp_path: Path) -> None:
