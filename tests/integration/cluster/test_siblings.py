@@ -350,6 +350,14 @@ async def test_calls_wait_for_the_merge_with_the_paused_reader_of_a_dump(
         assert {2} == set(await sums)
 
 
+async def until_settled(team: list[Worker]) -> None:
+    async def are_settled() -> bool:
+        return all(await all_do(team, "settled"))
+
+    await agree(lambda: all_do(team, "members"), len(team))
+    await eventually(are_settled, within=20, what="a settled cluster")
+
+
 @asynccontextmanager
 async def counting_workers(
     count: int, folder: Path, **settings: float
@@ -358,12 +366,7 @@ async def counting_workers(
     async with workers(count) as team:
         for worker in team:
             await worker.do("start", directory=str(folder), operation_timeout=30, **settings)
-        await agree(lambda: all_do(team, "members"), count)
-
-        async def are_settled() -> bool:
-            return all(await all_do(team, "settled"))
-
-        await eventually(are_settled, within=20, what="a settled cluster")
+        await until_settled(team)
         await team[0].do("incr", keys=KEYS)
         yield team
 
@@ -506,6 +509,25 @@ async def test_a_resumed_worker_does_not_wait_for_one_that_has_hung_throughout(
         resumed.process.send_signal(signal.SIGCONT)
 
         assert {2} == set(await sums)
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.parametrize("data", [True, False])
+async def test_lost_partitions_do_not_wait_for_a_paused_sibling_without_their_entries(
+    folder: Path, *, data: bool
+) -> None:
+    """Its replicas were rebuilt, or it never had any. A hold would outlast the timeout of the calls."""
+    async with counting_workers(3, folder, leave_timeout=120) as team, workers(1) as (paused,):
+        await paused.do("start", directory=str(folder), data=data)
+        await until_settled([*team, paused])
+        await pause_until_dead(paused, team)
+        await until_settled(team)
+        caller, *killed = team
+
+        await asyncio.gather(*(worker.kill() for worker in killed))
+
+        assert {1, 2} == set(await caller.do("incr", keys=KEYS))
 
 
 @pytest.mark.slow
