@@ -75,8 +75,8 @@ class ReliableTopic:
         Clocks: none for safety; after a split clocks decide which side's messages count as older.
         Loss is reported by: `ReliableMessage.missed`. It counts evicted and lost messages, as far as a
             replica knows of them, and may include some whose publish never succeeded. Loss is not counted if
-            every replica of the partition died (counter `partitions.lost`), or if the subscriber is 256
-            changes of owner behind.
+            every replica of the partition died (counter `partitions.lost`). A topic retains only the messages
+            of its last 255 owners that appended any. `missed` is a lower bound for earlier messages.
         Tested by: test_reliable_topics.py, tests/unit/cluster/topics/test_ring.py.
     """
 

@@ -139,10 +139,11 @@ class Ring:
     def evict(self, capacity: int, capacity_bytes: int) -> list[Place]:
         """Evict the oldest confirmed messages beyond the capacity; return their places.
 
-        Only the latest `CURSOR_MAX` segments keep messages, because a cursor cannot hold more.
+        The ring keeps `CURSOR_MAX` segments, because a cursor cannot hold more. The oldest of them keeps only
+        its floor, so that a reader from an earlier segment learns that it has missed messages.
         """
         removed: list[Place] = []
-        excess = len(self._segments) - CURSOR_MAX
+        excess = len(self._segments) - (CURSOR_MAX - 1)
         for index, (name, segment) in enumerate(list(self._segments.items())):
             while segment.sizes and (
                 index < excess or self.count > capacity or self.size_bytes > capacity_bytes
@@ -158,7 +159,10 @@ class Ring:
         return removed
 
     def _discard_segments(self) -> None:
-        """Discard empty segments that are older than the latest `CURSOR_MAX`."""
+        """Discard empty segments that are older than the latest `CURSOR_MAX`.
+
+        The floors of former owners add such segments again, and no cursor could record that it has read them.
+        """
         for name in list(self._segments)[:-CURSOR_MAX]:
             if not self._segments[name].sizes and name != self._own:
                 del self._segments[name]
@@ -167,6 +171,7 @@ class Ring:
 
     def present(self) -> dict[Segment, int]:
         """Return a cursor that skips all messages that are visible now."""
+        self._discard_segments()
         return {
             name: min(segment.unconfirmed, default=segment.high + 1) - 1
             for name, segment in self._segments.items()
@@ -174,6 +179,7 @@ class Ring:
 
     def read(self, cursor: Cursor, *, limit: int, limit_bytes: int, now: float) -> Slice:
         """Return the messages after `cursor`, within both limits. The first message may exceed them."""
+        self._discard_segments()
         found = Slice(cursor=dict(cursor))
         size = missed = 0
         for name, segment in self._segments.items():

@@ -153,8 +153,35 @@ def test_a_ring_has_no_more_segments_than_a_cursor() -> None:
 
     removed = ring.evict(10_000, 10_000)
 
-    assert [(number, 1, 1) for number in range(5)] == removed
+    assert [(number, 1, 1) for number in range(6)] == removed
     assert CURSOR_MAX == len(read(ring, {}, limit=1000).cursor)
+
+
+def ring_after_owners(count: int) -> Ring:
+    """Return the ring of a new owner, after `count` owners have appended one message each."""
+    places, floors = set[Place](), set[Place]()
+    ring = Ring()
+    for owner in range(count):
+        places.add((owner, 1, 1))
+        ring.put((owner, 1, 1), 1)
+        places.difference_update(ring.evict(10_000, 10_000))
+        floors.update(ring.floors())
+    ring = ring_of(*places)
+    ring.raise_floors(floors)
+    return ring
+
+
+def test_a_reader_learns_once_that_it_has_missed_discarded_segments() -> None:
+    ring = ring_after_owners(CURSOR_MAX + 5)
+
+    found = read(ring, {(0, 1): 1}, limit=1000)
+
+    assert ((6, 1, 1), 1) == numbers(found)[0]
+    assert not read(ring, found.cursor)
+
+
+def test_the_floors_of_former_owners_do_not_lengthen_a_cursor() -> None:
+    assert CURSOR_MAX == len(ring_after_owners(CURSOR_MAX + 5).present())
 
 
 @given(
