@@ -134,6 +134,21 @@ class Siblings(Discovery):
         root = runtime_folder() if self.directory is None else Path(self.directory)
         return root / f"{self.app}.v{PROTOCOL_VERSION}{network_namespace()}"
 
+    def misplaced_files(self, config: ClusterConfig) -> dict[Path, Path]:
+        """Return the patterns of files that earlier settings may have left, each with its proper folder.
+
+        Siblings do not use these files, because another cluster may own them.
+        """
+        found: dict[Path, Path] = {}
+        if (given := config.dump_dir or config.data_dir) is not None and dumps_in(Path(given)):
+            found[Path(given) / "*.dump*"] = Path(given) / self.app
+        default, root = replace(self, directory=None), self.folder().parent
+        with suppress(OSError):
+            is_used = default.folder().exists() or default.log_folder(None).exists()
+            if is_used and not root.samefile(runtime_folder()):
+                found[runtime_folder() / f"{self.app}.*"] = root
+        return found
+
     def remove_old_dumps(self, lifetime: float) -> None:
         """Remove the dumps of other versions and network namespaces that are older than `lifetime` seconds.
 
@@ -220,7 +235,10 @@ class SiblingsPresence(Presence, StreamPaths):
                 register.sweep()
                 if config.dump_lifetime is not None:
                     self._siblings.remove_old_dumps(config.dump_lifetime)
-                self._warn_if_all_were_killed(register, config, register.entries())
+                entries = register.entries()
+                self._warn_if_all_were_killed(register, config, entries)
+                if not entries:
+                    self._warn_of_misplaced_files(config)
             else:
                 # A stalled process holds the lock. If two clusters form now, they will find each other.
                 logger.warning("siblings.lock_busy folder=%s: starting without it", register.folder)
@@ -274,6 +292,15 @@ class SiblingsPresence(Presence, StreamPaths):
                 " starts empty; stop them with SIGTERM and give them time, or close the cache first",
                 self._siblings.app,
                 killed,
+            )
+
+    def _warn_of_misplaced_files(self, config: ClusterConfig) -> None:
+        for pattern, folder in self._siblings.misplaced_files(config).items():
+            logger.warning(
+                "siblings.files_elsewhere files=%s folder=%s: these siblings use none of the entries, locks"
+                " and members there. If a changed URL has left the files, stop all processes, and either"
+                " remove the files or replace this application's files in the folder with them",
+                *(pattern, folder),
             )
 
     async def _may_start(self, register: Register, config: ClusterConfig) -> bool:

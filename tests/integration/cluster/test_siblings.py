@@ -19,6 +19,7 @@ from unittest.mock import patch
 
 import pytest
 
+import cache
 from cache.cluster import ClusterConfig, Node, Siblings, siblings_config
 from cache.cluster.discovery.register import Register
 from cache.cluster.discovery.siblings import SiblingsPresence
@@ -721,6 +722,45 @@ async def test_other_applications_of_the_user_are_another_cluster(folder: Path) 
     other = siblings_config("other", discovery=Siblings("other", folder))
     async with Node(config(folder)) as node, Node(other) as stranger:
         assert [1, 1] == [len(node.members()), len(stranger.members())]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_moved", [True, False])
+@pytest.mark.parametrize(
+    ("old", "new", "files", "target"),
+    [
+        ("siblings/shop", "siblings/shop?directory={}/run", "cachegrid/shop.*", "run"),
+        ("127.0.0.1:0/shop?dump_dir={}", "siblings/shop?dump_dir={}", "*.dump*", "shop"),
+    ],
+)
+async def test_a_changed_url_keeps_moved_files_and_reports_others(
+    folder: Path,
+    caplog: pytest.LogCaptureFixture,
+    *,
+    old: str,
+    new: str,
+    files: str,
+    target: str,
+    is_moved: bool,
+) -> None:
+    def move() -> None:
+        (folder / target).mkdir(0o700)
+        for path in list(folder.glob(files)):
+            path.rename(folder / target / path.name)
+
+    async def count(url: str) -> int:
+        with patch.dict(os.environ, XDG_RUNTIME_DIR=str(folder)):
+            async with cache.open(f"cluster://{url.format(folder)}") as shop:
+                return await shop.incr("orders")
+
+    await count(old)
+    if is_moved:
+        move()
+
+    assert (2 if is_moved else 1) == await count(new)
+    warnings = [one.split(":")[0] for one in caplog.messages if "files_elsewhere" in one]
+    expected = f"siblings.files_elsewhere files={folder / files} folder={folder / target}"
+    assert ([] if is_moved else [expected]) == warnings
 
 
 async def test_siblings_are_one_host(folder: Path) -> None:
