@@ -559,10 +559,10 @@ async def test_a_stalled_worker_reports_its_progress_once_it_has_checked_its_tab
         services = node._services
         services.replication.validity.until -= 2 * STALL_LIMIT
 
-        with patch("cache.cluster.dumps.service.PROGRESS_TIMEOUT", 15.0):
+        with patch("cache.cluster.dumps.service.PROGRESS_TIMEOUT", 3600.0):
             response = services.dumps._on_fetch_progress(FetchProgress(), Peer(None, None))
             assert isinstance(response, Awaitable)
-            assert isinstance(await response, StartProgress)
+            assert isinstance(await asyncio.wait_for(response, 15), StartProgress)
 
         assert not services.replication.stalled
 

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Mapping
 from typing import Final, TypeVar
+from unittest.mock import patch
 
 import pytest
 
-from cache.cluster import DistributedMap, Node
+from cache.cluster import DistributedMap, Node, StoreConfig
 from cache.cluster.routing.slices import SLICE_BYTES, SLICE_SIZE
 from cache.errors import (
     BatchError,
@@ -16,7 +17,8 @@ from cache.errors import (
     UnavailableError,
     WrongTypeError,
 )
-from cache.testing import TestCluster, run_cluster
+from cache.keys import Key
+from cache.testing import RecordingStore, TestCluster, run_cluster
 
 pytestmark = pytest.mark.sim
 
@@ -179,3 +181,27 @@ def test_a_delete_outdates_a_load_that_began_between_its_slices() -> None:
         assert ["new", "old"] == [await numbers.get_or_set(KEYS[-1], new), await loading]
 
     run_cluster(lambda cluster: cluster.member(0).run(load), size=2, partition_count=4)
+
+
+def test_a_successful_slice_does_not_hide_the_failures_of_an_earlier_one() -> None:
+    class PickyStore(RecordingStore):
+        async def store_many(
+            self, items: Mapping[Key, object], versions: Mapping[Key, int]
+        ) -> None:
+            if "bad" in items:
+                raise ValueError("a constraint is violated")
+
+    async def scenario(cluster: TestCluster) -> None:
+        with (
+            patch("cache.cluster.routing.slices.SLICE_SIZE", 1),
+            pytest.raises(BatchError) as raised,
+        ):
+            await cluster.member(0).run(
+                lambda node: node.map("rows").set_many({"bad": 1, "good": 2})
+            )
+
+        assert ["bad"] == list(raised.value.failed)
+
+    run_cluster(
+        scenario, size=1, partition_count=4, stores={"rows": StoreConfig(store=PickyStore())}
+    )
