@@ -1,0 +1,178 @@
+"""Simulated siblings that are paused, resumed, stopped and started in any order, while all of them count.
+
+The workers use the real siblings' files. No wait for a paused worker times out, so every sum must be exact.
+A history is a line of steps, such as `+ + 4 p0 4 t0 r0`:
+
+    +     start a worker; workers are numbered from 0
+    p0    pause worker 0
+    r0    resume it
+    t0    stop it gracefully; a paused worker stops when it resumes
+    4     increment all counters on all running workers, and let 4 seconds pass
+    !     increment them, and require that every call succeeds
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from pathlib import Path
+from random import Random
+from typing import Any, Final
+
+from cache.cluster import Siblings
+from cache.cluster.discovery.register import Register, Registration
+from cache.cluster.discovery.siblings import SiblingsPresence
+from cache.errors import CacheError, RejectedError
+from cache.testing import TestCluster, run_cluster
+from cache.testing.members import MemberHandle
+from cache.testing.sim.world import ProcessKilledError
+
+KEYS: Final = range(8)
+GAPS: Final = ("0", "0.3", "1.5", "4", "4", "7")
+"""Seconds between two steps. A pause of 1.5 s is a stall, and one of 4 s counts as a death."""
+
+LEADS: Final = ("", "", "0", "0.0005")
+"""Seconds for which increments are in flight at a step, if any."""
+
+RECOVERY_SECONDS: Final = 12.0
+"""Seconds after the last resumption within which every worker must serve."""
+
+
+class _Presence(SiblingsPresence):
+    log_folder = None  # The log of consistent structures needs real threads.
+
+    def _scan(self, register: Register) -> list[Registration]:
+        # The files have random names, which would make the order differ between runs.
+        return sorted(super()._scan(register), key=lambda entry: entry.address)
+
+
+class _Siblings(Siblings):
+    def presence(self) -> _Presence:
+        return _Presence(self)
+
+
+class _Host:
+    """Plays the steps of a history, and judges each acknowledged sum."""
+
+    def __init__(self, cluster: TestCluster, tasks: asyncio.TaskGroup) -> None:
+        self.violations: list[str] = []
+        self._cluster = cluster
+        self._tasks = tasks
+        self._paused: set[int] = set()
+        self._stopping: set[int] = set()
+        self._sums: dict[int, set[int]] = defaultdict(set)
+        self._attempts: dict[int, int] = defaultdict(int)
+
+    async def take(self, step: str) -> None:
+        """Take one step. It has no effect on a worker that is still starting, or is gone."""
+        if step == "+":
+            self._tasks.create_task(self._cluster.add_member(peers=()))
+        elif step == "!":
+            await self._require_service()
+        elif step[0].isdigit():
+            for worker in self._running():
+                for key in KEYS:
+                    self._tasks.create_task(self._try_to_count(worker, key))
+            await self._cluster.sleep(float(step))
+        elif (index := int(step[1:])) in (one.index for one in self._cluster.members):
+            await self._signal(step[0], index)
+
+    async def _signal(self, letter: str, index: int) -> None:
+        if letter == "p":
+            self._paused.add(index)
+            await self._cluster.pause(index)
+        elif letter == "t":
+            self._stopping.add(index)
+            self._tasks.create_task(self._cluster.remove_member(index))
+        elif index in self._paused:
+            self._paused.remove(index)
+            await self._cluster.resume(index)
+
+    def _running(self) -> list[MemberHandle]:
+        absent = self._paused | self._stopping
+        return [one for one in self._cluster.members if one.index not in absent]
+
+    async def _try_to_count(self, worker: MemberHandle, key: int) -> None:
+        try:
+            await self._count(worker, key)
+        except RejectedError:
+            self._attempts[key] -= 1
+        except (CacheError, ProcessKilledError):
+            pass  # The increment may have taken effect.
+
+    async def _count(self, worker: MemberHandle, key: int) -> None:
+        before = max(self._sums[key], default=0)
+        self._attempts[key] += 1
+        total = await worker.map("shop").incr(key)
+        if total in self._sums[key] or not before < total <= self._attempts[key]:
+            self.violations.append(
+                f"at {self._cluster.now():.2f} s, {worker.name} counted key {key} to {total}"
+                f" after {sorted(self._sums[key])}"
+            )
+        self._sums[key].add(total)
+
+    async def finish(self) -> None:
+        """Resume all workers, start one more, and require that each one counts."""
+        for index in sorted(self._paused):
+            await self.take(f"r{index}")
+        await self.take(str(RECOVERY_SECONDS))
+        if stuck := self._stopping.intersection(one.index for one in self._cluster.members):
+            self.violations.append(f"workers {sorted(stuck)} are still stopping")
+        await self._cluster.add_member(peers=())
+        await self._require_service()
+
+    async def _require_service(self) -> None:
+        try:
+            for worker in self._running():
+                for key in KEYS:
+                    await self._count(worker, key)
+        except CacheError as error:
+            self.violations.append(f"at {self._cluster.now():.2f} s, a call failed: {error}")
+
+
+def play(
+    history: str, folder: Path, *, seed: int = 0, **settings: Any
+) -> list[str]:  # Any: field values
+    """Play a history; return the violations."""
+    violations: list[str] = []
+
+    async def scenario(cluster: TestCluster) -> None:
+        async with asyncio.TaskGroup() as tasks:
+            host = _Host(cluster, tasks)
+            for step in history.split():
+                await host.take(step)
+            await host.finish()
+        violations.extend(host.violations)
+
+    settings = {"partition_count": 6, "leave_timeout": 200.0, "secret": "s" * 32, **settings}
+    run_cluster(scenario, size=0, seed=seed, discovery=_Siblings("shop", folder), **settings)
+    return violations
+
+
+def draw(rng: Random, length: int) -> str:
+    """Return a history with `length` steps on workers."""
+    count = rng.choice([2, 2, 3, 3, 4])
+    running, paused, stopped = list(range(count)), list[int](), set[int]()
+    steps = ["+ 0.3"] * count + ["4"]
+    for _ in range(length):
+        choices = ["+", "+", *(f"t{one}" for one in (*running, *paused) if one not in stopped)]
+        choices += 6 * [f"p{one}" for one in running if one not in stopped]
+        choices += [f"p{one}" for one in running] + 2 * [f"r{one}" for one in paused]
+        steps += [rng.choice(LEADS), step := rng.choice(choices), rng.choice(GAPS)]
+        if step == "+":
+            running.append(count)
+            count += 1
+        elif step[0] == "t":
+            stopped.add(int(step[1:]))
+        else:
+            source, target = (running, paused) if step[0] == "p" else (paused, running)
+            source.remove(int(step[1:]))
+            target.append(int(step[1:]))
+    return " ".join(filter(None, steps))
+
+
+def run(seed: int, folder: Path, length: int) -> list[str]:
+    """Play the history of a seed; return the violations."""
+    history = draw(Random(seed), length)
+    (folder / "journal").write_text(history + "\n")
+    return play(history, folder, seed=seed, replica_count=2 + seed % 2)
