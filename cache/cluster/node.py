@@ -319,8 +319,7 @@ class Node:
         has_data = self._finder.is_only_host or services.dumps.folder.is_busy()
         hand_over_time = self.config.leave_timeout if has_data else 0.0
         self._is_founder = await services.membership.join(self.config.join_timeout + hand_over_time)
-        if not self._is_founder:
-            await services.dumps.note_join()
+        await services.dumps.note_join(is_founder=self._is_founder)
         services.consensus.start()
         self._scope.spawn(services.dumps.learn_history(), name="dumps")
         await self._finder.announce()

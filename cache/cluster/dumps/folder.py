@@ -189,7 +189,7 @@ class DumpFolder:
                 remedy = "make it a folder that this user may write to"
                 if error.errno in (errno.ENOSPC, errno.EDQUOT):
                     remedy = "free some space or inodes"
-                    # Another folder can take the dump. `check_owners` has run only if this one exists.
+                    # Another folder can take the dump. A missing `folder` has skipped `check_owners`.
                     if len(self._locate()) > 1 and folder.is_dir():
                         logger.warning("dumps.folder_full folder=%s: %s", folder, remedy)
                         return

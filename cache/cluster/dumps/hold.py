@@ -23,7 +23,7 @@ from cache.cluster.ids import Address, MemberId
 
 
 class CallHold:
-    """One member's wait for the dumps that have the entries of lost partitions.
+    """One member's wait for the dumps or paused siblings that alone have the latest entries.
 
     Args:
         patience: postpones the deadline while a member loads a dump, or a lost holder has returned.

@@ -8,7 +8,7 @@ The steps, from start to shutdown:
 3. `open`: every other node sends the entries of its dumps to their owners. All nodes then wait as `start.py`
    decides. Until some member serves, the partitions also reject clients and other members.
    After a reboot, the hosts first compare their clocks, see `vote.py`.
-   A start pauses below the member quorum, see `_is_paused`. No other step depends on the quorum.
+   A start pauses below the member quorum, see `_awaits_quorum`. No other step depends on the quorum.
 4. A loaded dump is kept until this member serves and other members, if any, have replicas, or for
    `LOADED_LIFETIME`. It is loaded again if a partition is lost before. Serving members look for dumps whose
    reader or writer was killed. After the loss of a partition, or if a dump has appeared during their own
@@ -166,12 +166,13 @@ class Dumps:
         self._replication.partitions.expects_dumps = self.folder.path is not None
         self.folder.find()
 
-    async def note_join(self) -> None:
+    async def note_join(self, *, is_founder: bool) -> None:
         """Record the siblings that run but are unknown to the cluster that this member has just joined.
 
         They are paused. A member that forms the cluster needs no such record, because its join has waited.
         """
-        if self.folder.is_only_host:
+        self._siblings.supersede_absent()
+        if self.folder.is_only_host and not is_founder:
             running = await self._finder.find()
             self._missed_siblings = set(running) - {
                 one.address for one in self._membership.members()
@@ -262,7 +263,7 @@ class Dumps:
         known = [member.id for member in self._others()]  # Later ones may have formed a cluster.
         start = self._begin_start(known)
         while not start.is_over:
-            if self._is_paused() and not self.folder.found:
+            if self._awaits_quorum() and not self.folder.found:
                 self._opening = self._replication.scope.spawn(self._open_later(start), name="dumps")
                 return
             start = await self._until_quorum(start)
@@ -307,7 +308,7 @@ class Dumps:
             return ()
         return self._membership.peers()
 
-    def _is_paused(self) -> bool:
+    def _awaits_quorum(self) -> bool:
         """Return whether the start waits for the member quorum.
 
         A closing member does not wait inside `open`, because `Node.close` waits for `open` to return.
@@ -321,11 +322,11 @@ class Dumps:
         No owner accepts a dump below the quorum, and the member that completes it may bring one. All
         timeouts therefore restart after a wait. So does the delete history, unless tombstones age here.
         """
-        if not self._is_paused():
+        if not self._awaits_quorum():
             return start
         warn_at = -math.inf
         self._replication.set_awaiting_dumps(awaits=True)
-        while self._is_paused():
+        while self._awaits_quorum():
             if not self._has_entries():
                 self._history = self._early_history = DeleteHistory()
             self.folder.find()
@@ -359,7 +360,7 @@ class Dumps:
         if not start.saw_entries:
             start.note_peers(await self._find_peers(start.absent_peers))
         await self._note_dead(start)
-        if not self._is_paused():
+        if not self._awaits_quorum():
             start.advance(
                 self._progress(),
                 self._awake(),
@@ -402,7 +403,9 @@ class Dumps:
             running = set(await self._finder.find()) - {local.address}
         # No await may follow in this round, or a member could be neither live nor dead.
         start.dead = self._dead_holders()
-        if not start.saw_entries:
+        if (
+            start.saw_dumping or not start.saw_entries
+        ):  # A paused sibling may have replaced the writer.
             start.dead |= self._missed_siblings
         start.note_siblings(
             running=running,
@@ -539,7 +542,7 @@ class Dumps:
 
         The age counts even while all members wait, because the tombstones of other dumps expire meanwhile.
         """
-        return self._is_paused() or self.folder.is_outlived(dump, self._history)
+        return self._awaits_quorum() or self.folder.is_outlived(dump, self._history)
 
     def _on_table(self, old: Table, new: Table) -> None:
         """Get lost partitions from the dumps that are still there.
@@ -596,9 +599,10 @@ class Dumps:
 
     def resume(self, check: TableCheck) -> None:
         """End a stall. Wait for the dumps and the paused siblings that may have later entries."""
-        if check.silent and self._stage is Stage.SERVING and self.folder.path is not None:
+        if self._stage in (Stage.SERVING, Stage.MIGRATING) and self.folder.path is not None:
             self._hold_for_siblings(self._siblings.substitutes(check), None)
-            if not self.folder.is_only_host:  # The silent members may have dumped and left.
+            is_staying_host = self._stage is Stage.SERVING and not self.folder.is_only_host
+            if is_staying_host and check.has_silent_holder:  # It may have dumped and left.
                 self._expect_late_dumps(self._config.tombstone_lifetime)
         if not check.is_outlived:
             self._history = self._history_after_stall()
@@ -683,7 +687,8 @@ class Dumps:
 
     def _on_fetch_progress(self, message: FetchProgress, peer: Peer) -> Reply | Awaitable[Reply]:
         self._replication.partitions.stalls.check_not_outlived()  # `resume` may change the history.
-        if self.folder.is_only_host and self._stage is Stage.SERVING and self._replication.stalled:
+        has_served = self._stage in (Stage.SERVING, Stage.MIGRATING)
+        if self.folder.is_only_host and has_served and self._replication.stalled:
             return self._progress_after_stall(peer)
         return self._progress_for(peer)
 
@@ -825,6 +830,7 @@ class Dumps:
                 lifetime = self._config.tombstone_lifetime
                 self.folder.awaited.renew(sorted(remote), self._clock.monotonic() + lifetime)
                 self._expect_late_dumps(lifetime)
+                self._siblings.supersede_absent()
                 _warn_of_missing_entries(dumps | remote, paused)
             self._apply_hold()
             if self._hold.is_active:

@@ -25,10 +25,22 @@ class PausedSiblings:
     ) -> None:
         self._finder = finder
         self._membership = membership
+        self._partitions = partitions
+        self._superseded = 0
+        """The highest table version that `supersede_absent` has found."""
         self._replicated = partitions.table
         """The last table in which every partition had a backup."""
         if finder.is_only_host and membership.local().holds_data:
             partitions.subscribe(self._on_table)
+
+    def supersede_absent(self) -> None:
+        """Continue the table versions after those of the absent siblings, at a start or after a timeout.
+
+        They can then tell that they were replaced, and the next stall here does not wait for them again.
+        """
+        versions = self._versions()
+        self._superseded = max([self._superseded, *(versions.get(one, 0) for one in self.absent())])
+        self._partitions.skip_versions(self._superseded)
 
     def absent(self) -> set[Address]:
         """Return the siblings that run, but are no live members."""
@@ -52,12 +64,15 @@ class PausedSiblings:
         } - healthy
 
     def substitutes(self, check: TableCheck) -> set[Address]:
-        """Return the unresponsive siblings that may have served during this member's stall.
+        """Return the siblings that may have served during this member's stall, unknown to its table.
 
         A sibling needs a later table to acknowledge a write without this member.
         """
-        ahead = {one for one, version in self._versions().items() if version > check.version_before}
-        return ahead & {*check.silent, *self.absent()}
+        if check.has_serving_responder:
+            return set()
+        before = max(check.version_before, self._superseded)
+        ahead = {one for one, version in self._versions().items() if version > before}
+        return ahead - {*check.same_branch, self._membership.local().address}
 
     def _versions(self) -> dict[Address, int]:
         """Return the table version of each running sibling. A lite member has the version 0."""

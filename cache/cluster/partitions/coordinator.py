@@ -59,6 +59,8 @@ class Coordinator:
 
     def __init__(self, me: MemberId, *, partition_count: int, replica_count: int) -> None:
         self.table: Table = empty_table(partition_count)
+        self.version_floor = 0
+        """A version that all tables of this coordinator exceed."""
         self._me = me
         self._replica_count = replica_count
         self._candidates: tuple[Candidate, ...] = ()
@@ -156,7 +158,7 @@ class Coordinator:
         live = {member.id: member for member in members}
         self._retarget(members)
         version = max(
-            [self.table.id.version, *(merged.version for merged in self._merged)], default=0
+            self.version_floor, self.table.id.version, *(merged.version for merged in self._merged)
         )
         rows, lost = self._next_rows(live, version + 1)
         releases: dict[MemberId, list[int]] = {}

@@ -109,6 +109,10 @@ class _Fetched(NamedTuple):
     uptime: float
     awaits_entries: bool
 
+    @property
+    def is_serving(self) -> bool:
+        return not (self.is_stalled or self.awaits_entries)
+
 
 class PartitionService:
     """Holds the current partition table. On the coordinator, it also publishes the next one."""
@@ -183,6 +187,10 @@ class PartitionService:
         self._wake.set()
         self._scope.spawn(self._coordinate(), name="coordinate")
         self._scope.spawn(self._compare_with_coordinator(), name="compare_tables")
+
+    def skip_versions(self, last: int) -> None:
+        """Give the tables that this member publishes versions above `last`."""
+        self._coordinator.version_floor = last
 
     def found(self) -> None:
         """Become the owner of every partition, because only this member has loaded the dumps.
@@ -528,13 +536,16 @@ class PartitionService:
         longest = min(LONG_SEARCH_TIMEOUT, uptime_min / 2) if awaits_network else 0.0
         search_until = now() + max(SEARCH_TIMEOUT, longest)
         # `before` may lack a member that joined just before the stall.
-        silent = _holders(before) | _holders(self.table)
-        silent.pop(self._me, None)
+        holders = (_holders(before) | _holders(self.table)) - {self._me}
+        responses: dict[MemberId, _Fetched] = {}
+        same_branch: list[Address] = []
 
         def note_response(member: Member, fetched: _Fetched) -> None:
             # Only the first response counts, because a stalled member may end its own check meanwhile.
-            if silent.pop(member.id, None) and not (fetched.is_stalled or fetched.awaits_entries):
-                silent.clear()
+            if member.holds_data and member.id not in responses:
+                responses[member.id] = fetched
+                if not _are_forks(fetched.table, self.table):
+                    same_branch.append(member.address)
 
         uptime = await self._check_with_members(uptime_min, note_response)
         while known and not self._membership.other_addresses():
@@ -546,8 +557,13 @@ class PartitionService:
             uptime = await self._check_with_members(uptime_min, note_response)
             if not awaits_network or now() >= search_until:
                 break
+        serving = {member for member, one in responses.items() if one.is_serving}
         return TableCheck(
-            may_be_outlived and uptime >= uptime_min, before.id.version, list(silent.values())
+            is_outlived=may_be_outlived and uptime >= uptime_min,
+            version_before=before.id.version,
+            same_branch=same_branch,
+            has_serving_responder=bool(serving),
+            has_silent_holder=serving.isdisjoint(holders) and not holders.issubset(responses),
         )
 
     async def _check_with_members(
@@ -610,10 +626,11 @@ class PartitionService:
         """Absorb the tables of other members. Between two branches, prefer the one that more members use.
 
         A stalled member has no vote. Others may have served without it, and it has served nothing, even if it
-        has published tables since.
+        has published tables since. If some of the others serve, it counts only their votes.
         """
         tables = [one.table for one in fetched]
-        voters = tables if self.stalls.is_stalled else [*tables, self.table]
+        serving = [one.table for one in fetched if one.is_serving]
+        voters = (serving or tables) if self.stalls.is_stalled else [*tables, self.table]
         used = Counter(table.id for table in voters)
         by_id = {table.id: table for table in (*tables, self.table)}
 
@@ -860,10 +877,9 @@ class _TableUpdates:
         return message
 
 
-def _holders(table: Table) -> dict[MemberId, Address]:
-    """Return the members that hold a partition, with their addresses."""
-    listed = {one for row in table.rows for one in (*row.replicas, *row.joining)}
-    return {one: address for one, address in table.addresses.items() if one in listed}
+def _holders(table: Table) -> set[MemberId]:
+    """Return the members that hold a partition."""
+    return table.addresses.keys() & {one for row in table.rows for one in row.holders}
 
 
 def _are_forks(one: Table, other: Table) -> bool:

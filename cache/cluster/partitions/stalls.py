@@ -8,7 +8,7 @@ discards the replicas whose partitions the others have kept.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection
 from typing import Final, NamedTuple
 
 from cache.cluster.config import ClusterConfig
@@ -41,11 +41,12 @@ class TableCheck(NamedTuple):
     """Whether others have run for so long that this member's replicas could restore deleted keys."""
     version_before: int
     """The version of a table that this member used just before the stall."""
-    silent: Sequence[Address]
-    """The data members that did not respond, and may have served in this member's place.
-
-    It is empty if one of them has responded and serves, because that member's table shows who served.
-    """
+    same_branch: Collection[Address]
+    """The data members that have responded with a table that needs no merge with this member's."""
+    has_serving_responder: bool
+    """Whether a data member has responded and serves. Its table then shows who has served."""
+    has_silent_holder: bool
+    """Whether a known holder may have served unnoticed, because it is silent and no known holder serves."""
 
 
 class Stalls:

@@ -1,0 +1,58 @@
+"""Counters stay exact while simulated siblings are paused, stopped and started.
+
+`tests/simulations/reloads/blocked.py` explains the steps of a history.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+from tests.simulations.reloads import blocked
+
+pytestmark = [pytest.mark.sim, pytest.mark.slow]
+
+TWO_WORKERS: Final = "+ 0.3 + 0.3 4 "
+
+HISTORIES: Final = {
+    "the only known sibling has stalled too": "p0 4 + 4 p1 4 1 p2 r0 r1 7 1",
+    "the resumed worker hands over to a new one": "p0 4 1 p1 + 4 t0 r0 7 1",
+    "the resumed worker hands over to an old one": "+ 4 p0 4 p1 4 1 p2 t1 r1 1 r0 7 1",
+    "the resumed worker dumps beside a new one": "p1 4 r1 p0 1.5 t1 0.3 p1 + 4 r1 4",
+    "two resumed workers outnumber the serving one": "+ + 4 p1 4 p0 4 p2 0.3 r0 0.3 r1 0.3 t3 7",
+    "the resumed coordinator has published tables": "+ 4 p0 4 p2 1.5 p1 + 4 1.5 4 r0 1.5 1.5",
+    "a write is pending and the substitute has left": "0 p1 4 t0 0.3",
+    "a write is pending and the substitute is paused": "0 p1 4 p0 r1 7",
+}
+
+
+@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("name", HISTORIES)
+def test_a_resumed_worker_loses_no_increment(tmp_path: Path, name: str, seed: int) -> None:
+    assert [] == blocked.play(TWO_WORKERS + HISTORIES[name], tmp_path, seed=seed)
+
+
+def test_a_resumed_worker_waits_for_a_successor_that_has_formed_a_new_cluster(
+    tmp_path: Path,
+) -> None:
+    """The successor waits for the paused worker only once, during its join."""
+    history = TWO_WORKERS + "p0 4 t1 1 + 30 ! p2 r0 4 1"
+
+    assert [] == blocked.play(history, tmp_path, leave_timeout=20.0)
+
+
+def test_a_wait_that_has_timed_out_is_not_repeated_at_the_next_stall(tmp_path: Path) -> None:
+    """Worker 1 has used many more tables than worker 0. The timeout itself loses increments."""
+    history = TWO_WORKERS + "p0 4 + 4 t2 1 p1 r0 35 ! p0 2 r0 !"
+
+    violations = blocked.play(history, tmp_path, leave_timeout=20.0)
+
+    assert violations
+    assert [] == [one for one in violations if "counted" not in one]
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_random_pauses_and_reloads_lose_no_increment(tmp_path: Path, seed: int) -> None:
+    assert [] == blocked.run(seed, tmp_path, 8)
