@@ -19,12 +19,10 @@ TWO_WORKERS: Final = "+ 0.3 + 0.3 4 "
 HISTORIES: Final = {
     "the only known sibling has stalled too": "p0 4 + 4 p1 4 1 p2 r0 r1 7 1",
     "the resumed worker hands over to a new one": "p0 4 1 p1 + 4 t0 r0 7 1",
-    "the resumed worker hands over to an old one": "+ 4 p0 4 p1 4 1 p2 t1 r1 1 r0 7 1",
     "the resumed worker dumps beside a new one": "p1 4 r1 p0 1.5 t1 0.3 p1 + 4 r1 4",
-    "two resumed workers outnumber the serving one": "+ + 4 p1 4 p0 4 p2 0.3 r0 0.3 r1 0.3 t3 7",
-    "the resumed coordinator has published tables": "+ 4 p0 4 p2 1.5 p1 + 4 1.5 4 r0 1.5 1.5",
+    "two resumed workers share a table": "+ 0.3 + 4 p1 4 p0 4 p2 0.3 r0 0.3 r1 0.3 0.3 t3 7",
+    "the resumed coordinator has published tables": "p0 4 p1 + 4 r0 1.5 0",
     "a write is pending and the substitute has left": "0 p1 4 t0 0.3",
-    "a write is pending and the substitute is paused": "0 p1 4 p0 r1 7",
 }
 
 

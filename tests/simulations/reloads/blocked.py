@@ -113,6 +113,7 @@ class _Host:
 
     async def finish(self) -> None:
         """Resume all workers, start one more, and require that each one counts."""
+        await self.take("0")
         for index in sorted(self._paused):
             await self.take(f"r{index}")
         await self.take(str(RECOVERY_SECONDS))
@@ -150,13 +151,16 @@ def play(
 
 
 def draw(rng: Random, length: int) -> str:
-    """Return a history with `length` steps on workers."""
+    """Return a history with up to `length` steps on workers, after its initial starts and pauses."""
     count = rng.choice([2, 2, 3, 3, 4])
     running, paused, stopped = list(range(count)), list[int](), set[int]()
     steps = ["+ 0.3"] * count + ["4"]
-    for _ in range(length):
+    if rng.random() < 0.75:  # Few random histories would pause the only current worker.
+        running, paused = [], rng.sample(running, count)
+        steps += [f"{rng.choice(LEADS)} p{one} {rng.choice(GAPS[2:])}".strip() for one in paused]
+    for _ in range(rng.randint(1, length)):
         choices = ["+", "+", *(f"t{one}" for one in (*running, *paused) if one not in stopped)]
-        choices += 6 * [f"p{one}" for one in running if one not in stopped]
+        choices += 2 * [f"p{one}" for one in running if one not in stopped]
         choices += [f"p{one}" for one in running] + 2 * [f"r{one}" for one in paused]
         steps += [rng.choice(LEADS), step := rng.choice(choices), rng.choice(GAPS)]
         if step == "+":
