@@ -32,6 +32,7 @@ class PausedSiblings:
         """The last table in which every partition had a backup."""
         if finder.is_only_host and membership.local().holds_data:
             partitions.subscribe(self._on_table)
+            partitions.is_behind = lambda: bool(self._ahead_of(partitions.table.id.version))
 
     def supersede_absent(self) -> None:
         """Continue the table versions after those of the absent siblings, at a start or after a timeout.
@@ -70,9 +71,12 @@ class PausedSiblings:
         """
         if check.has_serving_responder:
             return set()
-        before = max(check.version_before, self._superseded)
-        ahead = {one for one, version in self._versions().items() if version > before}
-        return ahead - {*check.same_branch, self._membership.local().address}
+        return self._ahead_of(check.version_before).difference(check.same_branch)
+
+    def _ahead_of(self, version: int) -> set[Address]:
+        """Return the other siblings that have used a later table, except superseded ones."""
+        version, me = max(version, self._superseded), self._membership.local().address
+        return {one for one, theirs in self._versions().items() if theirs > version and one != me}
 
     def _versions(self) -> dict[Address, int]:
         """Return the table version of each running sibling. A lite member has the version 0."""

@@ -145,6 +145,8 @@ class PartitionService:
         """Whether this member starts or leaves with dumps. Then only the start shows what was lost."""
         self.awaits_entries = False
         """See `TableReply.awaits_entries`."""
+        self.is_behind: Callable[[], bool] = lambda: False
+        """Returns whether a sibling has used a later table than this member, even if it is paused now."""
         self.stalls = Stalls(config, clock.monotonic)
         self._listeners: list[TableListener] = []
         self._releaser: Releaser | None = None
@@ -707,8 +709,10 @@ class PartitionService:
         if self.coordinator_id() != self._me or self._is_minority(members):
             return
         # A lone member may still find others; see `revalidate`. After a long stall, a new epoch would let
-        # this member copy deleted keys to the others.
-        if (len(members) == 1 and self.stalls.is_stalled) or self.stalls.may_be_outlived:
+        # this member copy deleted keys to the others. A member that is behind would begin a branch with
+        # old entries, which could win the merge.
+        awaits_check = self.stalls.is_stalled and (len(members) == 1 or self.is_behind())
+        if awaits_check or self.stalls.may_be_outlived:
             await asyncio.sleep(RETRY_INTERVAL)
             self._wake.set()
             return

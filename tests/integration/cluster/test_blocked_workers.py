@@ -54,3 +54,11 @@ def test_a_wait_that_has_timed_out_is_not_repeated_at_the_next_stall(tmp_path: P
 @pytest.mark.parametrize("seed", range(12))
 def test_random_pauses_and_reloads_lose_no_increment(tmp_path: Path, seed: int) -> None:
     assert [] == blocked.run(seed, tmp_path, 8)
+
+
+def test_a_resumed_coordinator_begins_no_branch_while_a_paused_sibling_is_ahead(
+    tmp_path: Path,
+) -> None:
+    history = 4 * "+ 0.3 " + "4 p0 p1 7 p2 1.5 p3 4 r3 7 p3 r2 1.5 r0 1.5"
+
+    assert [] == blocked.play(history, tmp_path, seed=3267)
