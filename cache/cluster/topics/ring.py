@@ -159,10 +159,7 @@ class Ring:
         return removed
 
     def _discard_segments(self) -> None:
-        """Discard empty segments that are older than the latest `CURSOR_MAX`.
-
-        The floors of former owners add such segments again, and no cursor could record that it has read them.
-        """
+        """Discard empty segments that are older than the latest `CURSOR_MAX`."""
         for name in list(self._segments)[:-CURSOR_MAX]:
             if not self._segments[name].sizes and name != self._own:
                 del self._segments[name]
@@ -171,18 +168,23 @@ class Ring:
 
     def present(self) -> dict[Segment, int]:
         """Return a cursor that skips all messages that are visible now."""
-        self._discard_segments()
         return {
             name: min(segment.unconfirmed, default=segment.high + 1) - 1
-            for name, segment in self._segments.items()
+            for name, segment in self._segments.items()[-CURSOR_MAX:]
         }
 
     def read(self, cursor: Cursor, *, limit: int, limit_bytes: int, now: float) -> Slice:
         """Return the messages after `cursor`, within both limits. The first message may exceed them."""
-        self._discard_segments()
         found = Slice(cursor=dict(cursor))
         size = missed = 0
-        for name, segment in self._segments.items():
+        latest = self._segments.items()[-CURSOR_MAX:]
+        if (
+            len(self._segments) > CURSOR_MAX
+        ):  # A merge has added segments. Read as after the next `evict`.
+            name, oldest = latest.pop(0)
+            found.cursor[name] = max(oldest.high, cursor.get(name, 0))
+            missed = found.cursor[name] - cursor.get(name, 0)
+        for name, segment in latest:
             number = found.cursor.get(name, 0)
             while number < segment.high:
                 number += 1

@@ -417,3 +417,31 @@ async def test_tasks_that_share_a_subscription_receive_each_message_once(
     remote = cluster.member(1 - await owner_of(cluster))
 
     assert [1, 2, 3, 4] == sorted(await remote.run(read))
+
+
+@pytest.mark.sim
+def test_a_reader_that_resumes_is_told_of_each_loss_once() -> None:
+    """The second owner's messages evict the whole segment of the first."""
+
+    async def publish(node: Node) -> None:
+        for number in range(3):
+            await node.topic(TOPIC, reliable=True, capacity=3).publish(number)
+
+    async def read_one_at_a_time(node: Node) -> list[int]:
+        position, missed = BEGINNING, []
+        for _ in range(3):
+            async with node.topic(TOPIC, reliable=True).subscribe(position) as messages:
+                message = await anext(messages)
+            position = message.position
+            missed.append(message.missed)
+        return missed
+
+    async def scenario(cluster: TestCluster) -> None:
+        await cluster.member(0).run(publish)
+        successor = await cluster.add_member()
+        await cluster.remove_member(0)
+        await successor.run(publish)
+
+        assert [3, 0, 0] == await successor.run(read_one_at_a_time)
+
+    run_cluster(scenario, size=1, partition_count=4)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -178,6 +179,18 @@ def test_a_reader_learns_once_that_it_has_missed_discarded_segments() -> None:
 
     assert ((6, 1, 1), 1) == numbers(found)[0]
     assert not read(ring, found.cursor)
+
+
+@pytest.mark.parametrize("limit", [7, 1000])
+def test_a_merge_beyond_the_length_of_a_cursor_repeats_no_message(limit: int) -> None:
+    places = [(owner, 1, 1) for owner in range(CURSOR_MAX + 5)]
+    ring, slices = ring_of(*places), [Slice()]
+
+    for _ in range(50):
+        slices.append(read(ring, slices[-1].cursor, limit=limit))
+
+    assert places[6:] == [place for one in slices for place in one.places]
+    assert 1 == sum(sum(one.missed) + one.missed_after for one in slices)
 
 
 def test_the_floors_of_former_owners_do_not_lengthen_a_cursor() -> None:
