@@ -170,6 +170,7 @@ class Dumps:
         """Record the siblings that run but are unknown to the cluster that this member has just joined.
 
         They are paused. A member that forms the cluster needs no such record, because its join has waited.
+        Both kinds of member continue the table versions of absent siblings.
         """
         self._siblings.supersede_absent()
         if self.folder.is_only_host and not is_founder:
@@ -317,7 +318,7 @@ class Dumps:
         return not (self._membership.standing().has_quorum or is_awaited)
 
     async def _until_quorum(self, start: Start) -> Start:
-        """Wait while the start is paused; return the start to continue with.
+        """Wait for the member quorum; return the start to continue with.
 
         No owner accepts a dump below the quorum, and the member that completes it may bring one. All
         timeouts therefore restart after a wait. So does the delete history, unless tombstones age here.
@@ -538,7 +539,7 @@ class Dumps:
                 logger.info("dumps.put_off path=%s error=%s", dump.path, error)
 
     def _must_stop(self, dump: Dump) -> bool:
-        """Return whether the start is paused, or the rest of a dump could restore deleted keys.
+        """Return whether the start lacks its quorum, or the rest of a dump could restore deleted keys.
 
         The age counts even while all members wait, because the tombstones of other dumps expire meanwhile.
         """

@@ -14,6 +14,7 @@ import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
+from itertools import combinations
 from typing import Final, NamedTuple, TypeVar
 
 from cache.asyncio_cleanup import FutureWaiters, time_limit
@@ -540,14 +541,14 @@ class PartitionService:
         # `before` may lack a member that joined just before the stall.
         holders = (_holders(before) | _holders(self.table)) - {self._me}
         responses: dict[MemberId, _Fetched] = {}
-        same_branch: list[Address] = []
+        tables: dict[Address, Table] = {}
+        own_tables: list[Table] = []
 
         def note_response(member: Member, fetched: _Fetched) -> None:
             # Only the first response counts, because a stalled member may end its own check meanwhile.
             if member.holds_data and member.id not in responses:
-                responses[member.id] = fetched
-                if not _are_forks(fetched.table, self.table):
-                    same_branch.append(member.address)
+                responses[member.id], tables[member.address] = fetched, fetched.table
+                own_tables.append(self.table)
 
         uptime = await self._check_with_members(uptime_min, note_response)
         while known and not self._membership.other_addresses():
@@ -560,10 +561,12 @@ class PartitionService:
             if not awaits_network or now() >= search_until:
                 break
         serving = {member for member, one in responses.items() if one.is_serving}
+        distinct = {table.id: table for table in (*own_tables, *tables.values())}.values()
+        has_fork = any(_are_forks(*pair) for pair in combinations(distinct, 2))
         return TableCheck(
             is_outlived=may_be_outlived and uptime >= uptime_min,
             version_before=before.id.version,
-            same_branch=same_branch,
+            same_branch=[] if has_fork else list(tables),
             has_serving_responder=bool(serving),
             has_silent_holder=serving.isdisjoint(holders) and not holders.issubset(responses),
         )

@@ -42,7 +42,7 @@ class TableCheck(NamedTuple):
     version_before: int
     """The version of a table that this member used just before the stall."""
     same_branch: Collection[Address]
-    """The data members that have responded with a table that needs no merge with this member's."""
+    """The data members that have responded; none if their tables and this member's need a merge."""
     has_serving_responder: bool
     """Whether a data member has responded and serves. Its table then shows who has served."""
     has_silent_holder: bool

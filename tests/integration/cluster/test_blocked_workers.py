@@ -22,6 +22,7 @@ HISTORIES: Final = {
     "the resumed worker dumps beside a new one": "p1 4 r1 p0 1.5 t1 0.3 p1 + 4 r1 4",
     "two resumed workers share a table": "+ 0.3 + 4 p1 4 p0 4 p2 0.3 r0 0.3 r1 0.3 0.3 t3 7",
     "the resumed coordinator has published tables": "p0 4 p1 + 4 r0 1.5 0",
+    "the others have two branches": "+ 4 p0 1.5 p1 4 p2 r1 1.5 p1 2",
     "a write is pending and the substitute has left": "0 p1 4 t0 0.3",
 }
 
