@@ -362,11 +362,13 @@ class Dumps:
             start.note_peers(await self._find_peers(start.absent_peers))
         await self._note_dead(start)
         if not self._awaits_quorum():
+            mine = self._progress()
+            found = {name for one in (mine, *responses.values()) for name in one.dumps}
             start.advance(
-                self._progress(),
+                mine,
                 self._awake(),
                 others=[member.id for member in self._others()],
-                is_folder_busy=self.folder.is_busy(),
+                is_folder_busy=bool(self.folder.other_names() - found),
                 last_loss=self._last_loss(),
             )
         if not start.is_over:

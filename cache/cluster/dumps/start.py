@@ -172,7 +172,8 @@ class Start:
             mine: the progress of this member.
             now: the current instant.
             others: the other live data members.
-            is_folder_busy: whether another process has locked a dump in this member's folder.
+            is_folder_busy: whether this member's folder has a dump that no member has found. A process that
+                starts or exits has locked it, and it may be later than the found ones.
             last_loss: the version of the last table in which a partition lost all replicas; infinity if the
                 next table will say so. The responses may be older than that loss.
         """
@@ -226,7 +227,8 @@ class Start:
             (Stage.MIGRATING in stages and not self.saw_dumping, Phase.COMPLETE),
             (self._has_paused_sibling, Phase.LOADING),
             (bool(self.absent_peers), Phase.AWAITING_HOST),
-            (not self._is_restart, Phase.AWAITING_MEMBER if is_folder_busy else Phase.COMPLETE),
+            (is_folder_busy, Phase.AWAITING_MEMBER),
+            (not self._is_restart, Phase.COMPLETE),
             (len(recovered(members)) < self._partition_count, Phase.AWAITING_HOST),
             (any(members[self._me].awaited.values()), Phase.AWAITING_HOST),
             (is_moving and self._may_merge, Phase.MERGING),

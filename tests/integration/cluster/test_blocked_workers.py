@@ -23,6 +23,7 @@ HISTORIES: Final = {
     "two resumed workers share a table": "+ 0.3 + 4 p1 4 p0 4 p2 0.3 r0 0.3 r1 0.3 0.3 t3 7",
     "the resumed coordinator has published tables": "p0 4 p1 + 4 r0 1.5 0",
     "the others have two branches": "+ 4 p0 1.5 p1 4 p2 r1 1.5 p1 2",
+    "the exiting worker locks the later dump": "p1 2.7 t1 t0 3.5 r1 0.001 + 0.05 0.1",
     "a write is pending and the substitute has left": "0 p1 4 t0 0.3",
 }
 

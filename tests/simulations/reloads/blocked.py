@@ -28,7 +28,7 @@ from cache.testing.members import MemberHandle
 from cache.testing.sim.world import ProcessKilledError
 
 KEYS: Final = range(8)
-GAPS: Final = ("0", "0.3", "1.5", "4", "4", "7")
+GAPS: Final = ("0.001", "0.05", "0.3", "1.5", "3.01", "4", "7")
 """Seconds between two steps. A pause of 1.5 s is a stall, and one of 4 s counts as a death."""
 
 LEADS: Final = ("", "", "0", "0.0005")
@@ -157,7 +157,7 @@ def draw(rng: Random, length: int) -> str:
     steps = ["+ 0.3"] * count + ["4"]
     if rng.random() < 0.75:  # Few random histories would pause the only current worker.
         running, paused = [], rng.sample(running, count)
-        steps += [f"{rng.choice(LEADS)} p{one} {rng.choice(GAPS[2:])}".strip() for one in paused]
+        steps += [f"{rng.choice(LEADS)} p{one} {rng.choice(GAPS[3:])}".strip() for one in paused]
     for _ in range(rng.randint(1, length)):
         choices = ["+", "+", *(f"t{one}" for one in (*running, *paused) if one not in stopped)]
         choices += 2 * [f"p{one}" for one in running if one not in stopped]

@@ -193,8 +193,9 @@ def test_the_merge_with_a_sibling_that_was_paused_is_awaited() -> None:
     assert Phase.COMPLETE is play(start, "empty serving")
 
 
-def test_a_process_that_has_locked_the_dumps_is_awaited() -> None:
-    assert Phase.AWAITING_MEMBER is play(begin(), "empty", is_folder_busy=True)
+@pytest.mark.parametrize("loaded", ["empty", "all"])
+def test_a_process_that_has_locked_the_dumps_is_awaited(loaded: str) -> None:
+    assert Phase.AWAITING_MEMBER is play(begin(), loaded, is_folder_busy=True)
 
 
 @pytest.mark.parametrize("is_only_host", [False, True])
