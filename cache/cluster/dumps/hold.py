@@ -118,27 +118,30 @@ class CallHold:
             paused: the addresses of the siblings that run, but are no live members.
 
         Returns:
-            Whether the hold has ended although entries may still be missing.
+            Whether a wait has timed out, so that entries may be missing.
         """
         if not self._is_round_outdated:
             self.awaited -= {name for one in members.values() if one for name in one.loaded}
         responses = [one for one in members.values() if one is not None]
-        # Other transfers do not count, because each join would extend the wait for a paused reader.
-        if any(one.is_loading for one in responses) or not self.lost_holders.isdisjoint(members):
+        overdue = self.siblings.intersection(paused) if now >= self._first_deadline else set()
+        self.siblings -= overdue
+        awaits_sibling = not self.siblings.isdisjoint(paused)
+        # Other transfers do not count, because each join would extend the wait for a paused process.
+        is_loading = any(one.is_loading for one in responses)
+        if not awaits_sibling and (is_loading or not self.lost_holders.isdisjoint(members)):
             extended = self._patience.extended(self._first_deadline, responses, now)
             self._deadline = max(self._deadline, extended)
         if any(self.awaited.intersection(one.dumps) for one in responses if one.is_loading):
             self._host_deadline = now + self._patience.host_timeout  # The reader may be killed.
-        awaits_sibling = not self.siblings.isdisjoint(paused)
         waits = self._is_round_outdated or awaits_sibling or self._waits(members, dumps)
         awaits_host = bool(self.awaited)
         if (waits or (awaits_host and now < self._host_deadline)) and now < self._deadline:
-            return False
+            return bool(overdue)
         self.is_active, self.partitions = False, frozenset()
         self.siblings.clear()
         self.lost_holders.clear()
         self.awaited.clear()
-        return waits or awaits_host
+        return waits or awaits_host or bool(overdue)
 
     def _waits(self, members: Mapping[MemberId, StartProgress | None], dumps: set[str]) -> bool:
         responses = [one for one in members.values() if one is not None]

@@ -64,3 +64,16 @@ def test_a_resumed_coordinator_begins_no_branch_while_a_paused_sibling_is_ahead(
     history = 4 * "+ 0.3 " + "4 p0 p1 7 p2 1.5 p3 4 r3 7 p3 r2 1.5 r0 1.5"
 
     assert [] == blocked.play(history, tmp_path, seed=3267)
+
+
+@pytest.mark.parametrize(
+    "changes",
+    ["+ 4 t3 8 + 4 t4 8 + 4 t5 4", "+ 4 t0 8 + 4 t3 8 + 4 t4 4", "4 p1 6 r1 " * 8],
+    ids=["scripts", "replacements", "stalls"],
+)
+def test_other_workers_do_not_extend_the_wait_for_a_paused_one(
+    tmp_path: Path, changes: str
+) -> None:
+    history = TWO_WORKERS + f"+ 4 p1 p2 5 r1 {changes} !"
+
+    assert [] == blocked.play(history, tmp_path, leave_timeout=20.0, partition_count=12)
