@@ -368,7 +368,7 @@ class Dumps:
                 mine,
                 self._awake(),
                 others=[member.id for member in self._others()],
-                is_folder_busy=bool(self.folder.other_names() - found),
+                has_unfound_dump=bool(self.folder.other_names() - found),
                 last_loss=self._last_loss(),
             )
         if not start.is_over:
@@ -406,9 +406,8 @@ class Dumps:
             running = set(await self._finder.find()) - {local.address}
         # No await may follow in this round, or a member could be neither live nor dead.
         start.dead = self._dead_holders()
-        if (
-            start.saw_dumping or not start.saw_entries
-        ):  # A paused sibling may have replaced the writer.
+        # A paused sibling may have replaced the writer.
+        if start.saw_dumping or not start.saw_entries:
             start.dead |= self._missed_siblings
         start.note_siblings(
             running=running,

@@ -163,7 +163,7 @@ class Start:
         now: float,
         *,
         others: Collection[MemberId],
-        is_folder_busy: bool,
+        has_unfound_dump: bool,
         last_loss: float = 0,
     ) -> Phase:
         """End the round and return the next phase.
@@ -172,7 +172,7 @@ class Start:
             mine: the progress of this member.
             now: the current instant.
             others: the other live data members.
-            is_folder_busy: whether this member's folder has a dump that no member has found. A process that
+            has_unfound_dump: whether this member's folder has a dump that no member has found. A process that
                 starts or exits has locked it, and it may be later than the found ones.
             last_loss: the version of the last table in which a partition lost all replicas; infinity if the
                 next table will say so. The responses may be older than that loss.
@@ -186,7 +186,7 @@ class Start:
         if self.saw_entries or self._is_restart:
             self.absent_peers = []  # Members or dumps say which hosts are needed.
         self.phase = self._next(
-            members, lacks_response=lacks_response, is_folder_busy=is_folder_busy
+            members, lacks_response=lacks_response, has_unfound_dump=has_unfound_dump
         )
         if not self.is_ordinary_join:
             self._postpone(members, others, now)
@@ -215,7 +215,7 @@ class Start:
         members: Mapping[MemberId, StartProgress],
         *,
         lacks_response: bool,
-        is_folder_busy: bool,
+        has_unfound_dump: bool,
     ) -> Phase:
         stages = {one.stage for one in members.values()}
         versions = {one.settled_version for one in members.values()}
@@ -227,7 +227,7 @@ class Start:
             (Stage.MIGRATING in stages and not self.saw_dumping, Phase.COMPLETE),
             (self._has_paused_sibling, Phase.LOADING),
             (bool(self.absent_peers), Phase.AWAITING_HOST),
-            (is_folder_busy, Phase.AWAITING_MEMBER),
+            (has_unfound_dump, Phase.AWAITING_MEMBER),
             (not self._is_restart, Phase.COMPLETE),
             (len(recovered(members)) < self._partition_count, Phase.AWAITING_HOST),
             (any(members[self._me].awaited.values()), Phase.AWAITING_HOST),

@@ -216,9 +216,8 @@ class ReliableSubscription:
 
     def _next(self) -> ReliableMessage:
         place, value, missed = self._queue.popleft()
-        if (
-            missed and self._cursor
-        ):  # The position must pass the missed messages of earlier segments.
+        # The position must pass the missed messages of earlier segments.
+        if missed and self._cursor:
             self._read.update(pair for pair in self._cursor.items() if pair[0] < place[:2])
         self._read[place[:2]] = place[2]
         return ReliableMessage(

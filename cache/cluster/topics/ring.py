@@ -178,9 +178,8 @@ class Ring:
         found = Slice(cursor=dict(cursor))
         size = missed = 0
         latest = self._segments.items()[-CURSOR_MAX:]
-        if (
-            len(self._segments) > CURSOR_MAX
-        ):  # A merge has added segments. Read as after the next `evict`.
+        # A merge can add more segments than a cursor holds. Skip the messages that `evict` will remove.
+        if len(self._segments) > CURSOR_MAX:
             name, oldest = latest.pop(0)
             found.cursor[name] = max(oldest.high, cursor.get(name, 0))
             missed = found.cursor[name] - cursor.get(name, 0)

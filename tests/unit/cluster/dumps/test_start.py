@@ -54,14 +54,14 @@ def begin(*known: MemberId, is_only_host: bool = False) -> Start:
     )
 
 
-def play(start: Start, members: str, now: float = 0.0, *, is_folder_busy: bool = False) -> Phase:
+def play(start: Start, members: str, now: float = 0.0, *, has_unfound_dump: bool = False) -> Phase:
     """Run one round. The first word describes the starting member, and the others respond or are silent."""
     mine, *words = members.split()
     others = dict(zip((OTHER, THIRD), words, strict=False))
     for member, word in others.items():
         if word != "silent":
             start.receive(member, MEMBERS[word], version=VERSION)
-    return start.advance(MEMBERS[mine], now, others=others, is_folder_busy=is_folder_busy)
+    return start.advance(MEMBERS[mine], now, others=others, has_unfound_dump=has_unfound_dump)
 
 
 ROUNDS: Final = {
@@ -137,7 +137,7 @@ def test_a_dump_is_awaited_if_its_writer_left_after_the_other_leavers_responded(
     start.receive(OTHER, replace(MEMBERS["migrating"], version_at_leave=45), version=VERSION)
 
     assert phase is start.advance(
-        EMPTY, 0.0, others=[OTHER], is_folder_busy=False, last_loss=last_loss
+        EMPTY, 0.0, others=[OTHER], has_unfound_dump=False, last_loss=last_loss
     )
 
 
@@ -188,14 +188,14 @@ def test_the_merge_with_a_sibling_that_was_paused_is_awaited() -> None:
     start.note_siblings(running=[PAUSED], live=[PAUSED], absent_deadline=ABSENT)
     start.receive(OTHER, replace(MEMBERS["serving"], settled_version=UNSETTLED), version=VERSION)
 
-    assert Phase.LOADING is start.advance(EMPTY, 0.0, others=[OTHER], is_folder_busy=False)
+    assert Phase.LOADING is start.advance(EMPTY, 0.0, others=[OTHER], has_unfound_dump=False)
     assert not start.is_ordinary_join
     assert Phase.COMPLETE is play(start, "empty serving")
 
 
 @pytest.mark.parametrize("loaded", ["empty", "all"])
 def test_a_process_that_has_locked_the_dumps_is_awaited(loaded: str) -> None:
-    assert Phase.AWAITING_MEMBER is play(begin(), loaded, is_folder_busy=True)
+    assert Phase.AWAITING_MEMBER is play(begin(), loaded, has_unfound_dump=True)
 
 
 @pytest.mark.parametrize("is_only_host", [False, True])
@@ -205,7 +205,7 @@ def test_a_member_that_may_serve_another_cluster_is_awaited(is_only_host: bool) 
     play(start, "note empty")
 
     start.receive(OTHER, MEMBERS["serving"], version=VERSION + 1)
-    phase = start.advance(EMPTY, 0.0, others=[OTHER], is_folder_busy=False)
+    phase = start.advance(EMPTY, 0.0, others=[OTHER], has_unfound_dump=False)
 
     assert is_only_host == start.is_ordinary_join == (phase is Phase.COMPLETE)
 
@@ -217,7 +217,7 @@ def test_a_successor_that_serves_first_does_not_delay_the_others(leaver: str) ->
 
     start.receive(OTHER, MEMBERS[leaver], version=VERSION)
     start.receive(THIRD, replace(MEMBERS["serving"], settled_version=UNSETTLED), version=VERSION)
-    phase = start.advance(EMPTY, 0.0, others=[OTHER, THIRD], is_folder_busy=False)
+    phase = start.advance(EMPTY, 0.0, others=[OTHER, THIRD], has_unfound_dump=False)
 
     assert (Phase.COMPLETE if leaver == "migrating" else Phase.LOADING) is phase
 
@@ -226,7 +226,7 @@ def play_with_transfer(start: Start, other: str, now: float) -> Phase:
     """Run a round in which this member has all partitions, and has just received entries."""
     start.receive(OTHER, MEMBERS[other], version=VERSION)
     mine = replace(MEMBERS["all"], since_transfer=0.0)
-    return start.advance(mine, now, others=[OTHER], is_folder_busy=False)
+    return start.advance(mine, now, others=[OTHER], has_unfound_dump=False)
 
 
 @pytest.mark.parametrize(
