@@ -8,7 +8,7 @@ The steps, from start to shutdown:
 3. `open`: every other node sends the entries of its dumps to their owners. All nodes then wait as `start.py`
    decides. Until some member serves, the partitions also reject clients and other members.
    After a reboot, the hosts first compare their clocks, see `vote.py`.
-   A start pauses below the member quorum, see `_awaits_quorum`. No other step depends on the quorum.
+   A start waits below the member quorum, see `_awaits_quorum`. No other step depends on the quorum.
 4. A loaded dump is kept until this member serves and other members, if any, have replicas, or for
    `LOADED_LIFETIME`. It is loaded again if a partition is lost before. Serving members look for dumps whose
    reader or writer was killed. After the loss of a partition, or if a dump has appeared during their own
@@ -406,7 +406,7 @@ class Dumps:
             running = set(await self._finder.find()) - {local.address}
         # No await may follow in this round, or a member could be neither live nor dead.
         start.dead = self._dead_holders()
-        # A paused sibling may have replaced the writer.
+        # A paused sibling may have replaced the writer of a dump.
         if start.saw_dumping or not start.saw_entries:
             start.dead |= self._missed_siblings
         start.note_siblings(

@@ -527,9 +527,8 @@ class ReplicationService:
                         self._begin_epoch(ownership, old, new)
                     elif ownership.frozen and is_doubtful:  # The handover may have taken place.
                         self._compare_after_release(ownership, new)
-                    if self._awaits_lost_dump and len(row.replicas) == 1 < len(
-                        ownership.row.replicas
-                    ):
+                    loses_last_backup = len(row.replicas) == 1 < len(ownership.row.replicas)
+                    if self._awaits_lost_dump and loses_last_backup:
                         # The dropped backup may have replaced this member without its pending writes.
                         ownership.abandon(IndeterminateError("the owner stalled during the write"))
                     ownership.update(row)
