@@ -166,18 +166,31 @@ class Dumps:
         self._replication.partitions.expects_dumps = self.folder.path is not None
         self.folder.find()
 
-    async def note_join(self, *, is_founder: bool) -> None:
-        """Record the siblings that run but are unknown to the cluster that this member has just joined.
+    def note_join(self, *, is_founder: bool, deadline: float) -> None:
+        """Prepare the start for siblings that are paused.
 
-        They are paused. A member that forms the cluster needs no such record, because its join has waited.
-        Both kinds of member continue the table versions of absent siblings.
+        Args:
+            is_founder: whether this member forms the cluster. Its join has then waited for them already.
+            deadline: the instant at which the join would have timed out.
         """
         self._siblings.supersede_absent()
-        if self.folder.is_only_host and not is_founder:
-            running = await self._finder.find()
-            self._missed_siblings = set(running) - {
-                one.address for one in self._membership.members()
-            }
+        if self._finder.is_only_host and not is_founder:
+            self._missed_siblings = self._siblings.absent()
+            self._siblings.awaits_first_table = True
+            self._replication.scope.spawn(self._give_up_first_table(deadline), name="dumps")
+
+    async def _give_up_first_table(self, deadline: float) -> None:
+        """Let this member begin an empty table if it has received none by `deadline`.
+
+        A join delivers only the member list. All siblings can block before their table follows.
+        """
+        await asyncio.sleep(deadline - self._clock.monotonic())
+        siblings = self._siblings
+        siblings.awaits_first_table = False
+        if not self._replication.partitions.table.id.version and (paused := siblings.absent()):
+            siblings.supersede_absent()
+            siblings.given_up = paused
+            _warn_of_missing_entries(set(), paused)
 
     async def learn_history(self) -> None:
         """Request the cluster's delete history until a member knows it, or `open` begins.
@@ -403,7 +416,7 @@ class Dumps:
             lite = [m for m in self._membership.members() if m.id != local.id and not m.holds_data]
             for response in await asyncio.gather(*map(self._fetch_progress, lite)):
                 start.dead.update(() if response is None else response.dead)
-            running = set(await self._finder.find()) - {local.address}
+            running = set(await self._finder.find()) - {local.address} - self._siblings.given_up
         # No await may follow in this round, or a member could be neither live nor dead.
         start.dead = self._dead_holders()
         # A paused sibling may have replaced the writer of a dump.

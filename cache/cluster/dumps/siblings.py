@@ -30,9 +30,13 @@ class PausedSiblings:
         """The highest table version that `supersede_absent` has found."""
         self._replicated = partitions.table
         """The last table in which every partition had a backup."""
+        self.awaits_first_table = False
+        """Whether this member may not begin a table while a running sibling has one."""
+        self.given_up: set[Address] = set()
+        """The siblings that were absent when that wait timed out. The start does not wait for them again."""
         if finder.is_only_host and membership.local().holds_data:
             partitions.subscribe(self._on_table)
-            partitions.is_behind = lambda: bool(self._ahead_of(partitions.table.id.version))
+        partitions.is_behind = self._is_behind
 
     def supersede_absent(self) -> None:
         """Continue the table versions after those of the absent siblings, at a start or after a timeout.
@@ -65,13 +69,19 @@ class PausedSiblings:
         } - healthy
 
     def substitutes(self, check: TableCheck) -> set[Address]:
-        """Return the siblings that may have served during this member's stall, unknown to its table.
+        """Return the siblings that may have acknowledged writes without this member during its stall.
 
-        A sibling needs a later table to acknowledge a write without this member.
+        Such a sibling has used a later table. It does not count if this member has received that table.
         """
         if check.has_serving_responder:
             return set()
         return self._ahead_of(check.version_before).difference(check.same_branch)
+
+    def _is_behind(self) -> bool:
+        """Return whether a sibling has used a later table than this member."""
+        if version := self._partitions.table.id.version:
+            return bool(self._ahead_of(version))
+        return self.awaits_first_table and any(self._versions().values())
 
     def _ahead_of(self, version: int) -> set[Address]:
         """Return the other siblings that have used a later table, except superseded ones."""

@@ -711,11 +711,7 @@ class PartitionService:
         members = self._membership.members()
         if self.coordinator_id() != self._me or self._is_minority(members):
             return
-        # A lone member may still find others; see `revalidate`. After a long stall, a new epoch would let
-        # this member copy deleted keys to the others. A member that is behind would begin a branch with
-        # old entries, which could win the merge.
-        awaits_check = self.stalls.is_stalled and (len(members) == 1 or self.is_behind())
-        if awaits_check or self.stalls.may_be_outlived:
+        if self._must_defer_table(members):
             await asyncio.sleep(RETRY_INTERVAL)
             self._wake.set()
             return
@@ -730,6 +726,15 @@ class PartitionService:
                 self._scope.spawn(
                     self._release(owner, partitions[:RELEASE_BATCH]), name=f"release.{owner}"
                 )
+
+    def _must_defer_table(self, members: list[Member]) -> bool:
+        """Return whether a new table could replace the entries of members that do not respond yet."""
+        if self.stalls.may_be_outlived:
+            return True  # A new epoch would let this member copy deleted keys to the others.
+        if self.stalls.is_stalled and len(members) == 1:
+            return True  # `revalidate` may still find others.
+        # This member would begin a branch with old entries or none, which could win the merge.
+        return (self.stalls.is_stalled or not self.table.id.version) and self.is_behind()
 
     def _is_minority(self, members: list[Member]) -> bool:
         """Return whether the cluster has lost members and is below its quorum. Nothing may move then."""

@@ -77,3 +77,21 @@ def test_other_workers_do_not_extend_the_wait_for_a_paused_one(
     history = TWO_WORKERS + f"+ 4 p1 p2 5 r1 {changes} !"
 
     assert [] == blocked.play(history, tmp_path, leave_timeout=20.0, partition_count=12)
+
+
+def test_new_workers_begin_no_table_if_all_old_ones_block_during_their_join(tmp_path: Path) -> None:
+    history = TWO_WORKERS + "0 + 3.01 0 p2 0.001 p0 0.3 0.0005 t0 0.001 + 1.5 p1 1.5 0 + 7 r2 4"
+
+    assert [] == blocked.play(history, tmp_path, seed=10596)
+
+
+def test_a_new_worker_waits_only_once_for_the_table_of_blocked_ones(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Worker 2 serves 25 s after its start, and restarts the counters."""
+    history = TWO_WORKERS + "p0 + 0.5 p1 26 ! 100"
+
+    violations = blocked.play(history, tmp_path, leave_timeout=20.0)
+
+    assert violations[0].startswith("at 31.10 s, m2 counted key 0 to 1")
+    assert 1 == sum(one.startswith("dumps.siblings_paused") for one in caplog.messages)
