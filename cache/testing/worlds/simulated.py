@@ -64,6 +64,8 @@ class SimulatedWorld:
     def __init__(self, world: World) -> None:
         self.world = world
         self._members: dict[int, SimulatedBackend] = {}
+        self._processes: dict[int, SimProcess] = {}
+        """The last process of each member, also while it starts."""
         self._hosts: dict[int, str] = {}
         self._clients: dict[int, SimProcess] = {}
         self._disks: dict[int, SimDisk] = {}
@@ -77,7 +79,7 @@ class SimulatedWorld:
     async def start(self, index: int, config: ClusterConfig) -> SimulatedBackend:
         """Start a process with a node; a restarted member keeps its host."""
         self._instance_count += 1
-        process = self.world.process(
+        process = self._processes[index] = self.world.process(
             f"{config.name}.{self._instance_count}", self._hosts.get(index)
         )
         self._hosts[index] = process.host
@@ -128,11 +130,11 @@ class SimulatedWorld:
 
     async def pause(self, index: int) -> None:
         """Pause the process."""
-        self._members[index].process.pause()
+        self._processes[index].pause()
 
     async def resume(self, index: int) -> None:
         """Resume the process."""
-        self._members[index].process.resume()
+        self._processes[index].resume()
 
     def set_cuts(self, cuts: Sequence[tuple[int, int]]) -> None:
         """Cut these directions."""

@@ -4,9 +4,10 @@ The workers use the real siblings' files. No wait for a paused worker times out,
 A history is a line of steps, such as `+ + 4 p0 4 t0 r0`:
 
     +     start a worker; workers are numbered from 0
-    p0    pause worker 0
+    p0    pause worker 0, even if it is still starting
     r0    resume it
     t0    stop it gracefully; a paused worker stops when it resumes
+    k0    kill it; random histories lack this step, because it can lose increments
     4     increment all counters on all running workers, and let 4 seconds pass
     !     increment them, and require that every call succeeds
 """
@@ -26,6 +27,7 @@ from cache.errors import CacheError, RejectedError
 from cache.testing import TestCluster, run_cluster
 from cache.testing.members import MemberHandle
 from cache.testing.sim.world import ProcessKilledError
+from tests.integration.inside import forbid_tunnels, node_of, run_on
 
 KEYS: Final = range(8)
 GAPS: Final = ("0.001", "0.05", "0.3", "1.5", "3.01", "4", "7")
@@ -64,7 +66,7 @@ class _Host:
         self._attempts: dict[int, int] = defaultdict(int)
 
     async def take(self, step: str) -> None:
-        """Take one step. It has no effect on a worker that is still starting, or is gone."""
+        """Take one step. A stop or kill has no effect on a worker that is still starting."""
         if step == "+":
             self._tasks.create_task(self._cluster.add_member(peers=()))
         elif step == "!":
@@ -74,8 +76,8 @@ class _Host:
                 for key in KEYS:
                     self._tasks.create_task(self._try_to_count(worker, key))
             await self._cluster.sleep(float(step))
-        elif (index := int(step[1:])) in (one.index for one in self._cluster.members):
-            await self._signal(step[0], index)
+        elif step[0] in "pr" or int(step[1:]) in (one.index for one in self._cluster.members):
+            await self._signal(step[0], int(step[1:]))
 
     async def _signal(self, letter: str, index: int) -> None:
         if letter == "p":
@@ -84,6 +86,11 @@ class _Host:
         elif letter == "t":
             self._stopping.add(index)
             self._tasks.create_task(self._cluster.remove_member(index))
+        elif letter == "k":
+            presence = node_of(self._cluster, index)._finder._presence
+            assert isinstance(presence, _Presence)
+            await self._cluster.kill(index)
+            presence._forked()  # This closes its real files, as the system would.
         elif index in self._paused:
             self._paused.remove(index)
             await self._cluster.resume(index)
@@ -166,6 +173,10 @@ def draw(rng: Random, length: int) -> str:
         if step == "+":
             running.append(count)
             count += 1
+            if rng.random() < 0.25:  # An undisturbed start takes a few milliseconds.
+                steps[-1:-1] = [f"{rng.uniform(0, 0.012):.4f}", f"p{(one := rng.choice(running))}"]
+                running.remove(one)
+                paused.append(one)
         elif step[0] == "t":
             stopped.add(int(step[1:]))
         else:
