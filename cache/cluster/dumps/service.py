@@ -45,6 +45,7 @@ from cache.cluster.hlc import wall_of
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.membership.members import Member, MemberState
 from cache.cluster.membership.service import JOIN_SECONDS, MembershipService
+from cache.cluster.membership.suspicion import SUSPICION_MIN
 from cache.cluster.partitions.service import QUORUM_WARNING_INTERVAL
 from cache.cluster.partitions.stalls import STALL_LIMIT, TableCheck
 from cache.cluster.partitions.table import Table, epoch_of
@@ -622,7 +623,20 @@ class Dumps:
         if not check.is_outlived:
             self._history = self._history_after_stall()
         self._hold_after_stall()
+        self._warn_of_silent_substitutes(check)
         self._resumed.set()
+
+    def _warn_of_silent_substitutes(self, check: TableCheck) -> None:
+        """Log if others may have replaced this member, and neither a member nor a dump has their writes."""
+        seconds = self._replication.partitions.stalls.seconds + STALL_LIMIT
+        is_covered = check.has_serving_responder or self._held_since < math.inf
+        if check.has_silent_holder and not is_covered and seconds >= SUSPICION_MIN:
+            logger.warning(
+                "replication.may_be_stale stalled=%.1f s: the members that may have replaced this one do not"
+                " respond. If they were killed, their writes are lost, and this member serves older entries."
+                " write_quorum=2 keeps a lone member from acknowledging such writes",
+                seconds,
+            )
 
     def _idle_since(self) -> float:
         """Return the instant at which a stalled member last served. A hold joins consecutive stalls."""

@@ -95,3 +95,24 @@ def test_a_new_worker_waits_only_once_for_the_table_of_blocked_ones(
 
     assert violations[0].startswith("at 31.10 s, m2 counted key 0 to 1")
     assert 1 == sum(one.startswith("dumps.siblings_paused") for one in caplog.messages)
+
+
+@pytest.mark.parametrize(
+    ("history", "is_stale"),
+    [
+        ("p0 4 1 k1 r0 7", True),
+        ("p0 4 1 p1 r0 7 k1 4", True),
+        ("p0 4 1 k1 + 1 r0 7", True),
+        ("p0 4 1 r0 7", False),
+        ("p0 p1 4 r0 r1 7", False),
+        ("p0 4 1 t1 1 r0 7", False),
+        ("p0 4 + 4 t1 1 r0 7", False),
+        ("p0 4 1 k0 7", False),
+    ],
+)
+def test_a_resumed_worker_warns_if_its_substitute_is_killed(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, history: str, *, is_stale: bool
+) -> None:
+    violations = blocked.play(TWO_WORKERS + history, tmp_path)
+
+    assert is_stale == bool(violations) == ("replication.may_be_stale" in caplog.text)

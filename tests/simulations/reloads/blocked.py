@@ -27,7 +27,7 @@ from cache.errors import CacheError, RejectedError
 from cache.testing import TestCluster, run_cluster
 from cache.testing.members import MemberHandle
 from cache.testing.sim.world import ProcessKilledError
-from tests.integration.inside import forbid_tunnels, node_of, run_on
+from tests.integration.inside import node_of
 
 KEYS: Final = range(8)
 GAPS: Final = ("0.001", "0.05", "0.3", "1.5", "3.01", "4", "7")
