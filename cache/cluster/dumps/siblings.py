@@ -72,10 +72,12 @@ class PausedSiblings:
         """Return the siblings that may have acknowledged writes without this member during its stall.
 
         Such a sibling has used a later table. It does not count if this member has received that table.
+        A sibling that others await always counts, because their outdated replicas can move here.
         """
+        awaited = self._ahead_of(0).intersection(check.awaited_by_others)
         if check.has_serving_responder:
-            return set()
-        return self._ahead_of(check.version_before).difference(check.same_branch)
+            return awaited
+        return awaited | self._ahead_of(check.version_before).difference(check.same_branch)
 
     def _is_behind(self) -> bool:
         """Return whether a sibling has used a later table than this member."""

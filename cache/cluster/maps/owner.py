@@ -218,7 +218,7 @@ class MapOwner:
     def _is_complete_backup(self, partition: int) -> bool:
         if partition in self._replication.owned or self._replication.has_retired:
             return False
-        if self._replication.awaits_entries(partition):
+        if self._replication.stalled or self._replication.awaits_entries(partition):
             return False
         rows = self._replication.partitions.table.rows
         return 0 <= partition < len(rows) and self._replication.member in rows[partition].replicas

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from cache.cluster.ids import Address
 from cache.cluster.wire.messages import SecondsRemaining, WireMessage
 
 
@@ -73,6 +74,8 @@ class TableReply(WireMessage, frozen=True, tag=32):
     """After `FetchTable`: seconds for which the peer has held data without a long stall."""
     awaits_entries: bool = False
     """After `FetchTable`: whether the peer serves nothing, because others may have later entries."""
+    awaited_siblings: tuple[Address, ...] = ()
+    """After `FetchTable`: the blocked siblings for whose entries the peer rejects all calls."""
 
 
 class CaughtUp(WireMessage, frozen=True, tag=33):

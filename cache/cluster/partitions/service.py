@@ -109,6 +109,7 @@ class _Fetched(NamedTuple):
     is_stalled: bool
     uptime: float
     awaits_entries: bool
+    awaited_siblings: tuple[Address, ...]
 
     @property
     def is_serving(self) -> bool:
@@ -146,6 +147,8 @@ class PartitionService:
         """Whether this member starts or leaves with dumps. Then only the start shows what was lost."""
         self.awaits_entries = False
         """See `TableReply.awaits_entries`."""
+        self.awaited_siblings: tuple[Address, ...] = ()
+        """See `TableReply.awaited_siblings`."""
         self.is_behind: Callable[[], bool] = lambda: False
         """Returns whether a sibling has used a later table than this member, even if it is paused now."""
         self.stalls = Stalls(config, clock.monotonic)
@@ -347,6 +350,7 @@ class PartitionService:
             record,
             self.stalls.uptime,
             self.awaits_entries,
+            self.awaited_siblings,
         )
 
     def _on_caught_up(self, message: CaughtUp, peer: Peer) -> Reply:
@@ -521,6 +525,7 @@ class PartitionService:
                 is_stalled=not response.accepted,
                 uptime=response.uptime,
                 awaits_entries=response.awaits_entries,
+                awaited_siblings=response.awaited_siblings,
             )
         except CacheError as error:
             logger.debug("partitions.fetch_failed member=%s error=%s", member.id, error)
@@ -543,8 +548,10 @@ class PartitionService:
         responses: dict[MemberId, _Fetched] = {}
         tables: dict[Address, Table] = {}
         own_tables: list[Table] = []
+        awaited: set[Address] = set()
 
         def note_response(member: Member, fetched: _Fetched) -> None:
+            awaited.update(fetched.awaited_siblings)
             # Only the first response counts, because a stalled member may end its own check meanwhile.
             if member.holds_data and member.id not in responses:
                 responses[member.id], tables[member.address] = fetched, fetched.table
@@ -567,6 +574,7 @@ class PartitionService:
             is_outlived=may_be_outlived and uptime >= uptime_min,
             version_before=before.id.version,
             same_branch=[] if has_fork else list(tables),
+            awaited_by_others=awaited,
             has_serving_responder=bool(serving),
             has_silent_holder=serving.isdisjoint(holders) and not holders.issubset(responses),
         )
@@ -632,10 +640,15 @@ class PartitionService:
 
         A stalled member has no vote. Others may have served without it, and it has served nothing, even if it
         has published tables since. If some of the others serve, it counts only their votes.
+        A member that waits for a blocked sibling has no vote either, because its entries are outdated.
         """
         tables = [one.table for one in fetched]
         serving = [one.table for one in fetched if one.is_serving]
-        voters = (serving or tables) if self.stalls.is_stalled else [*tables, self.table]
+        voters = [one.table for one in fetched if not one.awaited_siblings]
+        if self.stalls.is_stalled:
+            voters = serving or voters
+        elif not self.awaited_siblings:
+            voters.append(self.table)
         used = Counter(table.id for table in voters)
         by_id = {table.id: table for table in (*tables, self.table)}
 

@@ -43,6 +43,8 @@ class TableCheck(NamedTuple):
     """The version of a table that this member used just before the stall."""
     same_branch: Collection[Address]
     """The data members that have responded; none if their tables and this member's need a merge."""
+    awaited_by_others: Collection[Address]
+    """The blocked siblings for whose entries a responding member rejects all calls."""
     has_serving_responder: bool
     """Whether a data member has responded and serves. Its table then shows who has served."""
     has_silent_holder: bool

@@ -116,3 +116,16 @@ def test_a_resumed_worker_warns_if_its_substitute_is_killed(
     violations = blocked.play(TWO_WORKERS + history, tmp_path)
 
     assert is_stale == bool(violations) == ("replication.may_be_stale" in caplog.text)
+
+
+@pytest.mark.parametrize("seed", [1, 6])
+@pytest.mark.parametrize(
+    "ending", ["3.3 t3 r0 r1 r3 ~", "4 r1 r0 0.05 0.3 1.5"], ids=["as an owner", "as a backup"]
+)
+def test_a_resumed_worker_serves_no_replica_of_a_waiting_one(
+    tmp_path: Path, ending: str, seed: int
+) -> None:
+    """Worker 2 waits for worker 3, and copies its outdated entries to the workers that resume later."""
+    history = 4 * "+ 0.3 " + f"4 p1 4 p0 3.01 p2 4 p3 3.01 r2 {ending}"
+
+    assert [] == blocked.play(history, tmp_path, seed=seed)

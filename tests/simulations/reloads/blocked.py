@@ -8,7 +8,8 @@ A history is a line of steps, such as `+ + 4 p0 4 t0 r0`:
     r0    resume it
     t0    stop it gracefully; a paused worker stops when it resumes
     k0    kill it; random histories lack this step, because it can lose increments
-    4     increment all counters on all running workers, and let 4 seconds pass
+    4     read and increment all counters on all running workers, and let 4 seconds pass
+    ~     do so for 0.3 s on one worker after the other
     !     increment them, and require that every call succeeds
 """
 
@@ -16,6 +17,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
+from contextlib import suppress
 from pathlib import Path
 from random import Random
 from typing import Any, Final
@@ -71,10 +73,14 @@ class _Host:
             self._tasks.create_task(self._cluster.add_member(peers=()))
         elif step == "!":
             await self._require_service()
+        elif step == "~":
+            for turn in range(30):
+                if running := self._running():
+                    self._call(running[turn % len(running)])
+                await self._cluster.sleep(0.01)
         elif step[0].isdigit():
             for worker in self._running():
-                for key in KEYS:
-                    self._tasks.create_task(self._try_to_count(worker, key))
+                self._call(worker)
             await self._cluster.sleep(float(step))
         elif step[0] in "pr" or int(step[1:]) in (one.index for one in self._cluster.members):
             await self._signal(step[0], int(step[1:]))
@@ -98,6 +104,20 @@ class _Host:
     def _running(self) -> list[MemberHandle]:
         absent = self._paused | self._stopping
         return [one for one in self._cluster.members if one.index not in absent]
+
+    def _call(self, worker: MemberHandle) -> None:
+        for key in KEYS:
+            self._tasks.create_task(self._try_to_read(worker, key))
+            self._tasks.create_task(self._try_to_count(worker, key))
+
+    async def _try_to_read(self, worker: MemberHandle, key: int) -> None:
+        before = max(self._sums[key], default=0)
+        with suppress(CacheError, ProcessKilledError):
+            if (total := await worker.map("shop").get(key) or 0) < before:
+                self.violations.append(
+                    f"at {self._cluster.now():.2f} s, {worker.name} read {total} for key {key}"
+                    f" after it was counted to {before}"
+                )
 
     async def _try_to_count(self, worker: MemberHandle, key: int) -> None:
         try:
@@ -159,7 +179,7 @@ def play(
 
 def draw(rng: Random, length: int) -> str:
     """Return a history with up to `length` steps on workers, after its initial starts and pauses."""
-    count = rng.choice([2, 2, 3, 3, 4])
+    count = rng.choice([2, 3, 3, 4, 4, 5])
     running, paused, stopped = list(range(count)), list[int](), set[int]()
     steps = ["+ 0.3"] * count + ["4"]
     if rng.random() < 0.75:  # Few random histories would pause the only current worker.
@@ -183,6 +203,9 @@ def draw(rng: Random, length: int) -> str:
             source, target = (running, paused) if step[0] == "p" else (paused, running)
             source.remove(int(step[1:]))
             target.append(int(step[1:]))
+    if rng.random() < 0.75:  # Several branches then merge at once, under traffic.
+        steps += [rng.choice(["", *(f"t{one}" for one in paused if one not in stopped)])]
+        steps += [*(f"r{one}" for one in rng.sample(paused, len(paused))), "~"]
     return " ".join(filter(None, steps))
 
 
