@@ -244,12 +244,9 @@ async def resume_once_awaited(
     """Check that no start returns although `nodes` have joined. Then resume the worker, and await them."""
 
     async def have_joined() -> bool:
-        return all(
-            node._built is not None and node.id in node._built.partitions.table.addresses
-            for node in nodes
-        )
+        return all(one._built is not None and one._built.membership._joined for one in nodes)
 
-    await eventually(have_joined, within=20, what="a table with the new workers")
+    await eventually(have_joined, within=20, what="the join of the new workers")
     done, _ = await asyncio.wait(starts, timeout=0.5)
     assert not done
 
@@ -288,11 +285,10 @@ async def test_a_start_waits_for_a_paused_sibling_that_was_declared_dead(folder:
     """So does a later start, which never meets that sibling. Both also wait for the merge."""
     async with joining_a_holder_that_gets(signal.SIGSTOP, folder) as (holder, node, starting):
 
-        async def owns_everything() -> bool:
-            table = None if node._built is None else node._built.partitions.table
-            return table is not None and {node.id} == set(table.owners)
+        async def is_dead() -> bool:
+            return node._built is not None and bool(node._built.membership.dead_members())
 
-        await eventually(owns_everything, within=20, what="a table without the paused worker")
+        await eventually(is_dead, within=20, what="the death of the paused worker")
         later = Node(config(folder))
         starts = [starting, asyncio.create_task(later.start())]
         try:
