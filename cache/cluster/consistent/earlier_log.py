@@ -6,6 +6,7 @@ and ids would restart unnoticed.
 
 from __future__ import annotations
 
+import logging
 import re
 import socket
 from collections.abc import Sequence
@@ -13,10 +14,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from cache.cluster.discovery.hosts import name_of
+from cache.cluster.discovery.hosts import host_link, name_of
 from cache.cluster.raft.founding import group_count
 from cache.errors import UnavailableError
 from cache.file_owners import make_folders
+
+logger = logging.getLogger(__name__)
 
 RAFT_USED: Final = "raft.used"
 """Marks a host that has used Raft, and lists the `peers` of that time and then `member@hostname`.
@@ -78,6 +81,12 @@ def reject_other_folder(folder: Path, link: Path) -> None:
     """
     with suppress(OSError):  # The log reports a faulty disk itself.
         if link.is_symlink() and not link.exists():
+            if not folder.exists():
+                logger.warning(
+                    "consistent.folder_removed folder=%s: the state of this host's consistent structures is"
+                    " gone, so counters and ids can restart. Set `data_dir` to keep it from cleaners",
+                    link.readlink(),
+                )
             link.unlink(missing_ok=True)
         if not link.exists():
             make_folders(folder)
@@ -95,17 +104,13 @@ def folder_in_use(folder: Path, link: Path) -> Path:
 def record_host_folder(folder: Path, link: Path) -> None:
     """Record that the host member runs on `folder`, whether or not anybody uses its log."""
     with suppress(OSError):  # The log reports a faulty disk itself.
-        _host_link(link).unlink(missing_ok=True)
-        _host_link(link).symlink_to(folder.resolve())
+        host_link(link).unlink(missing_ok=True)
+        host_link(link).symlink_to(folder.resolve())
 
 
 def reject_other_host_folder(folder: Path, link: Path) -> None:
     """Raise `UnavailableError` if a process with another `data_dir` has started the host member."""
-    _reject_other_target(folder, _host_link(link))
-
-
-def _host_link(link: Path) -> Path:
-    return link.with_suffix(".host-link")
+    _reject_other_target(folder, host_link(link))
 
 
 def _reject_other_target(folder: Path, link: Path) -> None:

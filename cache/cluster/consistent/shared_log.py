@@ -321,11 +321,6 @@ class SharedLog:
 
     # -- maintenance -----------------------------------------------------------------------------
 
-    def touch(self) -> None:
-        """Update the timestamps of the open files, so that cleaners of temporary files keep them."""
-        for file, _ in self._open_files():
-            os.utime(file)
-
     def has_name(self) -> bool:
         """Return whether other processes can still open the file and the witness that are open here."""
         try:

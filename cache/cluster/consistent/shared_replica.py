@@ -98,9 +98,6 @@ FLUSH_INTERVAL: Final = 0.25
 CARE_INTERVAL: Final = 1.0
 """Seconds between two runs of `look_after`."""
 
-TOUCH_INTERVAL: Final = 3600.0
-"""Seconds after which the file is touched, because cleaners remove old temporary files."""
-
 LOOK_INTERVAL: Final = 0.03
 """Seconds between polls for a file that another process is creating."""
 
@@ -224,7 +221,6 @@ class SharedReplica:
         self._damaged = 0, b""
         """The result of `_latest_file` when the damage was found."""
         self._is_prepared = False
-        self._touched_at = -TOUCH_INTERVAL
         self._last_slice = _Slice()
         self._moving: FutureWaiters[CacheError | None] | None = None
         """Pending while a thread writes or reads a large state; otherwise None."""
@@ -729,9 +725,6 @@ class SharedReplica:
             OSError, CacheError: the log cannot be read or written.
         """
         await self.catch_up()
-        if self._clock.monotonic() >= self._touched_at + TOUCH_INTERVAL:
-            self._touched_at = self._clock.monotonic()
-            self._log.touch()
         if self._log.has_shrunk():
             await self._rewrite()
         while not self._is_in_place():

@@ -280,3 +280,8 @@ async def _resolve(host: str) -> list[str]:
         logger.warning("siblings.unknown_peer host=%s error=%s", host, error)
         return []
     return list(dict.fromkeys(one for one in found if _family(one) == _family(found[0])))
+
+
+def host_link(log_link: Path) -> Path:
+    """Return the link to the folder on which the host member runs. It is beside `Siblings.log_link`."""
+    return log_link.with_suffix(".host-link")

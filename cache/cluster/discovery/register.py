@@ -218,6 +218,11 @@ class Register:
             self._fields["table_version"] = str(version).zfill(VERSION_DIGITS)
             os.pwrite(self._entry, json.dumps(self._fields).encode(), 0)
 
+    def touch_entry(self) -> None:
+        """Touch this process's entry, if it has one, because cleaners remove old temporary files."""
+        if self._entry is not None:
+            os.utime(self._entry)
+
     def refresh(self) -> None:
         """Touch or restore this process's files, because cleaners remove old temporary files."""
         if self._entry is None:

@@ -22,7 +22,7 @@ from typing import Any, Final
 from cache.clock import SystemClock
 from cache.cluster.config import ClusterConfig
 from cache.cluster.discovery.base import Discovery, Presence
-from cache.cluster.discovery.hosts import place_of, settings_of_host, settings_of_process
+from cache.cluster.discovery.hosts import host_link, place_of, settings_of_host, settings_of_process
 from cache.cluster.discovery.private import network_namespace, runtime_folder
 from cache.cluster.discovery.register import UNFINISHED, Register, Registration, is_socket
 from cache.cluster.dumps.file import TOO_OLD, age_of, dumps_in, is_dump, open_locked, records
@@ -364,14 +364,19 @@ class SiblingsPresence(Presence, StreamPaths):
                 self._register.record_table(version)
 
     def _touch_log(self) -> None:
-        """Touch the links and the host member's log, because cleaners remove old temporary files."""
-        for link in (self._siblings.log_link(), self._siblings.dump_link()):
+        """Touch the links and all files of the log, because cleaners remove old temporary files.
+
+        This process may not use the log for weeks, or may have another `data_dir` than those that do.
+        """
+        link = self._siblings.log_link()
+        paths = [link, host_link(link), self._siblings.dump_link()]
+        default = self._siblings.log_folder(None)
+        for folder in {default, self._log_folder or default}:
             with suppress(OSError):
-                os.utime(link, follow_symlinks=False)
-        if self._host_member is not None and self._host_member.data_dir is not None:
-            for path in Path(self._host_member.data_dir).glob("*"):
-                with suppress(FileNotFoundError):  # SQLite removes its journals by itself.
-                    os.utime(path)
+                paths += [*folder.glob("*"), *folder.glob("*/*")]
+        for path in paths:
+            with suppress(OSError):  # The log removes its old files by itself.
+                os.utime(path, follow_symlinks=False)
 
     async def announce(self) -> None:
         """Let siblings join through this node, and let the next one start."""

@@ -28,6 +28,8 @@ class Standbys:
 
     def find(self) -> list[Address]:
         """Return the addresses of the live workers; none if another user could have forged them."""
+        with suppress(OSError):
+            self._register.touch_entry()
         with suppress(OSError, ConfigError):
             if self._folder.exists():
                 make_private_folder(self._folder.parent)

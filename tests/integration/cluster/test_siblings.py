@@ -31,6 +31,7 @@ from cache.cluster.transport.rpc import Peer
 from cache.errors import ConfigError, NoQuorumError, UnavailableError
 from tests.integration import sibling_process
 from tests.integration.waiting import eventually
+from tests.ports import free_port
 
 ROUNDS = int(os.environ.get("SIBLING_ROUNDS", "5"))
 """Starts of eight processes at once; more by hand."""
@@ -807,6 +808,46 @@ async def test_a_log_of_one_host_is_refused_while_another_host_has_members(folde
             with pytest.raises(NoQuorumError):
                 await far.consistent.counter("n").add()
         assert await counter.add() == 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "url",
+    ["siblings/shop", "siblings/shop?peers={}&secret_env=SECRET", "{}/shop"],
+    ids=["one host", "several hosts", "fixed port"],
+)
+async def test_no_file_of_an_idle_application_looks_old_to_a_cleaner(
+    folder: Path, url: str
+) -> None:
+    """Only the release before has used the consistent structures. Cleaners spare sockets that are in use."""
+    url = "cluster://" + url.format(f"127.0.0.1:{free_port()}")
+
+    def paths() -> list[Path]:
+        found = folder.rglob("*")
+        return [one for one in found if one.is_symlink() or one.is_file()]
+
+    async def are_touched() -> bool:
+        return all(one.lstat().st_mtime > 0 for one in paths())
+
+    with patch.dict(os.environ, XDG_RUNTIME_DIR=str(folder), SECRET="s" * 32):
+        async with cache.open(url) as shop:
+            await shop.node.consistent.counter("invoices").add()  # type: ignore[attr-defined]
+        async with cache.open(url), cache.open(url):
+            assert paths()
+            for path in paths():
+                os.utime(path, (0, 0), follow_symlinks=False)
+
+            await eventually(are_touched, within=20, what="a touch of every file")
+
+
+async def test_a_log_that_was_removed_while_unused_is_reported(
+    folder: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    for is_removed in (False, True):
+        async with Node(config(folder)) as node:
+            assert 1 == await node.consistent.counter("n").add()
+        assert is_removed == ("consistent.folder_removed" in caplog.text)
+        shutil.rmtree(next(folder.glob("*.consistent")))  # noqa: ASYNC240
 
 
 async def test_files_that_a_cleaner_removed_are_put_back(folder: Path) -> None:
