@@ -640,15 +640,10 @@ class PartitionService:
 
         A stalled member has no vote. Others may have served without it, and it has served nothing, even if it
         has published tables since. If some of the others serve, it counts only their votes.
-        A member that waits for a blocked sibling has no vote either, because its entries are outdated.
         """
         tables = [one.table for one in fetched]
         serving = [one.table for one in fetched if one.is_serving]
-        voters = [one.table for one in fetched if not one.awaited_siblings]
-        if self.stalls.is_stalled:
-            voters = serving or voters
-        elif not self.awaited_siblings:
-            voters.append(self.table)
+        voters = (serving or tables) if self.stalls.is_stalled else [*tables, self.table]
         used = Counter(table.id for table in voters)
         by_id = {table.id: table for table in (*tables, self.table)}
 
