@@ -834,8 +834,7 @@ class Dumps:
 
     def _apply_hold(self) -> None:
         """Reject calls and wake `_watch_folder` during a hold; accept them after it."""
-        self._replication.hold_partitions(self._hold.partitions or frozenset())
-        self._replication.set_awaiting_lost_dump(awaits=self._hold.partitions is None)
+        self._replication.hold_partitions(self._hold.partitions)
         siblings = self._hold.siblings if self._hold.partitions is None else ()
         self._replication.partitions.awaited_siblings = tuple(sorted(siblings))
         if self._hold.is_active:

@@ -112,7 +112,7 @@ class ReplicationService:
         self.recent = RecentReads(config.limits.recent_bytes_max, self._guard.is_here)
         """Decoded values of recently read keys in the served partitions."""
         self._has_quorum, self.has_retired, self.awaits_dumps = True, False, False
-        self._awaits_last_run = self._awaits_lost_dump = False
+        self._awaits_last_run = self._holds_all = False
         self._replica_count_min = config.replica_count
         self.unconfirmed: dict[Unconfirmed, None] = {}
         """Writes that wait for other replicas. `Commits` maintains them."""
@@ -241,17 +241,14 @@ class ReplicationService:
         self._awaits_last_run = awaits
         self._update_awaits_dumps()
 
-    def set_awaiting_lost_dump(self, *, awaits: bool) -> None:
-        """Reject all operations until the entries of a dump whose reader was killed or paused are back.
+    def hold_partitions(self, partitions: frozenset[int] | None) -> None:
+        """Reject calls for these partitions, or for all if None, and release the others.
 
         `set_awaiting_dumps` does not end this wait.
         """
-        self._awaits_lost_dump = awaits
+        self._holds_all, listed = partitions is None, partitions or frozenset()
+        changed, self.held = self.held ^ listed, listed
         self._update_awaits_dumps()
-
-    def hold_partitions(self, partitions: frozenset[int]) -> None:
-        """Reject calls for these partitions, and release all others."""
-        changed, self.held = self.held ^ partitions, partitions
         for partition in sorted(changed & self.owned.keys()):
             self.refresh_serving(partition)
 
@@ -260,7 +257,7 @@ class ReplicationService:
         return self.awaits_dumps or partition in self.held
 
     def _update_awaits_dumps(self) -> None:
-        if (awaits := self._awaits_last_run or self._awaits_lost_dump) != self.awaits_dumps:
+        if (awaits := self._awaits_last_run or self._holds_all) != self.awaits_dumps:
             self.awaits_dumps = self.partitions.awaits_entries = awaits
             self._refresh_all()
 
@@ -528,7 +525,7 @@ class ReplicationService:
                     elif ownership.frozen and is_doubtful:  # The handover may have taken place.
                         self._compare_after_release(ownership, new)
                     loses_last_backup = len(row.replicas) == 1 < len(ownership.row.replicas)
-                    if self._awaits_lost_dump and loses_last_backup:
+                    if self._holds_all and loses_last_backup:
                         # The dropped backup may have replaced this member without its pending writes.
                         ownership.abandon(IndeterminateError("the owner stalled during the write"))
                     ownership.update(row)

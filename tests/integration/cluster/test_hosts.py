@@ -690,9 +690,9 @@ async def test_a_host_is_not_ready_while_its_worker_rejects_calls_for_a_lost_dum
     async with worker(0) as waiting, worker(1):
         await eventually(is_ready, within=20, what="a host that is ready")
 
-        waiting._services.replication.set_awaiting_lost_dump(awaits=True)
+        waiting._services.replication.hold_partitions(None)
         was_ready = await is_ready()
-        waiting._services.replication.set_awaiting_lost_dump(awaits=False)
+        waiting._services.replication.hold_partitions(frozenset())
 
     assert not was_ready
 

@@ -1829,12 +1829,12 @@ def test_a_partition_that_awaits_entries_flushes_no_queued_write(awaited: str) -
         await users.set_many({"ada": 1, "bob": 1})
 
         if awaited == "a dump":
-            replication.set_awaiting_lost_dump(awaits=True)
+            replication.hold_partitions(None)
         else:
             replication.hold_partitions(frozenset([users.partition_of("ada")]))
 
     async def release(node: Node) -> None:
-        node._services.replication.set_awaiting_lost_dump(awaits=False)
+        node._services.replication.hold_partitions(frozenset())
         node._services.replication.hold_partitions(frozenset())
 
     async def scene(cluster: TestCluster) -> None:
