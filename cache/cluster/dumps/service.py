@@ -630,11 +630,12 @@ class Dumps:
         """Log if others may have replaced this member, and neither a member nor a dump has their writes."""
         seconds = self._replication.partitions.stalls.seconds + STALL_LIMIT
         is_covered = check.has_serving_responder or self._held_since < math.inf
-        if check.has_silent_holder and not is_covered and seconds >= SUSPICION_MIN:
+        may_be_replaced = self._config.data and check.has_silent_holder and seconds >= SUSPICION_MIN
+        if may_be_replaced and not is_covered:
             logger.warning(
                 "replication.may_be_stale stalled=%.1f s: the members that may have replaced this one do not"
                 " respond. If they were killed, their writes are lost, and this member serves older entries."
-                " write_quorum=2 keeps a lone member from acknowledging such writes",
+                " Check whether those processes still run",
                 seconds,
             )
 
