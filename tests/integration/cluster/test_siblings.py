@@ -813,7 +813,11 @@ async def test_a_log_of_one_host_is_refused_while_another_host_has_members(folde
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "url",
-    ["siblings/shop", "siblings/shop?peers={}&secret_env=SECRET", "{}/shop"],
+    [
+        "siblings/shop",
+        "siblings/shop?peers={}&secret_env=SECRET",
+        "{}/shop?consistent.expected_size=1",
+    ],
     ids=["one host", "several hosts", "fixed port"],
 )
 async def test_no_file_of_an_idle_application_looks_old_to_a_cleaner(

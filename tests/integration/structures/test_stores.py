@@ -1835,7 +1835,6 @@ def test_a_partition_that_awaits_entries_flushes_no_queued_write(awaited: str) -
 
     async def release(node: Node) -> None:
         node._services.replication.hold_partitions(frozenset())
-        node._services.replication.hold_partitions(frozenset())
 
     async def scene(cluster: TestCluster) -> None:
         await cluster.member(0).run(calls)
