@@ -259,6 +259,8 @@ class TestCluster:
 
     def clock(self, index: int, **shifts: float) -> None:
         """Set `skew`, `drift` or `jump` of a member's or a client's clocks."""
+        if unknown := shifts.keys() - {"skew", "drift", "jump"}:
+            raise TypeError(f"clock: {sorted(unknown)} is unknown; give skew, drift or jump")
         with _skipping():
             self._world.clock(index, **shifts)
 

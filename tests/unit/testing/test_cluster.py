@@ -428,3 +428,11 @@ async def test_the_clock_of_a_client_can_be_set(cluster: TestCluster) -> None:
     await client.map("users").set("ada", 1, expire_at=expire_at)
 
     assert pytest.approx(40, abs=1) == await client.map("users").ttl("ada")
+
+
+def test_a_misspelled_shift_of_a_clock_is_rejected() -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        with pytest.raises(TypeError, match="give skew, drift or jump"):
+            cluster.clock(0, wall=60.0)
+
+    run_cluster(scenario, size=1)
