@@ -175,7 +175,10 @@ class Dumps:
             deadline: the instant at which the join would have timed out.
         """
         self._siblings.supersede_absent()
-        if self._finder.is_only_host and not is_founder:
+        if is_founder:
+            if self._clock.monotonic() >= deadline:
+                self._start_without_paused()
+        elif self._finder.is_only_host:
             self._missed_siblings = self._siblings.absent()
             self._siblings.awaits_first_table = True
             self._replication.scope.spawn(self._give_up_first_table(deadline), name="dumps")
@@ -186,12 +189,20 @@ class Dumps:
         A join delivers only the member list. All siblings can block before their table follows.
         """
         await asyncio.sleep(deadline - self._clock.monotonic())
-        siblings = self._siblings
-        siblings.awaits_first_table = False
-        if not self._replication.partitions.table.id.version and (paused := siblings.absent()):
-            siblings.supersede_absent()
-            siblings.given_up = paused
-            _warn_of_missing_entries(set(), paused)
+        self._siblings.awaits_first_table = False
+        if not self._replication.partitions.table.id.version:
+            self._start_without_paused()
+
+    def _start_without_paused(self) -> None:
+        if paused := self._siblings.absent():
+            self._siblings.given_up = paused
+            self._stop_waiting(set(), paused)
+
+    def _stop_waiting(self, dumps: set[str], paused: set[Address]) -> None:
+        """Prepare to serve without the entries of `dumps` and `paused` siblings, which may arrive later."""
+        self._expect_late_dumps(self._config.tombstone_lifetime)
+        self._siblings.supersede_absent()
+        _warn_of_missing_entries(dumps, paused)
 
     async def learn_history(self) -> None:
         """Request the cluster's delete history until a member knows it, or `open` begins.
@@ -860,9 +871,7 @@ class Dumps:
             if has_timed_out:
                 lifetime = self._config.tombstone_lifetime
                 self.folder.awaited.renew(sorted(remote), self._clock.monotonic() + lifetime)
-                self._expect_late_dumps(lifetime)
-                self._siblings.supersede_absent()
-                _warn_of_missing_entries(dumps | remote, paused)
+                self._stop_waiting(dumps | remote, paused)
             self._apply_hold()
             if self._hold.is_active:
                 # The members still serve other partitions, so they poll rarely until a sibling returns.

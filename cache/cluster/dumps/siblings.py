@@ -33,7 +33,7 @@ class PausedSiblings:
         self.awaits_first_table = False
         """Whether this member may not begin a table while a running sibling has one."""
         self.given_up: set[Address] = set()
-        """The siblings that were absent when that wait timed out. The start does not wait for them again."""
+        """The siblings that were absent when the wait for a first table timed out. The start ignores them."""
         if finder.is_only_host and membership.local().holds_data:
             partitions.subscribe(self._on_table)
         partitions.is_behind = self._is_behind

@@ -5,11 +5,13 @@
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
 from typing import Final
 
 import pytest
 
+from cache.testing import TestCluster, run_cluster
 from tests.simulations.reloads import blocked
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
@@ -129,3 +131,31 @@ def test_a_resumed_worker_serves_no_replica_of_a_waiting_one(
     history = 4 * "+ 0.3 " + f"4 p1 4 p0 3.01 p2 4 p3 3.01 r2 {ending}"
 
     assert [] == blocked.play(history, tmp_path, seed=seed)
+
+
+@pytest.mark.parametrize("has_joined", [False, True])
+def test_a_delete_holds_if_its_worker_has_started_without_the_blocked_ones(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, *, has_joined: bool
+) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        for _ in range(2):
+            await cluster.add_member(peers=())
+        await cluster.wait_for_convergence()
+        await cluster.member(0).map("shop").set_many({"deleted": 1, "kept": 1})
+        await cluster.pause(0)
+        start = asyncio.create_task(cluster.add_member(peers=()))
+        if has_joined:
+            await cluster.sleep(0.5)
+        await cluster.pause(1)
+        shop = (await start).map("shop")
+
+        await shop.delete("deleted")
+        for index in (0, 1):
+            await cluster.resume(index)
+        await cluster.sleep(blocked.RECOVERY_SECONDS)
+
+        assert {"kept": 1} == await shop.get_many(["deleted", "kept"])
+        assert "dumps.siblings_paused" in caplog.text
+
+    discovery = blocked.SimulatedSiblings("shop", tmp_path)
+    run_cluster(scenario, size=0, discovery=discovery, partition_count=6, secret="s" * 32)

@@ -50,7 +50,9 @@ class _Presence(SiblingsPresence):
         return sorted(super()._scan(register), key=lambda entry: entry.address)
 
 
-class _Siblings(Siblings):
+class SimulatedSiblings(Siblings):
+    """Siblings with real files, for simulated members."""
+
     def presence(self) -> _Presence:
         return _Presence(self)
 
@@ -173,7 +175,9 @@ def play(
         violations.extend(host.violations)
 
     settings = {"partition_count": 6, "leave_timeout": 200.0, "secret": "s" * 32, **settings}
-    run_cluster(scenario, size=0, seed=seed, discovery=_Siblings("shop", folder), **settings)
+    run_cluster(
+        scenario, size=0, seed=seed, discovery=SimulatedSiblings("shop", folder), **settings
+    )
     return violations
 
 
