@@ -16,7 +16,6 @@ the file that has the higher number.
 from __future__ import annotations
 
 import asyncio
-import errno
 import itertools
 import logging
 import math
@@ -56,6 +55,7 @@ from cache.cluster.consistent.state.commands import COMMAND_BYTES_MAX
 from cache.cluster.discovery.private import make_private_folder
 from cache.cluster.raft.sessions import Applied, Effect
 from cache.cluster.scope import Scope
+from cache.descriptors import is_descriptor_limit
 from cache.errors import (
     CacheError,
     ClosedError,
@@ -798,7 +798,7 @@ class SharedReplica:
                 except OSError as error:
                     # A failed fsync is reported, because a second one may succeed without the data.
                     # The next command flushes again, and its receipt then also covers that data.
-                    if error.errno not in (errno.EMFILE, errno.ENFILE):
+                    if not is_descriptor_limit(error):
                         raise
                     if not has_warned:
                         logger.warning("shared_log.flush_delayed %s: %s", self.path, error)

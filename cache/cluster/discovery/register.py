@@ -37,6 +37,7 @@ from typing import Final
 
 from cache.cluster.discovery.private import make_private_folder, read_private, write_private
 from cache.cluster.ids import Address, parse_address
+from cache.descriptors import is_descriptor_limit
 from cache.errors import CacheError, ConfigError
 from cache.file_locks import lock_file, unlock_file
 
@@ -266,7 +267,11 @@ class Register:
     # -- the others ------------------------------------------------------------------------------
 
     def entries(self) -> list[Registration]:
-        """Return the live processes, including this one, and remove the files of dead ones."""
+        """Return the live processes, including this one, and remove the files of dead ones.
+
+        Raises:
+            OSError: the folder cannot be listed, or no file descriptor is free.
+        """
         try:
             names = sorted(os.listdir(self.folder))  # noqa: PTH208  (names are what is wanted)
         except FileNotFoundError:
@@ -278,7 +283,9 @@ class Register:
     def _look_at(self, path: Path) -> Registration | None:
         try:
             descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC)
-        except OSError:
+        except OSError as error:
+            if is_descriptor_limit(error):
+                raise
             return None  # Removed or renamed since the listing, or not ours.
         try:
             if lock_file(descriptor, shared=True):

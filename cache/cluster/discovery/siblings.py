@@ -29,6 +29,7 @@ from cache.cluster.dumps.file import TOO_OLD, age_of, dumps_in, is_dump, open_lo
 from cache.cluster.ids import Address
 from cache.cluster.transport.base import StreamPaths
 from cache.cluster.wire.messages import PROTOCOL_VERSION
+from cache.descriptors import is_descriptor_limit
 from cache.errors import ConfigError
 from cache.file_locks import HAS_FILE_LOCKS
 from cache.file_owners import check_owners
@@ -190,6 +191,8 @@ class SiblingsPresence(Presence, StreamPaths):
         self._config: ClusterConfig | None = None
         self._host_member: ClusterConfig | None = None
         self._paths: dict[Address, Path] = {}
+        self._entries: list[Registration] = []
+        """The result of the last scan that succeeded."""
         self._joined_earlier: set[str] = set()
         """The registrations of the siblings that were in the cluster when this node entered."""
         self._log_folder: Path | None = None
@@ -242,7 +245,8 @@ class SiblingsPresence(Presence, StreamPaths):
             else:
                 # A stalled process holds the lock. If two clusters form now, they will find each other.
                 logger.warning("siblings.lock_busy folder=%s: starting without it", register.folder)
-            self._joined_earlier = {one.id for one in register.entries() if one.has_joined}
+            self._entries = register.entries()
+            self._joined_earlier = {one.id for one in self._entries if one.has_joined}
             provided = {"secret": register.secret(), "host": host_label()}
         self._register = register
         self._log_folder = self._siblings.log_folder(config.data_dir)
@@ -464,9 +468,14 @@ class SiblingsPresence(Presence, StreamPaths):
         return str(path) if path is not None and is_socket(path) else None
 
     def _scan(self, register: Register) -> list[Registration]:
-        entries = register.entries()
-        self._paths = {entry.address: register.socket_path_of(entry) for entry in entries}
-        return entries
+        """Return the live processes. Without a free file descriptor, return those of the last scan."""
+        try:
+            self._entries = register.entries()
+        except OSError as error:
+            if not is_descriptor_limit(error):
+                raise
+        self._paths = {entry.address: register.socket_path_of(entry) for entry in self._entries}
+        return self._entries
 
 
 def _cluster_digest(config: ClusterConfig) -> str:

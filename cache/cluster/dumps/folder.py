@@ -39,6 +39,7 @@ from cache.cluster.dumps.rules import DeleteHistory, Stop, history_at_start
 from cache.cluster.environment import Environment
 from cache.cluster.replication.comparing import CALL_TIMEOUT
 from cache.cluster.replication.service import ReplicationService
+from cache.descriptors import is_descriptor_limit, lacks_descriptors
 from cache.errors import ConfigError
 from cache.file_owners import check_owners, make_folders
 from cache.forks import watch
@@ -168,6 +169,8 @@ class DumpFolder:
         self._majority_offset: float | None = None
         """The majority's time minus the monotonic clock. A later change of the wall clock cannot shift it."""
         self._loaded_at: dict[str, float] = {}
+        self._listed: set[Path] = set()
+        """The dumps at the last listing. They still count while no file descriptor is free for another."""
         self._ignored: set[Path] = set()
         """Files that this member cannot load. It examines each of them once."""
         self._config = config
@@ -214,7 +217,8 @@ class DumpFolder:
         try:
             paths = sorted(folder.iterdir())
         except OSError as error:
-            if not isinstance(error, FileNotFoundError) and folder not in self._ignored:
+            is_temporary = isinstance(error, FileNotFoundError) or is_descriptor_limit(error)
+            if not is_temporary and folder not in self._ignored:
                 self._ignore(folder, error)
             return
         for path in paths:
@@ -223,7 +227,8 @@ class DumpFolder:
             try:
                 file = open_locked(path)
             except OSError as error:
-                self._ignore(path, error)
+                if not is_descriptor_limit(error):
+                    self._ignore(path, error)
             else:
                 if file is not None:
                     self._open_dump(path, file)
@@ -334,9 +339,9 @@ class DumpFolder:
     def other_names(self) -> set[str]:
         """Return the names of the dumps in these folders, except found, unconfirmed and ignored ones."""
         mine = {*self._ignored, *self._unconfirmed, *(dump.path for dump in self.found)}
-        return {
-            one.stem for folder in self._locate() for one in dumps_in(folder) if one not in mine
-        }
+        listed = {one for folder in self._locate() for one in dumps_in(folder)}
+        self._listed = listed | self._listed if lacks_descriptors() else listed
+        return {one.stem for one in self._listed - mine}
 
     def all_names(self) -> set[str]:
         """Return the names of the dumps in these folders, except ignored and unconfirmed ones."""

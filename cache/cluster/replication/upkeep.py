@@ -14,6 +14,7 @@ from cache.cluster.replication.commits import Commits
 from cache.cluster.replication.operations import KEPT_SECONDS
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.service import ReplicationService
+from cache.descriptors import lacks_descriptors
 from cache.metrics import Metrics
 
 logger = logging.getLogger(__name__)
@@ -94,13 +95,24 @@ class Upkeep:
             # The member must not serve during the check, so a separate validity detects a further stall.
             awake = Validity(replication.clock.monotonic() + STALL_LIMIT)
             watch = replication.scope.spawn(self._extend(awake), name="stay_awake")
-            check = await replication.partitions.revalidate(self._valid_table)
+            check = await self._check_table()
             watch.cancel()
             if check.is_outlived:
                 self._discard_outlived()
             self.on_resume(check)
             replication.partitions.stalls.mark_checked()
             replication.validity.until = awake.until
+
+    async def _check_table(self) -> TableCheck:
+        """Check the table after a stall. Repeat that while a holder is silent and no descriptor is free.
+
+        This member could then neither connect to a substitute nor find its dump.
+        """
+        while True:
+            check = await self._replication.partitions.revalidate(self._valid_table)
+            if not (check.has_silent_holder and lacks_descriptors()):
+                return check
+            await asyncio.sleep(VALID_INTERVAL)
 
     def _note_valid(self, until: float) -> None:
         self._valid_table = self._replication.partitions.table

@@ -42,7 +42,7 @@ left for members, files and the application."""
 def within_descriptors(limit: int) -> int:
     """Return a limit of connections, lowered to one share of this process's `ulimit -n`."""
     descriptors = os.sysconf("SC_OPEN_MAX") if hasattr(os, "sysconf") else -1
-    return limit if descriptors < 0 else min(limit, descriptors // DESCRIPTOR_SHARES)
+    return limit if descriptors < 0 else min(limit, max(1, descriptors // DESCRIPTOR_SHARES))
 
 
 class ClientConnection(Protocol):

@@ -159,3 +159,12 @@ def test_a_delete_holds_if_its_worker_has_started_without_the_blocked_ones(
 
     discovery = blocked.SimulatedSiblings("shop", tmp_path)
     run_cluster(scenario, size=0, discovery=discovery, partition_count=6, secret="s" * 32)
+
+
+@pytest.mark.parametrize(
+    "history",
+    ["+ 4 p1 p2 7 f 2 F 2", "+ 4 f p1 p2 7 2", "p0 4 1 t1 1 f r0 7 1", "p0 4 1 p1 f r0 7 1 F 4 1"],
+    ids=["during a wait", "before a wait", "beside a dump", "beside a substitute"],
+)
+def test_a_worker_without_file_descriptors_loses_no_increment(tmp_path: Path, history: str) -> None:
+    assert [] == blocked.play(TWO_WORKERS + history, tmp_path)

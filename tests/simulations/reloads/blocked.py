@@ -10,12 +10,15 @@ A history is a line of steps, such as `+ + 4 p0 4 t0 r0`:
     k0    kill it; random histories lack this step, because it can lose increments
     4     read and increment all counters on all running workers, and let 4 seconds pass
     ~     do so for 0.3 s on one worker after the other
+    f     leave no file descriptor free, in any worker
+    F     free them again
     !     increment them, and require that every call succeeds
 """
 
 from __future__ import annotations
 
 import asyncio
+import resource
 from collections import defaultdict
 from contextlib import suppress
 from pathlib import Path
@@ -62,6 +65,7 @@ class _Host:
 
     def __init__(self, cluster: TestCluster, tasks: asyncio.TaskGroup) -> None:
         self.violations: list[str] = []
+        self._file_limits = resource.getrlimit(resource.RLIMIT_NOFILE)
         self._cluster = cluster
         self._tasks = tasks
         self._paused: set[int] = set()
@@ -75,6 +79,9 @@ class _Host:
             self._tasks.create_task(self._cluster.add_member(peers=()))
         elif step == "!":
             await self._require_service()
+        elif step in ("f", "F"):
+            soft, hard = self._file_limits
+            resource.setrlimit(resource.RLIMIT_NOFILE, (3 if step == "f" else soft, hard))
         elif step == "~":
             for turn in range(30):
                 if running := self._running():
@@ -169,8 +176,11 @@ def play(
     async def scenario(cluster: TestCluster) -> None:
         async with asyncio.TaskGroup() as tasks:
             host = _Host(cluster, tasks)
-            for step in history.split():
-                await host.take(step)
+            try:
+                for step in history.split():
+                    await host.take(step)
+            finally:
+                await host.take("F")
             await host.finish()
         violations.extend(host.violations)
 

@@ -1,0 +1,20 @@
+"""Tells a lack of file descriptors from other errors. It ends by itself, and says nothing about a file."""
+
+from __future__ import annotations
+
+import errno
+import os
+
+
+def is_descriptor_limit(error: OSError) -> bool:
+    """Return whether a call has failed because the process or the system has no free file descriptor."""
+    return error.errno in (errno.EMFILE, errno.ENFILE)
+
+
+def lacks_descriptors() -> bool:
+    """Return whether this process can open no file or socket now."""
+    try:
+        os.close(os.open(os.devnull, os.O_RDONLY))
+    except OSError as error:
+        return is_descriptor_limit(error)
+    return False
