@@ -264,7 +264,8 @@ class Coordinator:
             if row.replicas:
                 lost_at = version
             incomplete = [member for member in row.joining if member in live]
-            replicas = incomplete[:1] or list(target)
+            # After a loss, a returning member may have entries, so the backups must catch up.
+            replicas = incomplete[:1] or list(target[:1] if lost_at else target)
         if self._merged:  # After a fork, backups may have diverged and must catch up again.
             del replicas[1:]
         missing = tuple(member for member in target if member not in replicas)

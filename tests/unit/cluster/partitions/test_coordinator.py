@@ -200,6 +200,15 @@ def test_a_partition_without_complete_copies_is_lost() -> None:
     assert [6, 0] == [row.lost for row in coordinator.table.rows]
 
 
+def test_the_backup_of_a_lost_partition_must_catch_up() -> None:
+    """Its new owner may return from a pause with entries, and a listed backup would serve reads."""
+    coordinator = coordinating(Row(1, (A,), ()), me=B)
+
+    plan = coordinator.advance(alive(B, C))
+
+    assert rows_of(plan) in ([((B,), (C,))], [((C,), (B,))])
+
+
 def test_a_partial_copy_on_a_leaving_member_is_better_than_none() -> None:
     """It hands over what it has to the member that was to hold the partition."""
     coordinator = coordinating(Row(1, (A,), (B,)), me=C)
