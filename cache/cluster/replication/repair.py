@@ -384,7 +384,10 @@ class Repair:
         # if an owner has compared it during the offer, because that owner may rely on it.
         if not await self._replication.partitions.confirm(CALL_TIMEOUT):
             return
-        current = self._replication.partitions.table.rows[partition]
+        table = self._replication.partitions.table
+        if self._replication.member not in table.addresses:
+            return  # The other side of a split has made this table, and may have had no member for a backup.
+        current = table.rows[partition]
         is_stray = current.owner == owner and not current.joining and self._strays(partition)
         if is_stray and self._replication.comparisons[partition] == comparisons:
             self._replication.drop_replica(partition)

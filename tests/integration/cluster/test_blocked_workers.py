@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Final
 
@@ -133,14 +134,22 @@ def test_a_resumed_worker_serves_no_replica_of_a_waiting_one(
     assert [] == blocked.play(history, tmp_path, seed=seed)
 
 
+def run_on_two_workers(scenario: Callable[[TestCluster], Awaitable[None]], folder: Path) -> None:
+    async def start_and_run(cluster: TestCluster) -> None:
+        for _ in range(2):
+            await cluster.add_member(peers=())
+        await cluster.wait_for_convergence()
+        await scenario(cluster)
+
+    discovery = blocked.SimulatedSiblings("shop", folder)
+    run_cluster(start_and_run, size=0, discovery=discovery, partition_count=6, secret="s" * 32)
+
+
 @pytest.mark.parametrize("has_joined", [False, True])
 def test_a_delete_holds_if_its_worker_has_started_without_the_blocked_ones(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, *, has_joined: bool
 ) -> None:
     async def scenario(cluster: TestCluster) -> None:
-        for _ in range(2):
-            await cluster.add_member(peers=())
-        await cluster.wait_for_convergence()
         await cluster.member(0).map("shop").set_many({"deleted": 1, "kept": 1})
         await cluster.pause(0)
         start = asyncio.create_task(cluster.add_member(peers=()))
@@ -157,8 +166,7 @@ def test_a_delete_holds_if_its_worker_has_started_without_the_blocked_ones(
         assert {"kept": 1} == await shop.get_many(["deleted", "kept"])
         assert "dumps.siblings_paused" in caplog.text
 
-    discovery = blocked.SimulatedSiblings("shop", tmp_path)
-    run_cluster(scenario, size=0, discovery=discovery, partition_count=6, secret="s" * 32)
+    run_on_two_workers(scenario, tmp_path)
 
 
 @pytest.mark.parametrize(
@@ -168,3 +176,28 @@ def test_a_delete_holds_if_its_worker_has_started_without_the_blocked_ones(
 )
 def test_a_worker_without_file_descriptors_loses_no_increment(tmp_path: Path, history: str) -> None:
     assert [] == blocked.play(TWO_WORKERS + history, tmp_path)
+
+
+@pytest.mark.parametrize("milliseconds", range(1, 16, 2))
+def test_a_kill_of_the_outdated_worker_during_the_merge_loses_nothing(
+    tmp_path: Path, milliseconds: int
+) -> None:
+    """Worker 1 first adopts the table of worker 0, which lists no backup."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        items = dict.fromkeys(range(40), 1)
+        await cluster.member(0).map("shop").set_many(items)
+        await cluster.pause(0)
+        await cluster.sleep(4.0)
+        await cluster.pause(1)
+        await cluster.resume(0)
+        await cluster.sleep(4.0)
+
+        await cluster.resume(1)
+        await cluster.sleep(milliseconds / 1000)
+        await blocked.kill(cluster, 0)
+        await cluster.sleep(blocked.RECOVERY_SECONDS)
+
+        assert items == await cluster.member(1).map("shop").get_many(list(items))
+
+    run_on_two_workers(scenario, tmp_path)

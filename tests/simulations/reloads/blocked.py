@@ -60,6 +60,14 @@ class SimulatedSiblings(Siblings):
         return _Presence(self)
 
 
+async def kill(cluster: TestCluster, index: int) -> None:
+    """Kill a worker, and release its file locks."""
+    presence = node_of(cluster, index)._finder._presence
+    assert isinstance(presence, _Presence)
+    await cluster.kill(index)
+    presence._forked()  # This closes its real files, as the system would.
+
+
 class _Host:
     """Plays the steps of a history, and judges each acknowledged sum."""
 
@@ -102,10 +110,7 @@ class _Host:
             self._stopping.add(index)
             self._tasks.create_task(self._cluster.remove_member(index))
         elif letter == "k":
-            presence = node_of(self._cluster, index)._finder._presence
-            assert isinstance(presence, _Presence)
-            await self._cluster.kill(index)
-            presence._forked()  # This closes its real files, as the system would.
+            await kill(self._cluster, index)
         elif index in self._paused:
             self._paused.remove(index)
             await self._cluster.resume(index)
