@@ -1,4 +1,4 @@
-"""Tells a lack of file descriptors from other errors. It ends by itself, and says nothing about a file."""
+"""Tells a lack of file descriptors from other errors. It is temporary, and the file may still exist."""
 
 from __future__ import annotations
 

@@ -315,12 +315,7 @@ class Node:
         services.dumps.prepare()
         services.leaving.start()  # Before the join, because partitions can move here during it.
         services.membership.may_form_cluster = not self._is_beside_port
-        # A sibling, or a member that loads dumps, may stall briefly. Wait for it, because it has the data.
-        has_data = self._finder.is_only_host or services.dumps.folder.is_busy()
-        timeout = self.config.join_timeout + (self.config.leave_timeout if has_data else 0.0)
-        deadline = services.replication.clock.monotonic() + timeout
-        self._is_founder = await services.membership.join(timeout)
-        services.dumps.note_join(is_founder=self._is_founder, deadline=deadline)
+        self._is_founder = await services.dumps.join()
         services.consensus.start()
         self._scope.spawn(services.dumps.learn_history(), name="dumps")
         await self._finder.announce()

@@ -27,7 +27,10 @@ class Standbys:
         watch(self._register, Register.close_in_child)
 
     def find(self) -> list[Address]:
-        """Return the addresses of the live workers; none if another user could have forged them."""
+        """Return the addresses of the live workers; none if another user could have forged them.
+
+        This also touches this worker's entry.
+        """
         with suppress(OSError):
             self._register.touch_entry()
         with suppress(OSError, ConfigError):

@@ -167,31 +167,37 @@ class Dumps:
         self._replication.partitions.expects_dumps = self.folder.path is not None
         self.folder.find()
 
-    def note_join(self, *, is_founder: bool, deadline: float) -> None:
-        """Prepare the start for siblings that are paused.
+    async def join(self) -> bool:
+        """Join the cluster, or form one; return True in that case. See `MembershipService.join` for errors.
 
-        Args:
-            is_founder: whether this member forms the cluster. Its join has then waited for them already.
-            deadline: the instant at which the join would have timed out.
+        A sibling, or a member that loads dumps, may stall briefly. The join waits longer for it, because it
+        has the data. Among siblings, this member's own pauses do not count.
         """
-        self._siblings.supersede_absent()
-        if is_founder:
-            if self._clock.monotonic() >= deadline:
-                self._start_without_paused()
-        elif self._finder.is_only_host:
-            self._missed_siblings = self._siblings.absent()
-            self._siblings.awaits_first_table = True
-            self._replication.scope.spawn(self._give_up_first_table(deadline), name="dumps")
+        timeout, siblings = self._patience.timeout, self._siblings
+        if not self._finder.is_only_host:
+            return await self._membership.join(timeout if self.folder.is_busy() else None)
+        deadline = self._awake() + timeout
+        self._replication.scope.spawn(self._await_first_table(deadline), name="dumps")
+        is_founder = await self._membership.join(timeout, now=self._awake)
+        siblings.supersede_absent()
+        if not is_founder:
+            self._missed_siblings = siblings.absent()
+            siblings.awaits_first_table = self._config.dump_lifetime is not None
+        elif self._awake() >= deadline:
+            self._start_without_paused()
+        return is_founder
 
-    async def _give_up_first_table(self, deadline: float) -> None:
+    async def _await_first_table(self, deadline: float) -> None:
         """Let this member begin an empty table if it has received none by `deadline`.
 
         A join delivers only the member list. All siblings can block before their table follows.
+        This loop also reads `_awake` regularly, which `Upkeep` does only after the join.
         """
-        await asyncio.sleep(deadline - self._clock.monotonic())
-        self._siblings.awaits_first_table = False
-        if not self._replication.partitions.table.id.version:
-            self._start_without_paused()
+        while not self._replication.partitions.table.id.version:
+            if self._awake() >= deadline and self._siblings.awaits_first_table:
+                self._siblings.awaits_first_table = False
+                self._start_without_paused()
+            await asyncio.sleep(STALL_LIMIT / 4)
 
     def _start_without_paused(self) -> None:
         if paused := self._siblings.absent():
@@ -994,7 +1000,7 @@ class Dumps:
 
 
 def _warn_of_missing_entries(dumps: set[str], paused: set[Address]) -> None:
-    """Log that a hold has timed out."""
+    """Log that a wait has timed out."""
     if paused and not dumps:
         logger.warning(
             "dumps.siblings_paused addresses=%s: serving without their entries, so counters can restart."

@@ -306,10 +306,13 @@ class MembershipService:
         """Record that this member has the Raft logs of an earlier instance. Call it before `join`."""
         self._swim.view.members.set_local(resumed_store=store)
 
-    async def join(self, timeout: float | None = None) -> bool:
+    async def join(
+        self, timeout: float | None = None, *, now: Callable[[], float] | None = None
+    ) -> bool:
         """Join the cluster through the known peers, or form a new one. Return True if it formed one.
 
         Waits up to `timeout` seconds for peers that do not respond, by default `join_timeout`.
+        `now` measures that wait. It is the monotonic clock by default.
 
         Raises:
             JoinRefusedError: every peer that responded rejected this node.
@@ -317,12 +320,13 @@ class MembershipService:
             StorageMismatchError: another member runs with a copy of this one's Raft logs.
         """
         timeout = self._config.join_timeout if timeout is None else timeout
-        responses = await self._find_healed_cluster(timeout)
+        now = now or self._clock.monotonic
+        responses = await self._find_healed_cluster(timeout, now)
         if not self.may_form_cluster:
             deadline = self._clock.monotonic() + self._config.leave_timeout
             while _are_all_leaving(responses) and self._clock.monotonic() < deadline:
                 await asyncio.sleep(JOIN_RETRY_INTERVAL)
-                responses = await self._find_cluster(timeout)
+                responses = await self._find_cluster(timeout, now)
             if not responses:
                 raise UnavailableError("no member responds, and this one may not form a cluster")
         await self._check_not_clone(responses)
@@ -373,28 +377,30 @@ class MembershipService:
             await asyncio.sleep(self._config.gossip.rejoin_interval)
             self._swim.peers = await self._finder.find()
 
-    async def _find_healed_cluster(self, timeout: float) -> list[PushPull]:
+    async def _find_healed_cluster(
+        self, timeout: float, now: Callable[[], float]
+    ) -> list[PushPull]:
         """Return the peers' member lists. Wait up to `join_timeout` while they show a split.
 
         This member could otherwise give the smaller side its `member_quorum`, and that side would serve its
         old entries. It joins anyway at the end, because it may be the only route between the sides.
         """
-        responses = await self._find_cluster(timeout)
+        responses = await self._find_cluster(timeout, now)
         deadline = self._clock.monotonic() + self._config.join_timeout
         while self._config.member_quorum > 1 and _disagree_on_a_death(responses):
             if self._clock.monotonic() >= deadline:
                 break
             await asyncio.sleep(JOIN_RETRY_INTERVAL)
-            responses = await self._find_cluster(timeout)
+            responses = await self._find_cluster(timeout, now)
         return responses
 
-    async def _find_cluster(self, timeout: float) -> list[PushPull]:
+    async def _find_cluster(self, timeout: float, now: Callable[[], float]) -> list[PushPull]:
         """Return the peers' member lists, longest first, or an empty list if there is no cluster.
 
         If several nodes search at once, the one with the lowest id forms the cluster. It first waits for a
         whole round in which the others still search, because a node that knows a cluster joins it by then.
         """
-        deadline = self._clock.monotonic() + timeout
+        deadline = now() + timeout
         was_first = False
         while True:
             self._swim.peers = await self._finder.find()
@@ -402,7 +408,7 @@ class MembershipService:
                 break
             responses = await asyncio.gather(*(self._request_join(peer) for peer in peers))
             if self.gate is not None and await self.gate.await_ticket():
-                deadline, was_first = self._clock.monotonic() + timeout, False
+                deadline, was_first = now() + timeout, False
                 continue  # The responses are from before this node was admitted.
             if found := _member_lists(responses):
                 return found
@@ -427,7 +433,7 @@ class MembershipService:
                 )
                 break
             was_first = is_first
-            if self._clock.monotonic() >= deadline:
+            if now() >= deadline:
                 self._check_no_cluster_runs(responses)
                 return await self._await_turn(dict(zip(peers, responses, strict=True)))
             await asyncio.sleep(JOIN_RETRY_INTERVAL)

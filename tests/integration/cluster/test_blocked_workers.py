@@ -201,3 +201,10 @@ def test_a_kill_of_the_outdated_worker_during_the_merge_loses_nothing(
         assert items == await cluster.member(1).map("shop").get_many(list(items))
 
     run_on_two_workers(scenario, tmp_path)
+
+
+@pytest.mark.parametrize("start", ["p0 + 0.5 p1", "p0 p1 +"], ids=["after its join", "in its join"])
+def test_the_pause_of_a_new_worker_does_not_use_up_its_wait(tmp_path: Path, start: str) -> None:
+    history = TWO_WORKERS + f"{start} 8 p2 20 r2 4 1"
+
+    assert [] == blocked.play(history, tmp_path, leave_timeout=20.0)
