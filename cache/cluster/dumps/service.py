@@ -635,7 +635,8 @@ class Dumps:
         if self._stage in (Stage.SERVING, Stage.MIGRATING) and self.folder.path is not None:
             self._hold_for_siblings(self._siblings.substitutes(check), None)
             is_staying_host = self._stage is Stage.SERVING and not self.folder.is_only_host
-            if is_staying_host and check.has_silent_holder:  # It may have dumped and left.
+            # A silent host may have dumped and left. The others may have given up on a silent sibling.
+            if (is_staying_host and check.has_silent_holder) or self._siblings.unconfirmed(check):
                 self._expect_late_dumps(self._config.tombstone_lifetime)
         if not check.is_outlived:
             self._history = self._history_after_stall()

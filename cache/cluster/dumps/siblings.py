@@ -79,6 +79,11 @@ class PausedSiblings:
             return awaited
         return awaited | self._ahead_of(check.version_before).difference(check.same_branch)
 
+    def unconfirmed(self, check: TableCheck) -> set[Address]:
+        """Return the other siblings that hold data, and have not responded with a table of this branch."""
+        holding = {address for address, version in self._versions().items() if version}
+        return holding - {self._membership.local().address, *check.same_branch}
+
     def _is_behind(self) -> bool:
         """Return whether a sibling has used a later table than this member."""
         if version := self._partitions.table.id.version:

@@ -208,3 +208,27 @@ def test_the_pause_of_a_new_worker_does_not_use_up_its_wait(tmp_path: Path, star
     history = TWO_WORKERS + f"{start} 8 p2 20 r2 4 1"
 
     assert [] == blocked.play(history, tmp_path, leave_timeout=20.0)
+
+
+def test_a_delete_holds_if_the_blocked_workers_resume_in_turn(tmp_path: Path) -> None:
+    """Worker 0 gets partitions whose entries only the workers 1 and 2 have."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        keys = list(range(40))
+        await cluster.add_member(peers=())
+        await cluster.wait_for_convergence()
+        await cluster.member(0).map("shop").set_many(dict.fromkeys(keys, 1))
+        for index in range(3):
+            await cluster.pause(index)
+        shop = (await cluster.add_member(peers=())).map("shop")
+        await cluster.resume(0)
+        await cluster.sleep(7.0)
+
+        await shop.delete_many(keys)
+        for index in (1, 2):
+            await cluster.resume(index)
+        await cluster.sleep(blocked.RECOVERY_SECONDS)
+
+        assert {} == await shop.get_many(keys)
+
+    run_on_two_workers(scenario, tmp_path)
