@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import errno
 import os
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
@@ -225,6 +227,16 @@ def test_a_start_removes_what_crashes_left_half_done(registers: _Registers) -> N
         ".member",
         ".sock",
     ]
+
+
+def test_an_entry_that_no_descriptor_is_free_for_does_not_count_as_gone(
+    registers: _Registers,
+) -> None:
+    register = registers.member()
+    error = OSError(errno.EMFILE, "Too many open files")
+
+    with patch("os.open", side_effect=error), pytest.raises(OSError, match="Too many"):
+        register.entries()
 
 
 def test_what_a_cleaner_removed_is_put_back(registers: _Registers) -> None:

@@ -1,14 +1,16 @@
-"""A folder decides whether a found dump could restore deleted keys."""
+"""A folder decides which dumps exist, and whether a found one could restore deleted keys."""
 
 from __future__ import annotations
 
-from unittest.mock import Mock
+import errno
+from pathlib import Path
+from unittest.mock import Mock, patch
 
 import pytest
 from msgspec.structs import replace
 
 from cache.cluster.config import ClusterConfig
-from cache.cluster.dumps.file import Header
+from cache.cluster.dumps.file import MAGIC, Header
 from cache.cluster.dumps.folder import DumpFolder
 from cache.cluster.dumps.rules import AgreedTime, DeleteHistory, Span
 from cache.metrics import Metrics
@@ -43,3 +45,23 @@ def test_a_lower_bound_of_the_time_keeps_no_dump_beyond_the_tombstones(
     dump = Mock(header=header, written_at=clock.monotonic() - age)
 
     assert is_outlived == folder.is_outlived(dump, history)
+
+
+def test_a_dump_still_counts_during_and_after_a_lack_of_descriptors(tmp_path: Path) -> None:
+    (tmp_path / "worker.dump").write_bytes(MAGIC)
+    folder = DumpFolder(
+        config=ClusterConfig(),
+        locate=lambda: [tmp_path],
+        is_only_host=True,
+        boot="this boot",
+        clock=Mock(),
+        replication=Mock(),
+        metrics=Metrics(),
+    )
+    assert {"worker"} == folder.other_names()
+
+    with patch("os.open", side_effect=OSError(errno.EMFILE, "Too many open files")):
+        folder.find()
+        assert {"worker"} == folder.other_names()
+
+    assert {"worker"} == folder.other_names()
