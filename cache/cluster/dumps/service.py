@@ -52,6 +52,7 @@ from cache.cluster.partitions.table import Table, epoch_of
 from cache.cluster.replication.repair import Repair
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.service import ReplicationService
+from cache.cluster.replication.upkeep import VALID_INTERVAL
 from cache.cluster.timekeeping import Timekeeping
 from cache.cluster.transport.rpc import Peer
 from cache.cluster.waiters import wait_for_event
@@ -197,7 +198,7 @@ class Dumps:
             if self._awake() >= deadline and self._siblings.awaits_first_table:
                 self._siblings.awaits_first_table = False
                 self._start_without_paused()
-            await asyncio.sleep(STALL_LIMIT / 4)
+            await asyncio.sleep(VALID_INTERVAL)
 
     def _start_without_paused(self) -> None:
         if paused := self._siblings.absent():

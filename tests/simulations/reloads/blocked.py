@@ -12,7 +12,7 @@ A history is a line of steps, such as `+ + 4 p0 4 t0 r0`:
     ~     do so for 0.3 s on one worker after the other
     f     leave no file descriptor free, in any worker
     F     free them again
-    !     increment them, and require that every call succeeds
+    !     increment the counters, and require that every call succeeds
 """
 
 from __future__ import annotations
