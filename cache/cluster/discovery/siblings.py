@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import logging
+import math
 import os
 import re
 import socket
@@ -43,6 +44,9 @@ LOCK_INTERVAL: Final = 0.01
 
 TIDY_TIMEOUT: Final = 1.0
 """Seconds that a leaving node waits for the lock, to clean up if it is the last."""
+
+TOUCH_INTERVAL: Final = 60.0
+"""Seconds between two touches of the log's files. Cleaners spare files for hours or days."""
 
 SOCKET_PATH_BYTES_MAX: Final = 107 if sys.platform == "linux" else 103
 """The system's limit for a Unix socket's path, without the zero byte at its end."""
@@ -196,6 +200,7 @@ class SiblingsPresence(Presence, StreamPaths):
         self._joined_earlier: set[str] = set()
         """The registrations of the siblings that were in the cluster when this node entered."""
         self._log_folder: Path | None = None
+        self._touched_at = -math.inf
 
     def __repr__(self) -> str:
         return f"<SiblingsPresence {self._siblings.app} {self._register}>"
@@ -372,6 +377,10 @@ class SiblingsPresence(Presence, StreamPaths):
 
         This process may not use the log for weeks, or may have another `data_dir` than those that do.
         """
+        now = SystemClock().wall()  # Cleaners use the wall clock, which can be set either way.
+        if abs(now - self._touched_at) < TOUCH_INTERVAL:
+            return
+        self._touched_at = now
         link = self._siblings.log_link()
         paths = [link, host_link(link), self._siblings.dump_link()]
         default = self._siblings.log_folder(None)

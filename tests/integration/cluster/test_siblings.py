@@ -821,9 +821,10 @@ async def test_a_log_of_one_host_is_refused_while_another_host_has_members(folde
     ids=["one host", "several hosts", "fixed port"],
 )
 async def test_no_file_of_an_idle_application_looks_old_to_a_cleaner(
-    folder: Path, url: str
+    folder: Path, url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Only the release before has used the consistent structures. Cleaners spare sockets that are in use."""
+    monkeypatch.setattr("cache.cluster.discovery.siblings.TOUCH_INTERVAL", 0.5)
     url = "cluster://" + url.format(f"127.0.0.1:{free_port()}")
 
     def paths() -> list[Path]:
