@@ -24,6 +24,7 @@ from cache.cluster.dumps.messages import FetchProgress
 from cache.cluster.dumps.service import LOADED_LIFETIME, Dumps
 from cache.cluster.dumps.writing import BLOCK_BYTES
 from cache.cluster.maps.messages import Modification, Modify
+from cache.cluster.membership.service import EXCHANGE_TIMEOUT
 from cache.cluster.opened import ClusterCache
 from cache.cluster.owner.replies import outcome
 from cache.cluster.partitions.table import Row
@@ -850,6 +851,23 @@ def test_a_longer_join_timeout_keeps_the_counters_of_hosts_that_start_far_apart(
         assert [2, 3, 4] == sorted(await asyncio.gather(*map(count, range(3))))
 
     run_cluster(scenario, size=0, partition_count=16, tombstone_lifetime=12.0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("cuts", "minutes"), [([], 1), ([(0, 1)], 2)], ids=["refuses", "silent"])
+def test_an_absent_host_delays_a_start_by_up_to_twice_join_timeout(
+    tmp_path: Path, cuts: list[tuple[int, int]], minutes: int
+) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        peers = await stop_in_turn(cluster, tmp_path, 2)
+        cluster.set_cuts(cuts)
+        began_at = cluster.now()
+
+        await cluster.restart(0, peers=peers, join_timeout=60.0)
+
+        assert pytest.approx(60 * minutes, abs=EXCHANGE_TIMEOUT) == cluster.now() - began_at
+
+    run_cluster(scenario, size=0, partition_count=16)
 
 
 @pytest.mark.slow
