@@ -1,4 +1,4 @@
-"""Tells a lack of file descriptors from other errors. It is temporary, and the file may still exist."""
+"""Detects a temporary lack of file descriptors. A file that cannot be opened then may still exist."""
 
 from __future__ import annotations
 

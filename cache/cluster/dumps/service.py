@@ -3,6 +3,7 @@
 The steps, from start to shutdown:
 
 1. `prepare` locks the dumps in the folder before the node joins, so that others see at once that it has some.
+   `join` waits longer for a member that may have the entries.
 2. `load`: a node that forms the cluster fills its replicas before it owns anything, so that nobody reads a
    partition that is not loaded.
 3. `open`: every other node sends the entries of its dumps to their owners. All nodes then wait as `start.py`
