@@ -318,7 +318,7 @@ def _build_upper_layers(
     agreed = replace(context.environment, clock=replication.clock)
     map_owner = _build_map_owner(context, membership, replicating)
     dumps = _dumps(context, membership, replication, repair, timekeeping)
-    upkeep.on_resume = dumps.resume
+    upkeep.on_resume, upkeep.rescan_siblings = dumps.resume, context.finder.rescan
     leaving = Leaving(membership, replication, repair, context.finder, map_owner, consensus, dumps)
     memory, rng = context.environment.shared_memory, context.environment.seed("inboxes")
     shared_reader = SharedReader(replication, membership, memory, rng, metrics)

@@ -56,6 +56,10 @@ class Presence(ABC):
         """Return this host's running or paused members, each with the version of its last `record_table`."""
         return {}
 
+    def rescan(self) -> bool:
+        """Update the result of `running`; return False if no file descriptor was free for that."""
+        return True
+
     def record_table(self, version: int) -> None:  # noqa: B027  (optional)
         """Called when the node begins to use a partition table. Must not raise."""
 

@@ -89,6 +89,13 @@ class Finder:
         """Whether all members are siblings, because this host has no address for other hosts."""
         return self.stream_paths is not None and self.host_member is None
 
+    def rescan(self) -> bool:
+        """Update the result of `running`; return False if no file descriptor was free for that."""
+        try:
+            return self._presence.rescan()
+        except (OSError, ConfigError):
+            return True  # Waiting would not help, and `running` logs the error.
+
     def running(self) -> dict[Address, int]:
         """Return this host's running members with their table versions, or none if that lookup fails."""
         try:

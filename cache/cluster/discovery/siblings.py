@@ -26,7 +26,17 @@ from cache.cluster.discovery.base import Discovery, Presence
 from cache.cluster.discovery.hosts import host_link, place_of, settings_of_host, settings_of_process
 from cache.cluster.discovery.private import network_namespace, runtime_folder
 from cache.cluster.discovery.register import UNFINISHED, Register, Registration, is_socket
-from cache.cluster.dumps.file import TOO_OLD, age_of, dumps_in, is_dump, open_locked, records
+from cache.cluster.dumps.file import (
+    MAGIC,
+    TOO_OLD,
+    UNLISTED,
+    age_of,
+    begins_with,
+    dumps_in,
+    is_dump,
+    open_locked,
+    records,
+)
 from cache.cluster.ids import Address
 from cache.cluster.transport.base import StreamPaths
 from cache.cluster.wire.messages import PROTOCOL_VERSION
@@ -168,7 +178,8 @@ class Siblings(Discovery):
                 continue
             with suppress(OSError), path.open("rb") as file:
                 age = age_of(file, next(records(file), None), clock_origin(), SystemClock())
-                if age > lifetime and (claimed := open_locked(path)) is not None:
+                is_old = age > lifetime and begins_with(file, MAGIC)
+                if is_old and (claimed := open_locked(path)) is not None:
                     with claimed:
                         path.unlink()
                     logger.warning(TOO_OLD, path, age, lifetime)
@@ -284,7 +295,8 @@ class SiblingsPresence(Presence, StreamPaths):
         folder, new = self.dump_folders[0], register.folder / f"{register.id}-link{UNFINISHED}"
         with suppress(OSError):  # Only members with other settings need the link.
             is_configured = (config.dump_dir or config.data_dir) is not None and folder.is_dir()
-            if is_configured and (dumps_in(folder) or not link.exists()):
+            has_dumps = any(one.name != UNLISTED for one in dumps_in(folder))
+            if is_configured and (has_dumps or not link.exists()):
                 new.symlink_to(os.path.realpath(folder))  # A deploy may change a link in the path.
                 new.replace(link)
 
@@ -365,6 +377,16 @@ class SiblingsPresence(Presence, StreamPaths):
         """Return the siblings that have joined and still lock their files, with their table versions."""
         entries = () if self._register is None else self._scan(self._register)
         return {entry.address: entry.table_version for entry in entries if entry.has_joined}
+
+    def rescan(self) -> bool:
+        """Read the siblings' files; return False if no file descriptor was free for one."""
+        try:
+            self._entries = [] if self._register is None else self._register.entries()
+        except OSError as error:
+            if not is_descriptor_limit(error):
+                raise
+            return False
+        return True
 
     def record_table(self, version: int) -> None:
         """Write the version to this member's file."""
@@ -478,11 +500,7 @@ class SiblingsPresence(Presence, StreamPaths):
 
     def _scan(self, register: Register) -> list[Registration]:
         """Return the live processes. Without a free file descriptor, return those of the last scan."""
-        try:
-            self._entries = register.entries()
-        except OSError as error:
-            if not is_descriptor_limit(error):
-                raise
+        self.rescan()
         self._paths = {entry.address: register.socket_path_of(entry) for entry in self._entries}
         return self._entries
 

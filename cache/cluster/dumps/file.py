@@ -35,6 +35,7 @@ from cache.cluster.dumps.messages import Share
 from cache.cluster.dumps.rules import AgreedTime, Runs, Span
 from cache.cluster.hlc import wall_of
 from cache.cluster.replication.messages import Evictions, OperationRecord
+from cache.descriptors import is_descriptor_limit
 from cache.file_locks import HAS_FILE_LOCKS, lock_file, unlock_file
 from cache.file_owners import make_folders
 from cache.forks import watch
@@ -50,6 +51,9 @@ TOO_OLD: Final = (
 
 FIRST_LINE: Final = MAGIC + b"1\n"
 NEW: Final = ".dump-new"
+UNLISTED: Final = "(unlisted)"
+"""Stands for the dumps that a folder may have, if no file descriptor is free to list it."""
+
 WAITING: Final = ".dump"
 READ: Final = ".dump-read"
 LENGTH_BYTES: Final = 4
@@ -321,17 +325,27 @@ def age_of(file: BinaryIO, header: object, boot: str, clock: Clock) -> float:
     return clock.wall() - os.fstat(file.fileno()).st_mtime
 
 
-def is_dump(path: Path, beginning: bytes = MAGIC) -> bool:
-    """Return whether a file starts with `beginning`, which by default matches any format version."""
+def begins_with(file: BinaryIO, beginning: bytes) -> bool:
+    """Return whether an open file is readable and starts with `beginning`. This moves its position."""
     try:
-        with _open(path) as file:
-            return file.read(len(beginning)) == beginning
+        file.seek(0)
+        return file.read(len(beginning)) == beginning
     except OSError:
         return False
 
 
+def is_dump(path: Path) -> bool:
+    """Return whether a file is a dump of any format version, or may be one that no descriptor is free for."""
+    try:
+        with _open(path) as file:
+            return begins_with(file, MAGIC)
+    except OSError as error:
+        return is_descriptor_limit(error)
+
+
 def dumps_in(folder: Path) -> list[Path]:
-    """Return the dumps in a folder, whether locked or not."""
-    with suppress(OSError):  # The folder may not exist.
+    """Return the dumps in a folder, whether locked or not. See `UNLISTED` for a lack of file descriptors."""
+    try:
         return [one for one in folder.iterdir() if one.suffix in (WAITING, READ) and is_dump(one)]
-    return []
+    except OSError as error:  # The folder may not exist.
+        return [folder / UNLISTED] if is_descriptor_limit(error) else []

@@ -19,6 +19,7 @@ from cache.cluster.discovery.finder import Finder
 from cache.cluster.dumps.awaited import AwaitedDumps
 from cache.cluster.dumps.file import (
     FIRST_LINE,
+    MAGIC,
     READ,
     TOO_OLD,
     WAITING,
@@ -28,8 +29,8 @@ from cache.cluster.dumps.file import (
     Header,
     Record,
     age_of,
+    begins_with,
     dumps_in,
-    is_dump,
     open_locked,
     records,
 )
@@ -39,7 +40,7 @@ from cache.cluster.dumps.rules import DeleteHistory, Stop, history_at_start
 from cache.cluster.environment import Environment
 from cache.cluster.replication.comparing import CALL_TIMEOUT
 from cache.cluster.replication.service import ReplicationService
-from cache.descriptors import is_descriptor_limit, lacks_descriptors
+from cache.descriptors import is_descriptor_limit
 from cache.errors import ConfigError
 from cache.file_owners import check_owners, make_folders
 from cache.forks import watch
@@ -92,7 +93,7 @@ def _read(path: Path, file: BinaryIO) -> Iterator[Record]:
     except OSError as error:
         reason = str(error)
     else:
-        if not is_dump(path, FIRST_LINE):
+        if not begins_with(file, FIRST_LINE):
             return
     logger.warning(
         "dumps.torn path=%s reason=%r: %d of %d bytes were read, the other entries are lost",
@@ -169,8 +170,6 @@ class DumpFolder:
         self._majority_offset: float | None = None
         """The majority's time minus the monotonic clock. A later change of the wall clock cannot shift it."""
         self._loaded_at: dict[str, float] = {}
-        self._listed: set[Path] = set()
-        """The dumps at the last listing. They still count while no file descriptor is free for another."""
         self._ignored: set[Path] = set()
         """Files that this member cannot load. It examines each of them once."""
         self._config = config
@@ -253,7 +252,7 @@ class DumpFolder:
         if self._remove_if_too_old(path, file, age):
             return
         if not isinstance(header, Header):
-            if is_dump(path, FIRST_LINE):
+            if begins_with(file, FIRST_LINE):
                 if not self.is_only_host:  # Its entries may also be on other hosts.
                     self.names.append(path.stem)
                 self._remove(path, file)
@@ -301,7 +300,7 @@ class DumpFolder:
         return self.clock.wall() if offset is None else self.clock.monotonic() + offset
 
     def _remove_if_too_old(self, path: Path, file: BinaryIO, age: float) -> bool:
-        if is_too_old := age > self._lifetime and is_dump(path):
+        if is_too_old := age > self._lifetime and begins_with(file, MAGIC):
             logger.warning(TOO_OLD, path, age, self._lifetime)
             self._remove(path, file)
         return is_too_old
@@ -337,11 +336,13 @@ class DumpFolder:
         return bool(self.other_names())
 
     def other_names(self) -> set[str]:
-        """Return the names of the dumps in these folders, except found, unconfirmed and ignored ones."""
+        """Return the names of the dumps in these folders, except found, unconfirmed and ignored ones.
+
+        They can include `UNLISTED`, so that a wait for dumps outlasts a lack of file descriptors.
+        """
         mine = {*self._ignored, *self._unconfirmed, *(dump.path for dump in self.found)}
         listed = {one for folder in self._locate() for one in dumps_in(folder)}
-        self._listed = listed | self._listed if lacks_descriptors() else listed
-        return {one.stem for one in self._listed - mine}
+        return {one.stem for one in listed - mine}
 
     def all_names(self) -> set[str]:
         """Return the names of the dumps in these folders, except ignored and unconfirmed ones."""

@@ -32,6 +32,7 @@ from typing import Final
 
 from cache.cluster.discovery.finder import Finder
 from cache.cluster.dumps.awaited import names_of_peers
+from cache.cluster.dumps.file import UNLISTED
 from cache.cluster.dumps.folder import Dump, DumpFolder
 from cache.cluster.dumps.hold import CallHold
 from cache.cluster.dumps.loading import DumpLoader
@@ -642,7 +643,7 @@ class Dumps:
                 self._expect_late_dumps(self._config.tombstone_lifetime)
         if not check.is_outlived:
             self._history = self._history_after_stall()
-        self._hold_after_stall()
+        self._hold_after_stall(check)
         self._warn_of_silent_substitutes(check)
         self._resumed.set()
 
@@ -669,7 +670,7 @@ class Dumps:
             return self._history
         return self._history.after_stall(now, seconds)
 
-    def _hold_after_stall(self) -> None:
+    def _hold_after_stall(self, check: TableCheck) -> None:
         """Begin a hold if a dump has appeared during a stall.
 
         Its writer may have replaced this member, acknowledged writes and left. No table shows that.
@@ -680,7 +681,9 @@ class Dumps:
             may_hold = self.folder.is_only_host or not self._others()
         else:
             may_hold = self._stage is Stage.SERVING
-        if may_hold and self.folder.path is not None and self.folder.all_names() - self._seen_dumps:
+        # Only a silent holder can have left a dump that no responding member knows.
+        seen = self._seen_dumps if check.has_silent_holder else self._seen_dumps | {UNLISTED}
+        if may_hold and self.folder.path is not None and self.folder.all_names() - seen:
             self._hold.begin(self._awake() + self._patience.timeout, ())
             self._held_since = self._idle_since()
             self._apply_hold()
@@ -839,7 +842,7 @@ class Dumps:
             await wait_for_event(self._hold_began, LOOK_INTERVAL)
             self._hold_began.clear()
             if not self._replication.stalled:
-                self._seen_dumps = self.folder.all_names()
+                self._seen_dumps = self.folder.all_names() - {UNLISTED}
             await self._load_while_held()
             self.discard_copied()
             is_old = self._clock.monotonic() >= self._served_at + LOADED_LIFETIME
@@ -873,9 +876,10 @@ class Dumps:
             await self._send_found()
             members = {one.id: responses.get(one.id) for one in self._others()}
             members[self._replication.member] = self._progress()
-            dumps, remote = self.folder.other_names(), set(self._hold.awaited)
             self._hold.note_members({one.address: one.id for one in self._membership.members()})
             paused = self._hold.siblings & self._siblings.absent()
+            # After the siblings, because one that is gone by now has dumped.
+            dumps, remote = self.folder.other_names(), set(self._hold.awaited)
             has_timed_out = self._hold.advance(members, self._awake(), dumps=dumps, paused=paused)
             if has_timed_out:
                 lifetime = self._config.tombstone_lifetime

@@ -50,6 +50,8 @@ class Upkeep:
         """Called with each new end of the validity."""
         self.on_resume: Callable[[TableCheck], None] = lambda check: None
         """Called after a stall, when the table is checked and before the member serves again."""
+        self.rescan_siblings: Callable[[], bool] = lambda: True
+        """Reads the siblings' files for `on_resume`; returns False if no file descriptor was free."""
         self._valid_table = replication.partitions.table
         """The table when the validity was last extended."""
 
@@ -106,11 +108,12 @@ class Upkeep:
     async def _check_table(self) -> TableCheck:
         """Check the table after a stall. Repeat that while a holder is silent and no descriptor is free.
 
-        This member could then neither connect to a substitute nor find its dump.
+        This member could then neither connect to a substitute nor read its file.
+        The scan itself must succeed, because another thread can take the descriptor that was just free.
         """
         while True:
             check = await self._replication.partitions.revalidate(self._valid_table)
-            if not (check.has_silent_holder and lacks_descriptors()):
+            if not check.has_silent_holder or (not lacks_descriptors() and self.rescan_siblings()):
                 return check
             await asyncio.sleep(VALID_INTERVAL)
 

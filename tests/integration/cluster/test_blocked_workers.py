@@ -178,6 +178,24 @@ def test_a_worker_without_file_descriptors_loses_no_increment(tmp_path: Path, hi
     assert [] == blocked.play(TWO_WORKERS + history, tmp_path)
 
 
+@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize(
+    "history",
+    ["p0 4 1 t1 1 c r0 4 1", "p0 4 1 p1 c r0 3 4 1", "p0 4 1 + 4 t1 1 p2 c r0 3 4 1"],
+    ids=["beside a dump", "beside a substitute", "beside a new substitute"],
+)
+def test_threads_that_compete_for_descriptors_cost_no_increment(
+    tmp_path: Path, history: str, seed: int
+) -> None:
+    assert [] == blocked.play(TWO_WORKERS + history, tmp_path, seed=seed)
+
+
+def test_a_worker_without_file_descriptors_serves_after_a_stall_if_the_others_respond(
+    tmp_path: Path,
+) -> None:
+    assert [] == blocked.play(TWO_WORKERS + "f p0 1.5 r0 !", tmp_path)
+
+
 @pytest.mark.parametrize("milliseconds", range(1, 16, 2))
 def test_a_kill_of_the_outdated_worker_during_the_merge_loses_nothing(
     tmp_path: Path, milliseconds: int

@@ -11,6 +11,7 @@ A history is a line of steps, such as `+ + 4 p0 4 t0 r0`:
     4     read and increment all counters on all running workers, and let 4 seconds pass
     ~     do so for 0.3 s on one worker after the other
     f     leave no file descriptor free, in any worker
+    c     let other threads compete for the last descriptors, so that half of the opens and listings fail
     F     free them again
     !     increment the counters, and require that every call succeeds
 """
@@ -18,12 +19,17 @@ A history is a line of steps, such as `+ + 4 p0 4 t0 r0`:
 from __future__ import annotations
 
 import asyncio
+import errno
+import os
 import resource
 from collections import defaultdict
-from contextlib import suppress
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Any, Final
+from unittest.mock import patch
 
 from cache.cluster import Siblings
 from cache.cluster.discovery.register import Register, Registration
@@ -71,9 +77,11 @@ async def kill(cluster: TestCluster, index: int) -> None:
 class _Host:
     """Plays the steps of a history, and judges each acknowledged sum."""
 
-    def __init__(self, cluster: TestCluster, tasks: asyncio.TaskGroup) -> None:
+    def __init__(self, cluster: TestCluster, tasks: asyncio.TaskGroup, rng: Random) -> None:
         self.violations: list[str] = []
         self._file_limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+        self._rng = rng
+        self._patches = ExitStack()
         self._cluster = cluster
         self._tasks = tasks
         self._paused: set[int] = set()
@@ -87,7 +95,12 @@ class _Host:
             self._tasks.create_task(self._cluster.add_member(peers=()))
         elif step == "!":
             await self._require_service()
+        elif step == "c":
+            for name in ("open", "listdir", "scandir"):
+                contended = partial(self._compete, getattr(os, name))
+                self._patches.enter_context(patch.object(os, name, contended))
         elif step in ("f", "F"):
+            self._patches.close()
             soft, hard = self._file_limits
             resource.setrlimit(resource.RLIMIT_NOFILE, (3 if step == "f" else soft, hard))
         elif step == "~":
@@ -101,6 +114,11 @@ class _Host:
             await self._cluster.sleep(float(step))
         elif step[0] in "pr" or int(step[1:]) in (one.index for one in self._cluster.members):
             await self._signal(step[0], int(step[1:]))
+
+    def _compete(self, call: Callable[..., object], *args: object, **kwargs: object) -> object:
+        if self._rng.random() < 0.5:
+            raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
+        return call(*args, **kwargs)
 
     async def _signal(self, letter: str, index: int) -> None:
         if letter == "p":
@@ -180,7 +198,7 @@ def play(
 
     async def scenario(cluster: TestCluster) -> None:
         async with asyncio.TaskGroup() as tasks:
-            host = _Host(cluster, tasks)
+            host = _Host(cluster, tasks, Random(seed))
             try:
                 for step in history.split():
                     await host.take(step)

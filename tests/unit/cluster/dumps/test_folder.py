@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from cache.cluster.config import ClusterConfig
-from cache.cluster.dumps.file import MAGIC, Header
+from cache.cluster.dumps.file import MAGIC, UNLISTED, Header
 from cache.cluster.dumps.folder import DumpFolder
 from cache.cluster.dumps.rules import AgreedTime, DeleteHistory, Span
 from cache.metrics import Metrics
@@ -63,5 +63,7 @@ def test_a_dump_still_counts_during_and_after_a_lack_of_descriptors(tmp_path: Pa
     with patch("os.open", side_effect=OSError(errno.EMFILE, "Too many open files")):
         folder.find()
         assert {"worker"} == folder.other_names()
+    with patch.object(Path, "iterdir", side_effect=OSError(errno.EMFILE, "Too many open files")):
+        assert {UNLISTED} == folder.other_names()
 
     assert {"worker"} == folder.other_names()
