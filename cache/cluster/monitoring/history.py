@@ -17,6 +17,7 @@ from cache.cluster.hlc import made_at, origin_hash
 from cache.cluster.ids import MemberId, member_name, tagged_pid
 from cache.cluster.membership.members import Member, MemberState
 from cache.cluster.membership.service import MembershipService
+from cache.cluster.membership.suspicion import SUSPICION_MIN
 from cache.cluster.monitoring.report_types import (
     DROPPED_MAX,
     DroppedReport,
@@ -168,7 +169,8 @@ class History:
             return "A new process listens at its address."
         if self._refused == member.id:
             return "Its port refused connections, so its process has ended."
-        if suspected_at is None:
+        # After a stall, this member reads of the suspicion and of the death together.
+        if suspected_at is None or self._wall() - suspected_at < SUSPICION_MIN / 2:
             return "Another member could not reach it, and declared it dead."
         return (
             f"It missed a probe, and gave no answer for another {span(self._wall() - suspected_at)}."
@@ -180,7 +182,7 @@ class History:
         event = next((e for e in self._events if e.kind == "healed" and not e.ended_at), None)
         if event is None:
             absence = span(self._wall() - self._absent_since[member.id])
-            because = f"The network was split, or a process stalled, for {absence}."
+            because = f"The network was split, or a process stalled, for at least {absence}."
             event = self._add("healed", "look", "", because)
         event.members.append(member)
         names = list(dict.fromkeys(one.name for one in event.members))

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Final
@@ -250,3 +251,11 @@ def test_a_delete_holds_if_the_blocked_workers_resume_in_turn(tmp_path: Path) ->
         assert {} == await shop.get_many(keys)
 
     run_on_two_workers(scenario, tmp_path)
+
+
+def test_a_resumed_worker_does_not_time_a_suspicion_that_it_has_missed(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    blocked.play(TWO_WORKERS + "+ 4 p0 p1 7 r0 1 r1 4", tmp_path)
+
+    assert {"1.5 s"} == set(re.findall(r"no answer for another (\S+ \w+)", caplog.text))
