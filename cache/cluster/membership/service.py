@@ -73,6 +73,9 @@ JOIN_SECONDS: Final = EXCHANGE_TIMEOUT + 1.0
 """Seconds from a node's join request until it is a member. It first waits for its unresponsive peers."""
 
 JOIN_RETRY_INTERVAL: Final = 0.2
+SEARCH_WARNING_DELAY: Final = 10.0
+"""Seconds after which a search for a cluster logs its silent peers. By default, the search ends by then."""
+
 FORMING_TURN: Final = 0.5
 """Seconds that a node waits after `join_timeout` for each searching node with a lower id."""
 
@@ -401,6 +404,7 @@ class MembershipService:
         whole round in which the others still search, because a node that knows a cluster joins it by then.
         """
         deadline = now() + timeout
+        warn_at = math.inf if self._finder.is_only_host else now() + SEARCH_WARNING_DELAY
         was_first = False
         while True:
             self._swim.peers = await self._finder.find()
@@ -436,6 +440,9 @@ class MembershipService:
             if now() >= deadline:
                 self._check_no_cluster_runs(responses)
                 return await self._await_turn(dict(zip(peers, responses, strict=True)))
+            if now() >= warn_at:
+                warn_at = math.inf
+                _warn_of_long_search(dict(zip(peers, responses, strict=True)), deadline - now())
             await asyncio.sleep(JOIN_RETRY_INTERVAL)
         return []
 
@@ -696,4 +703,13 @@ def _local_member(config: ClusterConfig, member: MemberId, address: Address) -> 
         votes=config.data if config.consistent.votes is None else config.consistent.votes,
         has_lower_quorum=config.data and not needs_all,
         replica_count=config.replica_count,
+    )
+
+
+def _warn_of_long_search(last_round: dict[Address, Reply | CacheError], seconds: float) -> None:
+    logger.warning(
+        "member.awaits_peers peers=%s: they do not respond, but may run a cluster. This start waits for"
+        " another %.0f s. Start their hosts, remove them from peers, or lower join_timeout",
+        [peer for peer, one in last_round.items() if isinstance(one, CacheError)],
+        seconds,
     )

@@ -856,7 +856,7 @@ def test_a_longer_join_timeout_keeps_the_counters_of_hosts_that_start_far_apart(
 @pytest.mark.slow
 @pytest.mark.parametrize(("cuts", "minutes"), [([], 1), ([(0, 1)], 2)], ids=["refuses", "silent"])
 def test_an_absent_host_delays_a_start_by_up_to_twice_join_timeout(
-    tmp_path: Path, cuts: list[tuple[int, int]], minutes: int
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, cuts: list[tuple[int, int]], minutes: int
 ) -> None:
     async def scenario(cluster: TestCluster) -> None:
         peers = await stop_in_turn(cluster, tmp_path, 2)
@@ -866,6 +866,7 @@ def test_an_absent_host_delays_a_start_by_up_to_twice_join_timeout(
         await cluster.restart(0, peers=peers, join_timeout=60.0)
 
         assert pytest.approx(60 * minutes, abs=EXCHANGE_TIMEOUT) == cluster.now() - began_at
+        assert len(cuts) == caplog.text.count(f"member.awaits_peers peers={[peers[1]]}")
 
     run_cluster(scenario, size=0, partition_count=16)
 
