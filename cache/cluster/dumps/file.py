@@ -335,7 +335,7 @@ def begins_with(file: BinaryIO, beginning: bytes) -> bool:
 
 
 def is_dump(path: Path) -> bool:
-    """Return whether a file is a dump of any format version, or may be one that no descriptor is free for."""
+    """Return whether a file is a dump of any format version. Also return True if no descriptor is free."""
     try:
         with _open(path) as file:
             return begins_with(file, MAGIC)
