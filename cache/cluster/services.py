@@ -299,9 +299,11 @@ def _replicating(context: NodeContext, partitions: PartitionService, clock: Cloc
     )
     handover = Handover(service)
     commits = Commits(service, Sender(service, handover, metrics), metrics)
-    Holder(service, handover, metrics)  # It registers its handlers.
+    holder = Holder(service, handover, metrics, is_only_host=context.finder.is_only_host)
     repair = Repair(replication=service, commits=commits, rng=rng, metrics=metrics)
-    return _Replicating(service, commits, handover, Upkeep(service, commits, metrics), repair)
+    return _Replicating(
+        service, commits, handover, Upkeep(service, commits, holder, metrics), repair
+    )
 
 
 def _build_upper_layers(

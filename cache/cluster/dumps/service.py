@@ -633,8 +633,12 @@ class Dumps:
             self._hold.begin(deadline, (), partitions=partitions, siblings=siblings)
             self._apply_hold()
 
-    def resume(self, check: TableCheck) -> None:
-        """End a stall. Wait for the dumps and the paused siblings that may have later entries."""
+    def resume(self, check: TableCheck) -> bool:
+        """End a stall. Wait for the dumps and the paused siblings that may have later entries.
+
+        Returns:
+            Whether a substitute may have served unnoticed. One without entries leaves no dump.
+        """
         if self._stage in (Stage.SERVING, Stage.MIGRATING) and self.folder.path is not None:
             self._hold_for_siblings(self._siblings.substitutes(check), None)
             is_staying_host = self._stage is Stage.SERVING and not self.folder.is_only_host
@@ -646,6 +650,8 @@ class Dumps:
         self._hold_after_stall(check)
         self._warn_of_silent_substitutes(check)
         self._resumed.set()
+        has_silent_sibling = self.folder.is_only_host and check.has_silent_holder
+        return has_silent_sibling or self._hold.partitions is None
 
     def _warn_of_silent_substitutes(self, check: TableCheck) -> None:
         """Log if others may have replaced this member, and neither a member nor a dump has their writes."""

@@ -49,6 +49,7 @@ class Handover:
     def __init__(self, replication: ReplicationService) -> None:
         self._replication = replication
         self._reclaiming = False
+        replication.fence = self.fence
         replication.partitions.set_releaser(self.release)
         replication.rpc.register(RetireBackup, self._on_retire_backup)
 

@@ -62,16 +62,27 @@ from cache.errors import (
 from cache.metrics import Metrics
 
 OUTDATED_TTL: Final = "{} was stalled, so the times to live in this request may be out of date"
+OUTDATED_EPOCH: Final = "{} was stalled, so another backup may have replaced the owner"
 OUT_OF_ORDER: Final = "{} waits for an earlier write that it rejected"
 DAMAGED: Final = "a version is a century ahead of this member's clock, so it is corrupt"
 
 
 class Holder:
-    """Handles the replication requests of other members."""
+    """Handles the replication requests of other members.
+
+    Args:
+        is_only_host: whether all members are siblings.
+    """
 
     def __init__(
-        self, replication: ReplicationService, handover: Handover, metrics: Metrics
+        self,
+        replication: ReplicationService,
+        handover: Handover,
+        metrics: Metrics,
+        *,
+        is_only_host: bool,
     ) -> None:
+        self._is_only_host = is_only_host
         self._replication = replication
         self._handover = handover
         self._bytes_max = payload_bytes_max(replication.config.limits)
@@ -204,16 +215,26 @@ class Holder:
         return rejected
 
     def _check_order(self, partition: int, epoch: int, hlc: int, *, expires: bool) -> None:
-        """Reject a write whose time to live may be outdated, or that would overtake such a write."""
+        """Reject a write whose time to live or epoch may be outdated, or that would overtake such a write."""
         replication, now = self._replication, self._replication.clock.monotonic()
         if now > self._awaits_until:
             self._awaited.clear()
         if self._awaited.get((partition, epoch), hlc) != hlc:
             raise OverloadedError(OUT_OF_ORDER.format(replication.member))
-        if expires and replication.stalled:
+        if replication.stalled and (expires or self._may_have_substitute(partition)):
             self._awaited[partition, epoch], self._awaits_until = hlc, now + CONFIRM_TIMEOUT
-            raise OverloadedError(OUTDATED_TTL.format(replication.member))
+            reason = OUTDATED_TTL if expires else OUTDATED_EPOCH
+            raise OverloadedError(reason.format(replication.member))
         self._awaited.pop((partition, epoch), None)
+
+    def _may_have_substitute(self, partition: int) -> bool:
+        """Return whether a third sibling may have served while this backup and the owner were stalled.
+
+        The owner then rolls its write back, and must not fetch it from here.
+        """
+        self._check_partition(partition)
+        row = self._replication.partitions.table.rows[partition]
+        return self._is_only_host and bool(row.replicas[2:])
 
     def _on_copy_entries(self, message: CopyEntries, peer: Peer) -> Reply:
         self._check_partition(message.partition)
@@ -221,6 +242,8 @@ class Holder:
             raise OverloadedError(OUTDATED_TTL.format(self._replication.member))
         row = self._replication.partitions.table.rows[message.partition]
         if self._replication.member in row.replicas:  # A joining member restarts instead.
+            if self._replication.stalled and self._may_have_substitute(message.partition):
+                raise OverloadedError(OUTDATED_EPOCH.format(self._replication.member))
             self._check_order(message.partition, message.epoch, -1, expires=False)
         self._check_epoch(message.partition, message.epoch, peer)
         self._raise_fence(message.partition, message.epoch)
@@ -274,6 +297,17 @@ class Holder:
         ownership = self._replication.owned.get(partition)
         if ownership is not None and ownership.epoch < epoch:
             self._handover.fence(ownership, epoch)
+
+    def end_epochs(self) -> None:
+        """Reject the current epochs, as a backup and as an owner, because a substitute may have served.
+
+        Its tables may have ended with it. Nothing else would then end the pending writes, the leases and the
+        waiting requests that began before its changes.
+        """
+        for partition, row in enumerate(self._replication.partitions.table.rows):
+            self._fences[partition] = max(self._fences.get(partition, 0), row.epoch + 1)
+            if (ownership := self._replication.owned.get(partition)) is not None:
+                self._handover.fence(ownership, row.epoch + 1)
 
     def _check_partition(self, partition: int) -> None:
         if not 0 <= partition < self._replication.config.partition_count:

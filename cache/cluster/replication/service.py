@@ -19,7 +19,7 @@ from cache.cluster.hlc import HybridClock, origin_hash
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.loop_guard import LoopGuard
 from cache.cluster.partitions.service import PartitionService
-from cache.cluster.partitions.table import Table
+from cache.cluster.partitions.table import Row, Table
 from cache.cluster.replication.ahead import may_be_incomplete, may_have_lost_table, members_ahead
 from cache.cluster.replication.budget import MemoryBudget
 from cache.cluster.replication.digest import seed_of
@@ -124,6 +124,8 @@ class ReplicationService:
         self.on_repair_needed: Callable[[int], None] = lambda _: None
         self.on_taken_over: Callable[[Ownership], None] = lambda _: None
         """Called when the owner of a new epoch is up to date, before it admits a write."""
+        self.fence: Callable[[Ownership, int], None] = lambda ownership, epoch: None
+        """See `Handover.fence`."""
         self.on_serving: ServingHook | None = None
         self._former_holders = FormerHolders(former_seconds(config.gossip))
         self._table_hooks: list[Callable[[Table, Table], None]] = []
@@ -524,10 +526,9 @@ class ReplicationService:
                         self._begin_epoch(ownership, old, new)
                     elif ownership.frozen and is_doubtful:  # The handover may have taken place.
                         self._compare_after_release(ownership, new)
-                    loses_last_backup = len(row.replicas) == 1 < len(ownership.row.replicas)
-                    if self._holds_all and loses_last_backup:
-                        # The dropped backup may have replaced this member without its pending writes.
-                        ownership.abandon(IndeterminateError("the owner stalled during the write"))
+                    if self.stalled and _drops_awaited_backup(ownership, row):
+                        # That backup may have replaced this member without its pending writes.
+                        self.fence(ownership, row.epoch + 1)
                     ownership.update(row)
             elif ownership is not None:
                 del self.owned[partition]
@@ -645,3 +646,9 @@ class ReplicationService:
 
     def _count_bytes(self) -> float:
         return sum(replica.size_bytes for replica in self.replicas.values())
+
+
+def _drops_awaited_backup(ownership: Ownership, row: Row) -> bool:
+    """Return whether `row` drops a backup that has yet to confirm an unacknowledged write."""
+    dropped = {*ownership.row.replicas, *ownership.joined}.difference(row.replicas)
+    return any(not one.is_over and dropped.intersection(one.waiting) for one in ownership.pending)

@@ -11,6 +11,7 @@ from typing import Final
 
 from cache.cluster.partitions.stalls import STALL_LIMIT, TableCheck, Validity
 from cache.cluster.replication.commits import Commits
+from cache.cluster.replication.holder import Holder
 from cache.cluster.replication.operations import KEPT_SECONDS
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.service import ReplicationService
@@ -39,7 +40,10 @@ IDLE_WORK: Final = 4
 class Upkeep:
     """Runs the periodic tasks of a member's replicas."""
 
-    def __init__(self, replication: ReplicationService, commits: Commits, metrics: Metrics) -> None:
+    def __init__(
+        self, replication: ReplicationService, commits: Commits, holder: Holder, metrics: Metrics
+    ) -> None:
+        self._holder = holder
         self._replication = replication
         self._commits = commits
         self._stalls = metrics.counter("replication.stalls")
@@ -48,8 +52,11 @@ class Upkeep:
         self._timer: asyncio.TimerHandle | None = None
         self.on_valid: Callable[[float], None] = lambda until: None
         """Called with each new end of the validity."""
-        self.on_resume: Callable[[TableCheck], None] = lambda check: None
-        """Called after a stall, when the table is checked and before the member serves again."""
+        self.on_resume: Callable[[TableCheck], bool] = lambda check: False
+        """Called after a stall, when the table is checked and before the member serves again.
+
+        Returns whether a substitute may have served, although the table does not show it.
+        """
         self.rescan_siblings: Callable[[], bool] = lambda: True
         """Reads the siblings' files for `on_resume`; returns False if no file descriptor was free."""
         self._valid_table = replication.partitions.table
@@ -101,7 +108,8 @@ class Upkeep:
             watch.cancel()
             if check.is_outlived:
                 self._discard_outlived()
-            self.on_resume(check)
+            if self.on_resume(check):
+                self._holder.end_epochs()
             replication.partitions.stalls.mark_checked()
             replication.validity.until = awake.until
 

@@ -1,0 +1,116 @@
+"""A worker is blocked in the middle of its calls. Its substitute changes the same keys, and then stops.
+
+The substitute's tables end with it, so only its dump shows that the worker was replaced.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+
+import pytest
+
+from cache.cluster import Node
+from cache.testing import TestCluster, run_cluster
+from tests.simulations.reloads.blocked import RECOVERY_SECONDS, SimulatedSiblings
+
+KEYS = range(12)
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.parametrize("ending", ["stops", "stays", "blocks, then stops"]),
+    pytest.mark.parametrize(
+        "workers", [(0, 1), (1, 0), (0, 1, 2), (1, 0, 2), (2, 1, 0)], ids=str
+    ),  # The first one calls, the last one is the substitute, and each has all keys.
+]
+
+
+def run(scenario: Callable[[TestCluster], Awaitable[None]], folder: Path, count: int) -> None:
+    async def start_and_run(cluster: TestCluster) -> None:
+        for _ in range(count):
+            await cluster.add_member(peers=())
+        await cluster.wait_for_convergence()
+        await cluster.sleep(2.0)
+        await scenario(cluster)
+
+    run_cluster(
+        start_and_run,
+        size=0,
+        discovery=SimulatedSiblings("shop", folder),
+        secret="s" * 32,
+        partition_count=6,
+        replica_count=count,
+        operation_timeout=20.0,
+    )
+
+
+async def block(cluster: TestCluster, workers: tuple[int, ...]) -> None:
+    for index in workers[:-1]:
+        await cluster.pause(index)
+
+
+async def unblock(cluster: TestCluster, workers: tuple[int, ...], ending: str) -> None:
+    *blocked, substitute = workers
+    if ending == "stops":
+        await cluster.remove_member(substitute)
+    elif ending != "stays":
+        await cluster.pause(substitute)
+    for index in blocked:
+        await cluster.resume(index)
+    if ending == "blocks, then stops":
+        await cluster.sleep(7.0)
+        await asyncio.gather(cluster.remove_member(substitute), cluster.resume(substitute))
+    await cluster.sleep(RECOVERY_SECONDS)
+
+
+@pytest.mark.parametrize("turns", [1, 2])
+def test_pending_increments_follow_those_of_the_substitute(
+    tmp_path: Path, workers: tuple[int, ...], ending: str, turns: int
+) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        async def count_and_block(node: Node) -> list[int]:
+            sums = asyncio.gather(*map(node.map("shop").incr, KEYS))
+            for _ in range(turns):  # After one turn, the writes are applied but not sent.
+                await asyncio.sleep(0)
+            await block(cluster, workers)
+            return await sums
+
+        caller, substitute = cluster.member(workers[0]), cluster.member(workers[-1])
+        ours = asyncio.create_task(caller.run(count_and_block))
+        await cluster.sleep(0.1)
+        theirs = await asyncio.gather(*map(substitute.map("shop").incr, KEYS))
+        await unblock(cluster, workers, ending)
+
+        assert [{1, 2}] * len(KEYS) == [set(pair) for pair in zip(await ours, theirs, strict=True)]
+        assert dict.fromkeys(KEYS, 2) == await caller.map("shop").get_many(list(KEYS))
+
+    run(scenario, tmp_path, len(workers))
+
+
+def test_a_load_is_not_stored_after_the_substitute_has_deleted_its_key(
+    tmp_path: Path, workers: tuple[int, ...], ending: str
+) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        row = "old"
+
+        async def query() -> str:
+            found = row
+            await asyncio.sleep(0.5)
+            return found
+
+        async def load(node: Node) -> list[str]:
+            return await asyncio.gather(*(node.map("shop").get_or_set(key, query) for key in KEYS))
+
+        caller, substitute = cluster.member(workers[0]), cluster.member(workers[-1])
+        loads = asyncio.create_task(caller.run(load))
+        await cluster.sleep(0.2)
+        await block(cluster, workers)
+        row = "new"
+        await substitute.map("shop").delete_many(list(KEYS))
+        await unblock(cluster, workers, ending)
+        await loads
+
+        assert ["new"] * len(KEYS) == await caller.run(load)
+
+    run(scenario, tmp_path, len(workers))
