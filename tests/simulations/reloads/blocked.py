@@ -12,6 +12,7 @@ A history is a line of steps, such as `+ + 4 p0 4 t0 r0`:
     ~     do so for 0.3 s on one worker after the other
     f     leave no file descriptor free, in any worker
     c     let other threads compete for the last descriptors, so that half of the opens and listings fail
+    l     let only the listings of dumps find no free descriptor
     F     free them again
     !     increment the counters, and require that every call succeeds
 """
@@ -99,6 +100,9 @@ class _Host:
             for name in ("open", "listdir", "scandir"):
                 contended = partial(self._compete, getattr(os, name))
                 self._patches.enter_context(patch.object(os, name, contended))
+        elif step == "l":
+            error = OSError(errno.EMFILE, os.strerror(errno.EMFILE))
+            self._patches.enter_context(patch.object(Path, "iterdir", side_effect=error))
         elif step in ("f", "F"):
             self._patches.close()
             soft, hard = self._file_limits
