@@ -99,7 +99,7 @@ def test_a_load_is_not_stored_after_the_substitute_has_deleted_its_key(
             await asyncio.sleep(0.5)
             return found
 
-        async def load(node: Node) -> list[str]:
+        async def load(node: Node) -> object:
             return await asyncio.gather(*(node.map("shop").get_or_set(key, query) for key in KEYS))
 
         caller, substitute = cluster.member(workers[0]), cluster.member(workers[-1])
