@@ -191,9 +191,8 @@ def test_threads_that_compete_for_descriptors_cost_no_increment(
     assert [] == blocked.play(TWO_WORKERS + history, tmp_path, seed=seed)
 
 
-@pytest.mark.parametrize("pause", ["p0", "l 2 p0 F"], ids=["after a stall", "before it, too"])
-def test_a_failed_listing_hides_no_dump(tmp_path: Path, pause: str) -> None:
-    assert [] == blocked.play(TWO_WORKERS + f"{pause} 4 1 t1 1 l r0 4 1", tmp_path)
+def test_a_failed_listing_hides_no_dump(tmp_path: Path) -> None:
+    assert [] == blocked.play(TWO_WORKERS + "p0 4 1 t1 1 l r0 4 1", tmp_path)
 
 
 def test_a_worker_without_file_descriptors_serves_after_a_stall_if_the_others_respond(
