@@ -69,6 +69,8 @@ class ReplicationService:
     """The partitions that reject calls, because only paused siblings have their entries."""
     late_dumps_until = -math.inf
     """The instant until which an absent key may still arrive in the dump of a host that starts late."""
+    fence: Callable[[Ownership, int], None]
+    """Ends an epoch of this owner. `Handover` sets this to its `fence`."""
 
     def __init__(
         self,
@@ -124,8 +126,6 @@ class ReplicationService:
         self.on_repair_needed: Callable[[int], None] = lambda _: None
         self.on_taken_over: Callable[[Ownership], None] = lambda _: None
         """Called when the owner of a new epoch is up to date, before it admits a write."""
-        self.fence: Callable[[Ownership, int], None] = lambda ownership, epoch: None
-        """See `Handover.fence`."""
         self.on_serving: ServingHook | None = None
         self._former_holders = FormerHolders(former_seconds(config.gossip))
         self._table_hooks: list[Callable[[Table, Table], None]] = []

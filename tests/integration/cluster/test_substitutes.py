@@ -96,7 +96,7 @@ def test_a_load_is_not_stored_after_the_substitute_has_deleted_its_key(
 
         async def query() -> str:
             found = row
-            await asyncio.sleep(0.5)
+            await cluster.sleep(0.5)
             return found
 
         async def load(node: Node) -> object:
