@@ -395,6 +395,7 @@ def _build_map_owner(
     metrics, rng = context.metrics, context.environment.seed("journal")
     loads = LoadService(replication, commits, metrics)
     upkeep.on_sweep(loads.sweep)
+    upkeep.end_leases = loads.end_leases
     changes = ChangeFeed(replication)
     near = NearOwner(replication, changes, metrics, rng)
     events = EventOwner(replication, changes, metrics, rng)

@@ -168,6 +168,7 @@ class Dumps:
         self.folder.check()
         self._replication.set_awaiting_dumps(awaits=self._config.dump_lifetime is not None)
         self._replication.partitions.expects_dumps = self.folder.path is not None
+        self._replication.uses_dumps = self.folder.path is not None
         self.folder.find()
 
     async def join(self) -> bool:
@@ -650,8 +651,7 @@ class Dumps:
         self._hold_after_stall(check)
         self._warn_of_silent_substitutes(check)
         self._resumed.set()
-        has_silent_sibling = self.folder.is_only_host and check.has_silent_holder
-        return has_silent_sibling or self._hold.partitions is None
+        return self._siblings.may_lack_table(check) or self._replication.holds_all
 
     def _warn_of_silent_substitutes(self, check: TableCheck) -> None:
         """Log if others may have replaced this member, and neither a member nor a dump has their writes."""

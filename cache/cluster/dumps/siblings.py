@@ -84,6 +84,14 @@ class PausedSiblings:
         holding = {address for address, version in self._versions().items() if version}
         return holding - {self._membership.local().address, *check.same_branch}
 
+    def may_lack_table(self, check: TableCheck) -> bool:
+        """Return whether a silent sibling may have used a table that no responding member has seen.
+
+        A responder that serves proves nothing about a sibling that has stopped. It may have stalled, too.
+        """
+        has_stopped_holder = not self._versions().keys() >= set(check.silent)
+        return self._finder.is_only_host and (check.has_silent_holder or has_stopped_holder)
+
     def _is_behind(self) -> bool:
         """Return whether a sibling has used a later table than this member."""
         if version := self._partitions.table.id.version:

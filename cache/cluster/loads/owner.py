@@ -69,6 +69,11 @@ class LoadService:
             elif not self._may_store(key, lease):
                 lease.notify_waiters(LOAD_BUSY, b"")
 
+    def end_leases(self) -> None:
+        """End all leases, because a substitute may have invalidated their keys during a stall."""
+        for key in list(self.leases.granted):
+            self.leases.outdate(key)
+
     def sweep(self, now: float) -> None:
         """End the leases that a dead holder or a moved partition has left behind."""
         self.leases.sweep(now, self._may_store)

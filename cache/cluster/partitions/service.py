@@ -545,6 +545,7 @@ class PartitionService:
         search_until = now() + max(SEARCH_TIMEOUT, longest)
         # `before` may lack a member that joined just before the stall.
         holders = (_holders(before) | _holders(self.table)) - {self._me}
+        addresses = {**before.addresses, **self.table.addresses}
         responses: dict[MemberId, _Fetched] = {}
         tables: dict[Address, Table] = {}
         own_tables: list[Table] = []
@@ -577,6 +578,7 @@ class PartitionService:
             awaited_by_others=awaited,
             has_serving_responder=bool(serving),
             has_silent_holder=serving.isdisjoint(holders) and not holders.issubset(responses),
+            silent=[at for one, at in addresses.items() if one in holders and one not in responses],
         )
 
     async def _check_with_members(

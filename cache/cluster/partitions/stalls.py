@@ -49,6 +49,8 @@ class TableCheck(NamedTuple):
     """Whether a data member has responded and serves. Its table then shows who has served."""
     has_silent_holder: bool
     """Whether a known holder may have served unnoticed, because it is silent and no known holder serves."""
+    silent: Collection[Address]
+    """The known holders that have not responded, even if another one serves."""
 
 
 class Stalls:

@@ -6,6 +6,7 @@ replaced and has not noticed can therefore change nothing.
 
 After a stall, this member rejects writes with a time to live. The owner's next writes may already be on their
 way, so it rejects those too, until the first one is resent. `Sender._send_later` says why the order matters.
+It treats every write so if `_may_have_substitute`.
 """
 
 from __future__ import annotations
@@ -298,16 +299,18 @@ class Holder:
         if ownership is not None and ownership.epoch < epoch:
             self._handover.fence(ownership, epoch)
 
-    def end_epochs(self) -> None:
-        """Reject the current epochs, as a backup and as an owner, because a substitute may have served.
+    def reject_unfinished_writes(self) -> None:
+        """End the epochs of the writes that began before a stall, because a substitute has served since.
 
-        Its tables may have ended with it. Nothing else would then end the pending writes, the leases and the
-        waiting requests that began before its changes.
+        A substitute that has stopped leaves no table that would end them. An idle partition keeps its epoch,
+        because below the member quorum it would get no new one, and could not flush its write-behind queue.
         """
         for partition, row in enumerate(self._replication.partitions.table.rows):
-            self._fences[partition] = max(self._fences.get(partition, 0), row.epoch + 1)
             if (ownership := self._replication.owned.get(partition)) is not None:
-                self._handover.fence(ownership, row.epoch + 1)
+                if ownership.pending or ownership.store_calls:
+                    self._handover.fence(ownership, row.epoch + 1)
+            elif self._replication.member in row.replicas and self._may_have_substitute(partition):
+                self._fences[partition] = max(self._fences.get(partition, 0), row.epoch + 1)
 
     def _check_partition(self, partition: int) -> None:
         if not 0 <= partition < self._replication.config.partition_count:

@@ -67,6 +67,10 @@ class ReplicationService:
     """The instant until which a former coordinator's last table may matter; see `may_have_lost_table`."""
     held: frozenset[int] = frozenset()
     """The partitions that reject calls, because only paused siblings have their entries."""
+    holds_all = False
+    """Whether all partitions reject calls, because a dump or a paused sibling may have later entries."""
+    uses_dumps = False
+    """Whether this member loads dumps, which can bring the writes of a substitute that has stopped."""
     late_dumps_until = -math.inf
     """The instant until which an absent key may still arrive in the dump of a host that starts late."""
     fence: Callable[[Ownership, int], None]
@@ -114,7 +118,7 @@ class ReplicationService:
         self.recent = RecentReads(config.limits.recent_bytes_max, self._guard.is_here)
         """Decoded values of recently read keys in the served partitions."""
         self._has_quorum, self.has_retired, self.awaits_dumps = True, False, False
-        self._awaits_last_run = self._holds_all = False
+        self._awaits_last_run = False
         self._replica_count_min = config.replica_count
         self.unconfirmed: dict[Unconfirmed, None] = {}
         """Writes that wait for other replicas. `Commits` maintains them."""
@@ -248,7 +252,7 @@ class ReplicationService:
 
         `set_awaiting_dumps` does not end this wait.
         """
-        self._holds_all, listed = partitions is None, partitions or frozenset()
+        self.holds_all, listed = partitions is None, partitions or frozenset()
         changed, self.held = self.held ^ listed, listed
         self._update_awaits_dumps()
         for partition in sorted(changed & self.owned.keys()):
@@ -259,7 +263,7 @@ class ReplicationService:
         return self.awaits_dumps or partition in self.held
 
     def _update_awaits_dumps(self) -> None:
-        if (awaits := self._awaits_last_run or self._holds_all) != self.awaits_dumps:
+        if (awaits := self._awaits_last_run or self.holds_all) != self.awaits_dumps:
             self.awaits_dumps = self.partitions.awaits_entries = awaits
             self._refresh_all()
 
@@ -526,7 +530,7 @@ class ReplicationService:
                         self._begin_epoch(ownership, old, new)
                     elif ownership.frozen and is_doubtful:  # The handover may have taken place.
                         self._compare_after_release(ownership, new)
-                    if self.stalled and _drops_awaited_backup(ownership, row):
+                    if self.uses_dumps and self.stalled and _drops_awaited_backup(ownership, row):
                         # That backup may have replaced this member without its pending writes.
                         self.fence(ownership, row.epoch + 1)
                     ownership.update(row)

@@ -57,6 +57,8 @@ class Upkeep:
 
         Returns whether a substitute may have served, although the table does not show it.
         """
+        self.end_leases: Callable[[], None] = lambda: None
+        """Called if `on_resume` returns True."""
         self.rescan_siblings: Callable[[], bool] = lambda: True
         """Reads the siblings' files for `on_resume`; returns False if no file descriptor was free."""
         self._valid_table = replication.partitions.table
@@ -109,7 +111,9 @@ class Upkeep:
             if check.is_outlived:
                 self._discard_outlived()
             if self.on_resume(check):
-                self._holder.end_epochs()
+                self.end_leases()
+            if replication.holds_all:
+                self._holder.reject_unfinished_writes()
             replication.partitions.stalls.mark_checked()
             replication.validity.until = awake.until
 

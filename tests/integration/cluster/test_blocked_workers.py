@@ -9,11 +9,12 @@ import asyncio
 import re
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import pytest
 
-from cache.testing import TestCluster, run_cluster
+from cache.cluster import Node, StoreConfig
+from cache.testing import RecordingStore, TestCluster, run_cluster
 from tests.simulations.reloads import blocked
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
@@ -135,7 +136,9 @@ def test_a_resumed_worker_serves_no_replica_of_a_waiting_one(
     assert [] == blocked.play(history, tmp_path, seed=seed)
 
 
-def run_on_two_workers(scenario: Callable[[TestCluster], Awaitable[None]], folder: Path) -> None:
+def run_on_two_workers(
+    scenario: Callable[[TestCluster], Awaitable[None]], folder: Path, **settings: Any
+) -> None:  # Any: field values
     async def start_and_run(cluster: TestCluster) -> None:
         for _ in range(2):
             await cluster.add_member(peers=())
@@ -143,7 +146,9 @@ def run_on_two_workers(scenario: Callable[[TestCluster], Awaitable[None]], folde
         await scenario(cluster)
 
     discovery = blocked.SimulatedSiblings("shop", folder)
-    run_cluster(start_and_run, size=0, discovery=discovery, partition_count=6, secret="s" * 32)
+    run_cluster(
+        start_and_run, size=0, discovery=discovery, partition_count=6, secret="s" * 32, **settings
+    )
 
 
 @pytest.mark.parametrize("has_joined", [False, True])
@@ -263,3 +268,59 @@ def test_a_resumed_worker_does_not_time_a_suspicion_that_it_has_missed(
     blocked.play(TWO_WORKERS + "+ 4 p0 p1 7 r0 1 r1 4", tmp_path)
 
     assert {"1.5 s"} == set(re.findall(r"no answer for another (\S+ \w+)", caplog.text))
+
+
+def test_a_resumed_worker_flushes_its_queue_below_the_member_quorum(tmp_path: Path) -> None:
+    table, rows = RecordingStore(), dict.fromkeys(range(20), 1)
+
+    async def scenario(cluster: TestCluster) -> None:
+        await cluster.member(0).map("shop").set_many(rows)
+        await cluster.pause(0)
+        await cluster.remove_member(1)
+        await cluster.resume(0)
+        await cluster.sleep(blocked.RECOVERY_SECONDS)
+
+        assert rows == table.rows
+
+    stores = {"shop": StoreConfig(store=table, write="behind")}
+    run_on_two_workers(scenario, tmp_path, member_quorum=2, dump_lifetime=None, stores=stores)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_a_lease_ends_although_a_worker_that_resumed_earlier_serves(
+    tmp_path: Path, seed: int
+) -> None:
+    """Worker 2 deletes absent keys and stops, which leaves neither a table nor a dump."""
+    keys = list(range(10))
+
+    async def scenario(cluster: TestCluster) -> None:
+        async def query() -> str:
+            row = "old" if cluster.now() < changes_at else "new"
+            await cluster.sleep(0.5)
+            return row
+
+        async def load_and_block(node: Node) -> None:
+            loads = asyncio.gather(*(node.map("shop").get_or_set(key, query) for key in keys))
+            await cluster.sleep(0.5)
+            await asyncio.sleep(0)
+            for index in (0, 1):
+                await cluster.pause(index)
+            await loads
+
+        shop = (await cluster.add_member(peers=())).map("shop")
+        await cluster.sleep(2.0)
+        changes_at = cluster.now() + 0.6
+        loading = asyncio.create_task(cluster.member(0).run(load_and_block))
+        await cluster.sleep(0.6)
+        outcomes = await asyncio.gather(*map(shop.delete, keys), return_exceptions=True)
+        await cluster.remove_member(2)
+        for index in (1, 0):
+            await cluster.resume(index)
+            await cluster.sleep(0.3)
+        await loading
+
+        deleted = [key for key in keys if outcomes[key] is False]
+        assert deleted
+        assert "old" not in (await cluster.member(0).map("shop").get_many(deleted)).values()
+
+    run_on_two_workers(scenario, tmp_path, seed=seed)

@@ -18,6 +18,7 @@ from tests.simulations.reloads.blocked import RECOVERY_SECONDS, SimulatedSibling
 KEYS = range(12)
 
 pytestmark = [
+    pytest.mark.sim,
     pytest.mark.slow,
     pytest.mark.parametrize("ending", ["stops", "stays", "blocks, then stops"]),
     pytest.mark.parametrize(
