@@ -530,6 +530,7 @@ class Dumps:
         self._stage, self._start, self._served_at = Stage.SERVING, None, now
         self._starters = set() if self.folder.is_only_host else start.starters
         self.folder.kept = [(now, dump) for _, dump in self.folder.kept]
+        self._seen_dumps = {dump.path.stem for _, dump in self.folder.kept}
         self._replication.set_awaiting_dumps(awaits=False)
         self._replication.partitions.expects_dumps = False
         if self.folder.path is not None:

@@ -587,9 +587,9 @@ class PartitionService:
         """Request the table of every member, absorb the responses, and return the longest uptime among them.
 
         Waits until all others have responded or count as dead, because a missing response proves nothing. The
-        member that would coordinate without this one suffices, unless it has stalled, too. Any other member
-        may have missed the same tables, so it suffices only after `operation_timeout`. Until then, some
-        response must also have `uptime_min`, because a restarted member may respond before an older one.
+        member that would coordinate without this one suffices, unless it has stalled, too, or nobody serves.
+        Any other member may have missed the same tables, so it suffices only after `operation_timeout`. Until
+        then, some response must also have `uptime_min`, because a restarted member may respond first.
 
         No request waits for another, and each response counts until the end. Members that stall in turns
         would otherwise wait for each other whenever they run, and never serve.
@@ -619,8 +619,11 @@ class PartitionService:
                         fetch(member, timeout), name="fetch_table"
                     )
             await asyncio.wait(fetching.values(), timeout=RETRY_INTERVAL)
-            is_complete = all(member.id in fetched for member in others)
-            is_vouched = vouches(elect(others)) and uptime() >= uptime_min
+            # Members may have joined meanwhile. One that is left out could pass for a substitute.
+            ids = {one.id for one in (*others, *self._membership.members())} - {self._me}
+            is_complete = ids <= fetched.keys()
+            is_any_serving = any(one.is_serving for one in fetched.values())
+            is_vouched = vouches(elect(others)) and is_any_serving and uptime() >= uptime_min
             if is_complete or is_vouched or (fetched and now() >= deadline):
                 break
             await asyncio.sleep(RETRY_INTERVAL)

@@ -10,10 +10,15 @@ import re
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any, Final
+from unittest.mock import patch
 
 import pytest
 
 from cache.cluster import Node, StoreConfig
+from cache.cluster.dumps.hold import CallHold
+from cache.cluster.dumps.service import Dumps
+from cache.cluster.membership.members import Member
+from cache.cluster.partitions.service import PartitionService
 from cache.testing import RecordingStore, TestCluster, run_cluster
 from tests.simulations.reloads import blocked
 
@@ -324,3 +329,34 @@ def test_a_lease_ends_although_a_worker_that_resumed_earlier_serves(
         assert "old" not in (await cluster.member(0).map("shop").get_many(deleted)).values()
 
     run_on_two_workers(scenario, tmp_path, seed=seed)
+
+
+def test_a_slow_load_makes_no_new_worker_count_as_a_substitute(tmp_path: Path) -> None:
+    """The founder checks its table after the load. One of the workers that have joined responds late."""
+    load, fetch = Dumps.load, PartitionService._fetch
+
+    async def scenario(cluster: TestCluster) -> None:
+        async def load_slowly(dumps: Dumps) -> int:
+            await cluster.sleep(1.2)
+            return await load(dumps)
+
+        async def fetch_slowly(
+            service: PartitionService, member: Member, *timeout: float
+        ) -> object:
+            response = await fetch(service, member, *timeout)
+            await cluster.sleep(0.5 if member.name == "m4" and timeout else 0.0)
+            return response
+
+        await cluster.member(0).map("shop").set_many(dict.fromkeys(range(20), 1))
+        await asyncio.gather(*map(cluster.remove_member, (0, 1)))
+        with (
+            patch.object(Dumps, "load", load_slowly),
+            patch.object(PartitionService, "_fetch", fetch_slowly),
+            patch.object(CallHold, "begin", autospec=True, side_effect=CallHold.begin) as begin,
+        ):
+            await asyncio.gather(*(cluster.add_member(peers=()) for _ in range(3)))
+            await cluster.wait_for_convergence()
+
+        assert [] == [call.kwargs for call in begin.call_args_list]
+
+    run_on_two_workers(scenario, tmp_path)
