@@ -6,7 +6,7 @@ replaced and has not noticed can therefore change nothing.
 
 After a stall, this member rejects writes with a time to live. The owner's next writes may already be on their
 way, so it rejects those too, until the first one is resent. `Sender._send_later` says why the order matters.
-It treats every write so if `_may_have_substitute`.
+On a single host, a stalled backup of a partition with three or more replicas rejects every write.
 """
 
 from __future__ import annotations
@@ -222,13 +222,13 @@ class Holder:
             self._awaited.clear()
         if self._awaited.get((partition, epoch), hlc) != hlc:
             raise OverloadedError(OUT_OF_ORDER.format(replication.member))
-        if replication.stalled and (expires or self._may_have_substitute(partition)):
+        if replication.stalled and (expires or self._has_third_sibling(partition)):
             self._awaited[partition, epoch], self._awaits_until = hlc, now + CONFIRM_TIMEOUT
             reason = OUTDATED_TTL if expires else OUTDATED_EPOCH
             raise OverloadedError(reason.format(replication.member))
         self._awaited.pop((partition, epoch), None)
 
-    def _may_have_substitute(self, partition: int) -> bool:
+    def _has_third_sibling(self, partition: int) -> bool:
         """Return whether a third sibling may have served while this backup and the owner were stalled.
 
         The owner then rolls its write back, and must not fetch it from here.
@@ -243,7 +243,7 @@ class Holder:
             raise OverloadedError(OUTDATED_TTL.format(self._replication.member))
         row = self._replication.partitions.table.rows[message.partition]
         if self._replication.member in row.replicas:  # A joining member restarts instead.
-            if self._replication.stalled and self._may_have_substitute(message.partition):
+            if self._replication.stalled and self._has_third_sibling(message.partition):
                 raise OverloadedError(OUTDATED_EPOCH.format(self._replication.member))
             self._check_order(message.partition, message.epoch, -1, expires=False)
         self._check_epoch(message.partition, message.epoch, peer)
@@ -300,16 +300,16 @@ class Holder:
             self._handover.fence(ownership, epoch)
 
     def reject_unfinished_writes(self) -> None:
-        """End the epochs of the writes that began before a stall, because a substitute has served since.
+        """End the epochs of the writes that began before a stall, because a substitute may have served.
 
-        A substitute that has stopped leaves no table that would end them. An idle partition keeps its epoch,
+        A substitute that has stopped leaves no table that would end them. An idle owner keeps its epoch,
         because below the member quorum it would get no new one, and could not flush its write-behind queue.
         """
         for partition, row in enumerate(self._replication.partitions.table.rows):
             if (ownership := self._replication.owned.get(partition)) is not None:
                 if ownership.pending or ownership.store_calls:
                     self._handover.fence(ownership, row.epoch + 1)
-            elif self._replication.member in row.replicas and self._may_have_substitute(partition):
+            elif self._replication.member in row.replicas and self._has_third_sibling(partition):
                 self._fences[partition] = max(self._fences.get(partition, 0), row.epoch + 1)
 
     def _check_partition(self, partition: int) -> None:
