@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import re
 from collections.abc import Awaitable, Callable
 from pathlib import Path
@@ -358,5 +359,28 @@ def test_a_slow_load_makes_no_new_worker_count_as_a_substitute(tmp_path: Path) -
             await cluster.wait_for_convergence()
 
         assert [] == [call.kwargs for call in begin.call_args_list]
+
+    run_on_two_workers(scenario, tmp_path)
+
+
+def test_a_forced_load_is_repeated_if_a_stall_has_ended_its_lease(tmp_path: Path) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        async def query() -> str:
+            await cluster.sleep(0.5)
+            return "row"
+
+        async def load(node: Node) -> None:
+            shop = node.map("shop")
+            await asyncio.gather(*(shop.get_or_set(n, query, min_ttl=math.inf) for n in range(10)))
+
+        loading = asyncio.create_task(cluster.member(0).run(load))
+        await cluster.sleep(0.2)
+        await cluster.pause(0)
+        await cluster.sleep(4.0)
+        await cluster.remove_member(1)
+        await cluster.resume(0)
+        await loading
+
+        assert 10 == await cluster.member(0).map("shop").size()
 
     run_on_two_workers(scenario, tmp_path)
