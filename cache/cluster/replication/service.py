@@ -224,6 +224,11 @@ class ReplicationService:
         """Whether a listed backup may lack an acknowledged write, so that it must serve no read."""
         return self.has_lower_quorum or self.clock.monotonic() < self._doubts_table_until
 
+    @property
+    def has_quorum(self) -> bool:
+        """Whether `member_quorum` members are in view."""
+        return self._has_quorum
+
     def set_quorum(self, *, reached: bool) -> None:
         """Serve only while enough members are in view."""
         if reached != self._has_quorum:

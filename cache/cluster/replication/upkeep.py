@@ -112,8 +112,9 @@ class Upkeep:
                 self._discard_outlived()
             if self.on_resume(check):
                 self.end_leases()
-            if replication.holds_all:
-                self._holder.reject_unfinished_writes()
+                # Below the quorum, no new epoch follows. Only a known substitute justifies that.
+                if replication.has_quorum or replication.holds_all:
+                    self._holder.reject_unfinished_writes()
             replication.partitions.stalls.mark_checked()
             replication.validity.until = awake.until
 

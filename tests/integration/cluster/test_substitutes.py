@@ -89,24 +89,33 @@ def test_pending_increments_follow_those_of_the_substitute(
     run(scenario, tmp_path, len(workers))
 
 
+@pytest.mark.parametrize("is_applied", [False, True], ids=["querying", "applied but not sent"])
 def test_a_load_is_not_stored_after_the_substitute_has_deleted_its_key(
-    tmp_path: Path, workers: tuple[int, ...], ending: str
+    tmp_path: Path, workers: tuple[int, ...], ending: str, *, is_applied: bool
 ) -> None:
     async def scenario(cluster: TestCluster) -> None:
-        row = "old"
+        row, has_response = "old", asyncio.Event()
 
         async def query() -> str:
             found = row
-            await cluster.sleep(0.5)
+            await has_response.wait()
             return found
 
         async def load(node: Node) -> object:
             return await asyncio.gather(*(node.map("shop").get_or_set(key, query) for key in KEYS))
 
+        async def load_and_block(node: Node) -> None:
+            running = asyncio.create_task(load(node))
+            await cluster.sleep(0.1)
+            has_response.set()
+            while is_applied and not node.stats().entries:  # noqa: ASYNC110  # One turn at a time.
+                await asyncio.sleep(0)
+            await block(cluster, workers)
+            await running
+
         caller, substitute = cluster.member(workers[0]), cluster.member(workers[-1])
-        loads = asyncio.create_task(caller.run(load))
+        loads = asyncio.create_task(caller.run(load_and_block))
         await cluster.sleep(0.2)
-        await block(cluster, workers)
         row = "new"
         await substitute.map("shop").delete_many(list(KEYS))
         await unblock(cluster, workers, ending)
