@@ -160,8 +160,9 @@ class LoadService:
         if (held := self._held(message, ownership)) is None:
             if message.outcome != LoadOutcome.NOTHING:  # A caller that only waited releases, too.
                 self._outdated.add()
-            is_lost = message.epoch != ownership.epoch or message.token in self._interrupted
-            if is_lost or self._is_old_value_left(message, ownership):
+            if message.token in self._interrupted:
+                return LoadTurn(LOAD_BUSY, b"")
+            if message.epoch != ownership.epoch or self._is_old_value_left(message, ownership):
                 return LoadTurn(LOAD_BUSY, b"")
             return self._confirm(message)
         lease, attempt = held
