@@ -8,9 +8,8 @@ from __future__ import annotations
 import asyncio
 import math
 import re
-from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 from unittest.mock import patch
 
 import pytest
@@ -20,7 +19,7 @@ from cache.cluster.dumps.hold import CallHold
 from cache.cluster.dumps.service import Dumps
 from cache.cluster.membership.members import Member
 from cache.cluster.partitions.service import PartitionService
-from cache.testing import RecordingStore, TestCluster, run_cluster
+from cache.testing import RecordingStore, TestCluster
 from tests.simulations.reloads import blocked
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
@@ -142,21 +141,6 @@ def test_a_resumed_worker_serves_no_replica_of_a_waiting_one(
     assert [] == blocked.play(history, tmp_path, seed=seed)
 
 
-def run_on_two_workers(
-    scenario: Callable[[TestCluster], Awaitable[None]], folder: Path, **settings: Any
-) -> None:  # Any: field values
-    async def start_and_run(cluster: TestCluster) -> None:
-        for _ in range(2):
-            await cluster.add_member(peers=())
-        await cluster.wait_for_convergence()
-        await scenario(cluster)
-
-    discovery = blocked.SimulatedSiblings("shop", folder)
-    run_cluster(
-        start_and_run, size=0, discovery=discovery, partition_count=6, secret="s" * 32, **settings
-    )
-
-
 @pytest.mark.parametrize("has_joined", [False, True])
 def test_a_delete_holds_if_its_worker_has_started_without_the_blocked_ones(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, *, has_joined: bool
@@ -178,7 +162,7 @@ def test_a_delete_holds_if_its_worker_has_started_without_the_blocked_ones(
         assert {"kept": 1} == await shop.get_many(["deleted", "kept"])
         assert "dumps.siblings_paused" in caplog.text
 
-    run_on_two_workers(scenario, tmp_path)
+    blocked.run_on_workers(scenario, tmp_path)
 
 
 @pytest.mark.parametrize(
@@ -234,7 +218,7 @@ def test_a_kill_of_the_outdated_worker_during_the_merge_loses_nothing(
 
         assert items == await cluster.member(1).map("shop").get_many(list(items))
 
-    run_on_two_workers(scenario, tmp_path)
+    blocked.run_on_workers(scenario, tmp_path)
 
 
 @pytest.mark.parametrize("start", ["p0 + 0.5 p1", "p0 p1 +"], ids=["after its join", "in its join"])
@@ -265,7 +249,7 @@ def test_a_delete_holds_if_the_blocked_workers_resume_in_turn(tmp_path: Path) ->
 
         assert {} == await shop.get_many(keys)
 
-    run_on_two_workers(scenario, tmp_path)
+    blocked.run_on_workers(scenario, tmp_path)
 
 
 def test_a_resumed_worker_does_not_time_a_suspicion_that_it_has_missed(
@@ -289,7 +273,7 @@ def test_a_resumed_worker_flushes_its_queue_below_the_member_quorum(tmp_path: Pa
         assert rows == table.rows
 
     stores = {"shop": StoreConfig(store=table, write="behind")}
-    run_on_two_workers(scenario, tmp_path, member_quorum=2, dump_lifetime=None, stores=stores)
+    blocked.run_on_workers(scenario, tmp_path, member_quorum=2, dump_lifetime=None, stores=stores)
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -329,7 +313,7 @@ def test_a_lease_ends_although_a_worker_that_resumed_earlier_serves(
         assert deleted
         assert "old" not in (await cluster.member(0).map("shop").get_many(deleted)).values()
 
-    run_on_two_workers(scenario, tmp_path, seed=seed)
+    blocked.run_on_workers(scenario, tmp_path, seed=seed)
 
 
 def test_a_slow_load_makes_no_new_worker_count_as_a_substitute(tmp_path: Path) -> None:
@@ -360,7 +344,7 @@ def test_a_slow_load_makes_no_new_worker_count_as_a_substitute(tmp_path: Path) -
 
         assert [] == [call.kwargs for call in begin.call_args_list]
 
-    run_on_two_workers(scenario, tmp_path)
+    blocked.run_on_workers(scenario, tmp_path)
 
 
 def test_a_forced_load_is_repeated_if_a_stall_has_ended_its_lease(tmp_path: Path) -> None:
@@ -383,4 +367,4 @@ def test_a_forced_load_is_repeated_if_a_stall_has_ended_its_lease(tmp_path: Path
 
         assert 10 == await cluster.member(0).map("shop").size()
 
-    run_on_two_workers(scenario, tmp_path)
+    blocked.run_on_workers(scenario, tmp_path)

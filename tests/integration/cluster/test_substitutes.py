@@ -6,14 +6,13 @@ The substitute's tables end with it, so only its dump shows that the worker was 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 import pytest
 
 from cache.cluster import Node
-from cache.testing import TestCluster, run_cluster
-from tests.simulations.reloads.blocked import RECOVERY_SECONDS, SimulatedSiblings
+from cache.testing import TestCluster
+from tests.simulations.reloads.blocked import RECOVERY_SECONDS, run_on_workers
 
 KEYS = range(12)
 
@@ -25,25 +24,6 @@ pytestmark = [
         "workers", [(0, 1), (1, 0), (0, 1, 2), (1, 0, 2), (2, 1, 0)], ids=str
     ),  # The first one calls, the last one is the substitute, and each has all keys.
 ]
-
-
-def run(scenario: Callable[[TestCluster], Awaitable[None]], folder: Path, count: int) -> None:
-    async def start_and_run(cluster: TestCluster) -> None:
-        for _ in range(count):
-            await cluster.add_member(peers=())
-        await cluster.wait_for_convergence()
-        await cluster.sleep(2.0)
-        await scenario(cluster)
-
-    run_cluster(
-        start_and_run,
-        size=0,
-        discovery=SimulatedSiblings("shop", folder),
-        secret="s" * 32,
-        partition_count=6,
-        replica_count=count,
-        operation_timeout=20.0,
-    )
 
 
 async def block(cluster: TestCluster, workers: tuple[int, ...]) -> None:
@@ -86,7 +66,7 @@ def test_pending_increments_follow_those_of_the_substitute(
         assert [{1, 2}] * len(KEYS) == [set(pair) for pair in zip(await ours, theirs, strict=True)]
         assert dict.fromkeys(KEYS, 2) == await caller.map("shop").get_many(list(KEYS))
 
-    run(scenario, tmp_path, len(workers))
+    run_on_workers(scenario, tmp_path, len(workers), operation_timeout=20.0)
 
 
 @pytest.mark.parametrize("is_applied", [False, True], ids=["querying", "applied but not sent"])
@@ -123,4 +103,4 @@ def test_a_load_is_not_stored_after_the_substitute_has_deleted_its_key(
 
         assert ["new"] * len(KEYS) == await caller.run(load)
 
-    run(scenario, tmp_path, len(workers))
+    run_on_workers(scenario, tmp_path, len(workers), operation_timeout=20.0)

@@ -24,7 +24,7 @@ import errno
 import os
 import resource
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
@@ -255,3 +255,22 @@ def run(seed: int, folder: Path, length: int) -> list[str]:
     history = draw(Random(seed), length)
     (folder / "journal").write_text(history + "\n")
     return play(history, folder, seed=seed, replica_count=2 + seed % 2)
+
+
+def run_on_workers(
+    scenario: Callable[[TestCluster], Awaitable[None]],
+    folder: Path,
+    count: int = 2,
+    **settings: Any,
+) -> None:  # Any: field values
+    """Run `scenario` on `count` simulated siblings, each of which has a replica of every key."""
+
+    async def start_and_run(cluster: TestCluster) -> None:
+        for _ in range(count):
+            await cluster.add_member(peers=())
+        await cluster.wait_for_convergence()
+        await cluster.sleep(2.0)
+        await scenario(cluster)
+
+    settings |= {"discovery": SimulatedSiblings("shop", folder), "secret": "s" * 32}
+    run_cluster(start_and_run, size=0, partition_count=6, replica_count=count, **settings)
