@@ -105,6 +105,8 @@ class Leases:
 
     def __init__(self) -> None:
         self.granted: dict[LeaseKey, Lease] = {}
+        self.interrupted: dict[bytes, float] = {}
+        """For each token whose lease `interrupt_all` has ended: the instant. Its caller must load again."""
 
     def current(
         self, key: LeaseKey, ownership: object, now: float, is_alive: Callable[[str], bool]
@@ -130,6 +132,16 @@ class Leases:
             idle = 0.0 if lease.attempt is None else now - lease.attempt.renewed_at
             if idle >= LEASE_SECONDS and (idle >= ABANDONED_SECONDS or not may_store(key, lease)):
                 self.finish(key)
+        if self.interrupted:
+            oldest = now - ABANDONED_SECONDS
+            self.interrupted = {token: at for token, at in self.interrupted.items() if at > oldest}
+
+    def interrupt_all(self, now: float) -> None:
+        """End all leases. Their tokens stay in `interrupted` for `ABANDONED_SECONDS`."""
+        for key, lease in list(self.granted.items()):
+            if lease.attempt is not None:
+                self.interrupted[lease.attempt.token] = now
+            self.outdate(key)
 
     def grant(self, key: LeaseKey, lease: Lease) -> None:
         """Grant a lease on a key that has none."""

@@ -46,8 +46,6 @@ class LoadService:
         self._given = metrics.counter("loads.leases")
         self._outdated = metrics.counter("loads.outdated")
         self.leases = Leases()
-        self._interrupted: set[bytes] = set()
-        """The tokens of the leases that the last `end_leases` has ended. Their callers load again."""
         metrics.gauge("loads.running", lambda: len(self.leases.granted))
         self.handlers: dict[type, Handler] = {
             BeginLoad: self._on_begin,
@@ -73,10 +71,7 @@ class LoadService:
 
     def end_leases(self) -> None:
         """End all leases, because a substitute may have invalidated their keys during a stall."""
-        if tokens := {one.attempt.token for one in self.leases.granted.values() if one.attempt}:
-            self._interrupted = tokens
-        for key in list(self.leases.granted):
-            self.leases.outdate(key)
+        self.leases.interrupt_all(self._clock.monotonic())
 
     def sweep(self, now: float) -> None:
         """End the leases that a dead holder or a moved partition has left behind."""
@@ -160,7 +155,7 @@ class LoadService:
         if (held := self._held(message, ownership)) is None:
             if message.outcome != LoadOutcome.NOTHING:  # A caller that only waited releases, too.
                 self._outdated.add()
-            if message.token in self._interrupted:
+            if message.token in self.leases.interrupted:
                 return LoadTurn(LOAD_BUSY, b"")
             if message.epoch != ownership.epoch or self._is_old_value_left(message, ownership):
                 return LoadTurn(LOAD_BUSY, b"")

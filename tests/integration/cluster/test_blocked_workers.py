@@ -6,8 +6,10 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import math
 import re
+from functools import partial
 from pathlib import Path
 from typing import Final
 from unittest.mock import patch
@@ -347,24 +349,30 @@ def test_a_slow_load_makes_no_new_worker_count_as_a_substitute(tmp_path: Path) -
     blocked.run_on_workers(scenario, tmp_path)
 
 
-def test_a_forced_load_is_repeated_if_a_stall_has_ended_its_lease(tmp_path: Path) -> None:
+@pytest.mark.parametrize("stall_count", [1, 2])
+def test_a_forced_load_is_repeated_if_a_stall_has_ended_its_lease(
+    tmp_path: Path, stall_count: int
+) -> None:
     async def scenario(cluster: TestCluster) -> None:
-        async def query() -> str:
-            await cluster.sleep(0.5)
-            return "row"
+        keys, has_response, loading = itertools.count(), asyncio.Event(), []
 
         async def load(node: Node) -> None:
-            shop = node.map("shop")
-            await asyncio.gather(*(shop.get_or_set(n, query, min_ttl=math.inf) for n in range(10)))
+            reload = partial(node.map("shop").get_or_set, min_ttl=math.inf)
+            await asyncio.gather(*(reload(next(keys), has_response.wait) for _ in range(20)))
 
-        loading = asyncio.create_task(cluster.member(0).run(load))
-        await cluster.sleep(0.2)
-        await cluster.pause(0)
-        await cluster.sleep(4.0)
-        await cluster.remove_member(1)
-        await cluster.resume(0)
-        await loading
+        for sibling in range(1, stall_count + 1):
+            loading.append(asyncio.create_task(cluster.member(0).run(load)))
+            await cluster.sleep(0.2)
+            await cluster.pause(0)
+            await cluster.sleep(4.0)
+            await cluster.remove_member(sibling)
+            await cluster.resume(0)
+            await cluster.sleep(blocked.RECOVERY_SECONDS)
+            await cluster.add_member(peers=())
+            await cluster.wait_for_convergence()
+        has_response.set()
+        await asyncio.gather(*loading)
 
-        assert 10 == await cluster.member(0).map("shop").size()
+        assert 20 * stall_count == await cluster.member(0).map("shop").size()
 
     blocked.run_on_workers(scenario, tmp_path)
