@@ -112,7 +112,8 @@ class Upkeep:
                 self._discard_outlived()
             if self.on_resume(check):
                 self.end_leases()
-                # Below the quorum, no new epoch follows. Only a known substitute justifies that.
+                # Below the quorum, the partitions get no new epoch, so their write-behind queues stop.
+                # This member accepts that only if it knows that a substitute has served.
                 if replication.has_quorum or replication.holds_all:
                     self._holder.reject_unfinished_writes()
             replication.partitions.stalls.mark_checked()
