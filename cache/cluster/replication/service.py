@@ -117,7 +117,9 @@ class ReplicationService:
         self.validity = partitions.stalls.validity
         self.recent = RecentReads(config.limits.recent_bytes_max, self._guard.is_here)
         """Decoded values of recently read keys in the served partitions."""
-        self._has_quorum, self.has_retired, self.awaits_dumps = True, False, False
+        self.has_quorum = True
+        """Whether `member_quorum` members are in view."""
+        self.has_retired, self.awaits_dumps = False, False
         self._awaits_last_run = False
         self._replica_count_min = config.replica_count
         self.unconfirmed: dict[Unconfirmed, None] = {}
@@ -175,7 +177,7 @@ class ReplicationService:
 
     def is_stranded(self, holder: MemberId) -> bool:
         """Return whether `holder` is dead or has left, and no table can remove it for lack of a quorum."""
-        return not self._has_quorum and not self.partitions.is_in_view(holder)
+        return not self.has_quorum and not self.partitions.is_in_view(holder)
 
     def is_alive(self, caller: str) -> bool:
         """Return whether a caller is this member or in the table. A client, whose id is empty, counts too."""
@@ -224,15 +226,10 @@ class ReplicationService:
         """Whether a listed backup may lack an acknowledged write, so that it must serve no read."""
         return self.has_lower_quorum or self.clock.monotonic() < self._doubts_table_until
 
-    @property
-    def has_quorum(self) -> bool:
-        """Whether `member_quorum` members are in view."""
-        return self._has_quorum
-
     def set_quorum(self, *, reached: bool) -> None:
         """Serve only while enough members are in view."""
-        if reached != self._has_quorum:
-            self._has_quorum = reached
+        if reached != self.has_quorum:
+            self.has_quorum = reached
             self._refresh_all()
 
     def set_replica_counts(self, counts: Iterable[int]) -> None:
@@ -293,7 +290,7 @@ class ReplicationService:
         Every operation calls this, so it also rejects calls from another thread or a forked child.
         """
         self._guard.check()
-        if not self._has_quorum:
+        if not self.has_quorum:
             if self.awaits_approval and not self.has_retired:
                 raise NoQuorumError(f"{self.member} waits for approval to join (`cache approve`)")
             if self.has_retired or self.config.member_quorum == 1:
@@ -582,7 +579,7 @@ class ReplicationService:
     def refresh_serving(self, partition: int) -> None:
         """Recompute `serving` for one partition."""
         ownership = self.owned.get(partition)
-        serves = ownership is not None and ownership.serving and self._has_quorum
+        serves = ownership is not None and ownership.serving and self.has_quorum
         serves = serves and not (self.has_retired or self.awaits_entries(partition))
         before, now = self.serving[partition], ownership.replica if ownership and serves else None
         if before is not None and before is not now and before.recent is not None:
