@@ -191,3 +191,14 @@ def test_an_invalidation_ends_loads_known_to_bear_the_tag() -> None:
     held = leases.held(OTHER, b"one", TERM)
     assert held is not None
     assert {"red", "yellow"} == held[1].invalidated
+
+
+def test_an_interrupted_token_outlasts_the_next_interruption(leases: Leases) -> None:
+    leases.interrupt_all(0.0)
+    leases.grant(OTHER, lease(b"two"))
+    leases.interrupt_all(1.0)
+    assert ({}, [b"one", b"two"]) == (leases.granted, list(leases.interrupted))
+
+    leases.sweep(ABANDONED_SECONDS, lambda key, lease: True)
+
+    assert [b"two"] == list(leases.interrupted)
