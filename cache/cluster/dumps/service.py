@@ -652,7 +652,7 @@ class Dumps:
         self._hold_after_stall(check)
         self._warn_of_silent_substitutes(check)
         self._resumed.set()
-        return self._siblings.may_lack_table(check) or self._replication.holds_all
+        return self._siblings.may_lack_table(check) or self._replication.rejects_all_calls
 
     def _warn_of_silent_substitutes(self, check: TableCheck) -> None:
         """Log if others may have replaced this member, and neither a member nor a dump has their writes."""
@@ -885,7 +885,7 @@ class Dumps:
             members[self._replication.member] = self._progress()
             self._hold.note_members({one.address: one.id for one in self._membership.members()})
             paused = self._hold.siblings & self._siblings.absent()
-            # After the siblings, because one that is gone by now has dumped.
+            # List the dumps last, because a sibling writes its dump before it exits.
             dumps, remote = self.folder.other_names(), set(self._hold.awaited)
             has_timed_out = self._hold.advance(members, self._awake(), dumps=dumps, paused=paused)
             if has_timed_out:

@@ -67,7 +67,7 @@ class ReplicationService:
     """The instant until which a former coordinator's last table may matter; see `may_have_lost_table`."""
     held: frozenset[int] = frozenset()
     """The partitions that reject calls, because only paused siblings have their entries."""
-    holds_all = False
+    rejects_all_calls = False
     """Whether all partitions reject calls, because a dump or a paused sibling may have later entries."""
     uses_dumps = False
     """Whether this member loads dumps, which can bring the writes of a substitute that has stopped."""
@@ -254,7 +254,7 @@ class ReplicationService:
 
         `set_awaiting_dumps` does not end this wait.
         """
-        self.holds_all, listed = partitions is None, partitions or frozenset()
+        self.rejects_all_calls, listed = partitions is None, partitions or frozenset()
         changed, self.held = self.held ^ listed, listed
         self._update_awaits_dumps()
         for partition in sorted(changed & self.owned.keys()):
@@ -265,7 +265,7 @@ class ReplicationService:
         return self.awaits_dumps or partition in self.held
 
     def _update_awaits_dumps(self) -> None:
-        if (awaits := self._awaits_last_run or self.holds_all) != self.awaits_dumps:
+        if (awaits := self._awaits_last_run or self.rejects_all_calls) != self.awaits_dumps:
             self.awaits_dumps = self.partitions.awaits_entries = awaits
             self._refresh_all()
 

@@ -58,7 +58,7 @@ class Upkeep:
         Returns whether a substitute may have served, although the table does not show it.
         """
         self.end_leases: Callable[[], None] = lambda: None
-        """Called if `on_resume` returns True."""
+        """Ends all load leases, after a substitute may have served."""
         self.rescan_siblings: Callable[[], bool] = lambda: True
         """Reads the siblings' files for `on_resume`; returns False if no file descriptor was free."""
         self._valid_table = replication.partitions.table
@@ -114,7 +114,7 @@ class Upkeep:
                 self.end_leases()
                 # Below the quorum, the partitions get no new epoch, so their write-behind queues stop.
                 # This member accepts that only if it knows that a substitute has served.
-                if replication.has_quorum or replication.holds_all:
+                if replication.has_quorum or replication.rejects_all_calls:
                     self._holder.reject_unfinished_writes()
             replication.partitions.stalls.mark_checked()
             replication.validity.until = awake.until
