@@ -174,8 +174,6 @@ class Leaving:
             return False
         self._is_unconfirmed = True
         if self._needs_dump():
-            self._replication.isolate()
-            self._through.invalidate_unfinished()
             self._dumps.write_without_loop()
         return True
 

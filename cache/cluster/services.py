@@ -319,7 +319,7 @@ def _build_upper_layers(
     replication, commits, handover, upkeep, repair = replicating
     agreed = replace(context.environment, clock=replication.clock)
     map_owner = _build_map_owner(context, membership, replicating)
-    dumps = _dumps(context, membership, replication, repair, timekeeping)
+    dumps = _dumps(context, membership, replication, repair, timekeeping, map_owner.through)
     upkeep.on_resume, upkeep.rescan_siblings = dumps.resume, context.finder.rescan
     leaving = Leaving(membership, replication, repair, context.finder, map_owner, consensus, dumps)
     memory, rng = context.environment.shared_memory, context.environment.seed("inboxes")
@@ -439,6 +439,7 @@ def _dumps(
     replication: ReplicationService,
     repair: Repair,
     timekeeping: Timekeeping,
+    through: WriteThrough,
 ) -> Dumps:
     folder = DumpFolder(
         config=context.config,
@@ -468,6 +469,7 @@ def _dumps(
         finder=context.finder,
         timekeeping=timekeeping,
         worker=context.worker,
+        invalidate_unfinished=through.invalidate_unfinished,
     )
 
 

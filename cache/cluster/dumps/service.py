@@ -26,7 +26,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Awaitable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import Final
 
@@ -60,7 +60,7 @@ from cache.cluster.transport.rpc import Peer
 from cache.cluster.waiters import wait_for_event
 from cache.cluster.wire.registry import Reply
 from cache.coroutines import run_at_once
-from cache.errors import CacheError, ClosedError, OverloadedError
+from cache.errors import CacheError, ClosedError, IndeterminateError, OverloadedError
 
 logger = logging.getLogger(__name__)
 
@@ -93,6 +93,7 @@ class Dumps:
 
     Args:
         worker: see `StartProgress.worker`.
+        invalidate_unfinished: see `WriteThrough.invalidate_unfinished`.
     """
 
     def __init__(
@@ -107,6 +108,7 @@ class Dumps:
         finder: Finder,
         timekeeping: Timekeeping,
         worker: MemberId,
+        invalidate_unfinished: Callable[[], None],
     ) -> None:
         self.folder = folder
         self.writer = writer
@@ -116,12 +118,11 @@ class Dumps:
         """Whether `give_up_start` has finished, even if the disk failed. `Node` then tries no second dump."""
         self._loader = loader
         self._config = replication.config
-        self._membership = membership
-        self._replication = replication
+        self._membership, self._replication = membership, replication
         self._repair = repair
         self._finder = finder
         self._vote = ClockVote(folder, membership, replication, timekeeping, self._fetch_progress)
-        self._worker = worker
+        self._worker, self._invalidate_unfinished = worker, invalidate_unfinished
         self._clock = folder.clock
         self._awake = replication.partitions.stalls.awake_instant
         """The clock of all instants in `Start` and `CallHold`."""
@@ -971,10 +972,16 @@ class Dumps:
         until = self._clock.monotonic() + (0.0 if self.writer.is_urgent else PENDING_WRITES_TIMEOUT)
         while self._replication.unconfirmed and self._clock.monotonic() < until:  # noqa: ASYNC110
             await asyncio.sleep(PROGRESS_INTERVAL)
+        if self._replication.stalled:
+            self._roll_back(
+                IndeterminateError("the owner stalled during the write, and has stopped")
+            )
         return await self._write(self._replication.replicas)
 
     def write_without_loop(self) -> None:
         """Dump all replicas after the event loop has stopped, without notifying any task or member."""
+        self._replication.isolate()
+        self._roll_back(None)
         if self._stage is Stage.STARTING and self._opening is None:
             self.folder.unlock()  # The found dumps stay, as in `give_up_start`.
         elif self._stage not in (Stage.MIGRATING, Stage.DUMPING):
@@ -982,6 +989,16 @@ class Dumps:
             self.writer.begin_leave()
         self._stage, self.writer.is_urgent = Stage.DUMPING, True
         run_at_once(self._write(self._replication.replicas))
+
+    def _roll_back(self, error: CacheError | None) -> None:
+        """Keep the unconfirmed writes out of the dump, because a substitute may serve without them.
+
+        Its delete of an absent key leaves no tombstone, so a dumped load would restore the key.
+        See `Ownership.abandon` for `error`.
+        """
+        for ownership in self._replication.owned.values():
+            ownership.abandon(error)
+        self._invalidate_unfinished()  # Last, because a rollback can restore an intent.
 
     async def write_after_migration(self) -> None:
         """Write a dump after a complete migration, so that the next start here waits for the other hosts.

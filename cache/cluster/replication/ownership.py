@@ -703,7 +703,7 @@ class Ownership:
                     found.pop(key, None)
         return found
 
-    def abandon(self, error: CacheError) -> None:
+    def abandon(self, error: CacheError | None) -> None:
         """Roll back and fail all unconfirmed writes, because the partition has moved or its epoch is over.
 
         This also discards the unsent operation records. A write is not rolled back if a later write of its
@@ -712,6 +712,9 @@ class Ownership:
         1. An increment waits for all holders, because a backup lags.
         2. The lag shrinks. A second increment is acknowledged at once, and its value includes the first.
         3. The rollback discards the record of the first increment, so its retry runs it again.
+
+        Args:
+            error: None notifies no waiter, because the event loop has stopped.
         """
         self.replica.operations.discard_unsent()
         staying: set[Key] = set()
@@ -722,7 +725,8 @@ class Ownership:
                 staying.update(keys)
             elif not pending.is_over:
                 self._undo(pending)
-            pending.fail(error)
+            if error is not None:
+                pending.fail(error)
         self.pending.clear()
 
     def _undo(self, pending: PendingWrite) -> None:

@@ -9,6 +9,7 @@ import asyncio
 import itertools
 import math
 import re
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -19,6 +20,7 @@ import pytest
 from cache.cluster import Node, StoreConfig
 from cache.cluster.dumps.hold import CallHold
 from cache.cluster.dumps.service import Dumps
+from cache.cluster.leaving import Leaving
 from cache.cluster.membership.members import Member
 from cache.cluster.partitions.service import PartitionService
 from cache.testing import RecordingStore, TestCluster
@@ -376,3 +378,36 @@ def test_a_forced_load_is_repeated_if_a_stall_has_ended_its_lease(
         assert 20 * stall_count == await cluster.member(0).map("shop").size()
 
     blocked.run_on_workers(scenario, tmp_path)
+
+
+@pytest.mark.parametrize("dump", [Leaving.dump_at_once, Leaving.dump_without_loop])
+def test_a_worker_that_exits_as_it_resumes_dumps_no_unconfirmed_load(
+    tmp_path: Path, dump: Callable[[Leaving], object]
+) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        keys, has_response = list(range(12)), asyncio.Event()
+
+        async def load_and_block(node: Node) -> None:
+            loads = (node.map("shop").get_or_set(key, has_response.wait) for key in keys)
+            loading = asyncio.gather(*loads, return_exceptions=True)
+            await cluster.sleep(0.1)
+            has_response.set()
+            while not node.stats().entries:  # noqa: ASYNC110  # One turn at a time.
+                await asyncio.sleep(0)
+            await cluster.pause(0)
+            await asyncio.sleep(0)
+            dump(node._services.leaving)
+            loading.cancel()
+
+        exiting = asyncio.create_task(cluster.member(0).run(load_and_block))
+        await cluster.sleep(0.2)
+        await cluster.member(1).map("shop").delete_many(keys)
+        await cluster.remove_member(1)
+        await cluster.resume(0)
+        await exiting
+        await cluster.kill(0)
+        successor = await cluster.add_member(peers=())
+
+        assert {} == await successor.map("shop").get_many(keys)
+
+    blocked.run_on_workers(scenario, tmp_path, operation_timeout=20.0)
