@@ -69,6 +69,8 @@ class ReplicationService:
     """The partitions that reject calls, because only paused siblings have their entries."""
     rejects_all_calls = False
     """Whether all partitions reject calls, because a dump or a paused sibling may have later entries."""
+    has_quorum = True
+    """Whether `member_quorum` members are in view."""
     uses_dumps = False
     """Whether this member loads dumps, which can bring the writes of a substitute that has stopped."""
     late_dumps_until = -math.inf
@@ -117,8 +119,6 @@ class ReplicationService:
         self.validity = partitions.stalls.validity
         self.recent = RecentReads(config.limits.recent_bytes_max, self._guard.is_here)
         """Decoded values of recently read keys in the served partitions."""
-        self.has_quorum = True
-        """Whether `member_quorum` members are in view."""
         self.has_retired, self.awaits_dumps = False, False
         self._awaits_last_run = False
         self._replica_count_min = config.replica_count
