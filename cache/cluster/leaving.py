@@ -431,7 +431,7 @@ class Leaving:
     async def _dump(self) -> int | None:
         """Dump the entries that no member took; return their number, or None if they were not saved."""
         if self._needs_dump():
-            self._through.invalidate_unfinished()
+            self._through.invalidate_unfinished()  # While this member serves, it reaches the backups.
             return await self._dumps.write()
         await self._dumps.write_after_migration()
         return 0

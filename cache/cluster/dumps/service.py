@@ -972,10 +972,9 @@ class Dumps:
         until = self._clock.monotonic() + (0.0 if self.writer.is_urgent else PENDING_WRITES_TIMEOUT)
         while self._replication.unconfirmed and self._clock.monotonic() < until:  # noqa: ASYNC110
             await asyncio.sleep(PROGRESS_INTERVAL)
-        if self._replication.stalled:
-            self._roll_back(
-                IndeterminateError("the owner stalled during the write, and has stopped")
-            )
+        self._roll_back(
+            IndeterminateError("the owner stopped before its backups confirmed the write")
+        )
         return await self._write(self._replication.replicas)
 
     def write_without_loop(self) -> None:
@@ -994,10 +993,11 @@ class Dumps:
         """Keep the unconfirmed writes out of the dump, because a substitute may serve without them.
 
         Its delete of an absent key leaves no tombstone, so a dumped load would restore the key.
+        Merged entries stay, because their source may have seen them here and dropped its replica.
         See `Ownership.abandon` for `error`.
         """
         for ownership in self._replication.owned.values():
-            ownership.abandon(error)
+            ownership.abandon(error, keeps_imported=True)
         self._invalidate_unfinished()  # Last, because a rollback can restore an intent.
 
     async def write_after_migration(self) -> None:

@@ -229,8 +229,9 @@ class Holder:
         self._awaited.pop((partition, epoch), None)
 
     def _has_third_sibling(self, partition: int) -> bool:
-        """Return whether a third sibling may have served while this backup and the owner were stalled.
+        """Return whether the partition has three or more replicas on a single host.
 
+        The third one may have served while this backup and the owner were stalled.
         The owner then rolls its write back, and must not fetch it from here.
         """
         self._check_partition(partition)

@@ -138,7 +138,10 @@ class Merger:
         pending = self._commits.commit(
             ownership, changes, effective, merging=True, needs_quorum=False
         )
-        return None if pending is None else pending.future
+        if pending is None:
+            return None
+        pending.is_imported = True
+        return pending.future
 
     def drop(
         self, ownership: Ownership, victims: Sequence[KeyVersion]

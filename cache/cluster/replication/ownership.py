@@ -81,6 +81,7 @@ class PendingWrite:
         "deadline",
         "error",
         "evicted",
+        "is_imported",
         "is_over",
         "merging",
         "needed",
@@ -120,6 +121,8 @@ class PendingWrite:
         self.repeats = 0
         self.evicted = evicted
         self.merging = merging
+        self.is_imported = False
+        """Whether the changes come from another replica or a dump, so that they may be acknowledged."""
         self.is_over = False
         """Whether the outcome is known. Holders beyond the quorum may still be in `waiting`."""
         self.error: CacheError | None = None
@@ -703,7 +706,7 @@ class Ownership:
                     found.pop(key, None)
         return found
 
-    def abandon(self, error: CacheError | None) -> None:
+    def abandon(self, error: CacheError | None, *, keeps_imported: bool = False) -> None:
         """Roll back and fail all unconfirmed writes, because the partition has moved or its epoch is over.
 
         This also discards the unsent operation records. A write is not rolled back if a later write of its
@@ -714,7 +717,8 @@ class Ownership:
         3. The rollback discards the record of the first increment, so its retry runs it again.
 
         Args:
-            error: None notifies no waiter, because the event loop has stopped.
+            error: the exception for the waiters. Pass None if the event loop has stopped.
+            keeps_imported: whether a write that `is_imported` fails without a rollback.
         """
         self.replica.operations.discard_unsent()
         staying: set[Key] = set()
@@ -723,7 +727,7 @@ class Ownership:
             is_acknowledged = pending.is_over and pending.error is None
             if is_acknowledged or not staying.isdisjoint(keys):
                 staying.update(keys)
-            elif not pending.is_over:
+            elif not (pending.is_over or (keeps_imported and pending.is_imported)):
                 self._undo(pending)
             if error is not None:
                 pending.fail(error)
