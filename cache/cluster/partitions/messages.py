@@ -54,14 +54,17 @@ class PushTable(WireMessage, frozen=True, tag=30):
 
 
 class FetchTable(WireMessage, frozen=True, tag=31):
-    """Requests the peer's current table. The response is `TableReply` with `table` set.
+    """Requests the peer's current table. The response is `TableReply`.
 
     `accepted` is False if the peer has stalled and has not checked its table since.
     """
 
+    known: tuple[TableId, ...] = ()
+    """The tables that the sender has. The response names such a table without sending it."""
+
 
 class TableReply(WireMessage, frozen=True, tag=32):
-    """Reply with the id of the peer's table. `table` is set if requested, or if a push met a fork.
+    """Reply with the id of the peer's table. `table` is set if a fetch lacks it, or if a push met a fork.
 
     After a push or `CheckTable`, `accepted` means that the peer uses that table. After `FetchTable`, it means
     that the peer has checked its table since its last stall.

@@ -34,6 +34,7 @@ from cache.cluster.partitions.messages import (
     ReleasePartitions,
     TableChanges,
     TableId,
+    TableRecord,
     TableReply,
     Unreachable,
 )
@@ -95,6 +96,11 @@ RELEASE_WAIT: Final = 0.5
 
 RELEASE_BATCH: Final = 64
 """Partitions handed over at once by one owner; bounds how many are briefly unserved."""
+
+DECODED_MAX: Final = 4
+"""Number of received tables that a member keeps, so that it neither requests nor decodes them again.
+On an overloaded host, all members stall and query each other. Whole tables would cause the next stall.
+"""
 
 M = TypeVar("M", CaughtUp, Unreachable, Fenced)
 
@@ -160,6 +166,7 @@ class PartitionService:
         self._confirmed: dict[MemberId, Table] = {}
         self._pushing: dict[MemberId, None] = {}
         self._updates = _TableUpdates()
+        self._decoded: dict[TableId, Table] = {}
         self._releasing: dict[MemberId, None] = {}
         self._refreshing: FutureWaiters[None] | None = None
         self._tables_adopted = metrics.counter("partitions.tables_adopted")
@@ -314,7 +321,7 @@ class PartitionService:
     def _on_push(self, message: PushTable | TableChanges, peer: Peer) -> Reply:
         mine = self.table
         if isinstance(message, PushTable):
-            table = Table.from_record(message.table, self._config.partition_count)
+            table = self._decode(message.table)
         elif message.base == self._table_id():
             table = mine.with_changes(message)
         else:
@@ -322,7 +329,7 @@ class PartitionService:
         if table.id != mine.id and table.descends_from(mine.id) and not self._is_dubious(table):
             self._adopt(table)
         accepted = self.table.id == table.id
-        own_record = None if accepted else self.table.to_record()
+        own_record = None if accepted else self._updates.record(self.table)
         return TableReply(accepted, self._table_id(), own_record)
 
     def _is_dubious(self, table: Table) -> bool:
@@ -343,7 +350,7 @@ class PartitionService:
         return any(member.id in removed for member in self._membership.members())
 
     def _on_fetch(self, message: FetchTable, peer: Peer) -> Reply:
-        record = self.table.to_record()
+        record = None if self._table_id() in message.known else self._updates.record(self.table)
         return TableReply(
             not self.stalls.is_stalled,
             self._table_id(),
@@ -400,6 +407,19 @@ class PartitionService:
 
     def _table_id(self) -> TableId:
         return TableId(version=self.table.id.version, coordinator=self.table.id.coordinator)
+
+    def _known_tables(self) -> dict[TableId, Table]:
+        return {**self._decoded, self._table_id(): self.table}
+
+    def _decode(self, record: TableRecord) -> Table:
+        """Return the table of `record`, and keep it; see `DECODED_MAX`."""
+        if (table := self._known_tables().get(record.id)) is None:
+            table = self._decoded[record.id] = Table.from_record(
+                record, self._config.partition_count
+            )
+            if len(self._decoded) > DECODED_MAX:
+                del self._decoded[next(iter(self._decoded))]
+        return table
 
     # -- adopting ----------------------------------------------------------------------------
 
@@ -515,11 +535,14 @@ class PartitionService:
 
     async def _fetch(self, member: Member, timeout: float = CALL_TIMEOUT) -> _Fetched | None:
         try:
-            response = await self._rpc.call(member.address, FetchTable(), timeout=timeout)
+            known = self._known_tables()
+            request = FetchTable(tuple(known))
+            response = await self._rpc.call(member.address, request, timeout=timeout)
             assert isinstance(response, TableReply)
-            if response.table is None:
-                return None
-            table = Table.from_record(response.table, self._config.partition_count)
+            if (table := known.get(response.id)) is None:
+                if response.table is None:
+                    return None
+                table = self._decode(response.table)
             return _Fetched(
                 table,
                 is_stalled=not response.accepted,
@@ -900,6 +923,10 @@ class _TableUpdates:
             message = PushTable(table.to_record()) if base is None else table.changes_record(base)
             self._made[known] = message
         return message
+
+    def record(self, table: Table) -> TableRecord:
+        """Return the wire form of the whole `table`."""
+        return self.message(table, None).table
 
 
 def _holders(table: Table) -> set[MemberId]:
