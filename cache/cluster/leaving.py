@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
@@ -491,11 +491,9 @@ class Leaving:
         return any(self._behind.queued_in(replicas[p]) for p in partitions)
 
     def _is_needed(self) -> bool:
-        return bool(self._remaining() or self._consensus.voting())
-
-    def _remaining(self) -> int:
-        """Count the partitions that still need this member."""
-        return len(self._listed()) + len(self._repair.orphans())
+        # The leave polls this, so it stops at the first partition.
+        is_listed = next(self._listed(), None) is not None
+        return is_listed or bool(self._repair.orphans() or self._consensus.voting())
 
     def _remaining_with_data(self) -> int:
         replicas = self._replication.replicas
@@ -509,17 +507,18 @@ class Leaving:
             replicas[p].operations.all() for p in self._listed() if p in replicas
         )
 
-    def _listed(self) -> list[int]:
+    def _listed(self) -> Iterator[int]:
         """Return the partitions held here that lack an owner or replicas among the staying members."""
         table = self._replication.partitions.table
         staying = {} if self._is_unconfirmed else self._staying()
         wanted = min(self._replication.partitions.replica_count(), len(staying))
-        return [
+        me = self._replication.member
+        return (
             partition
-            for partition in table.held_by(self._replication.member)
-            if (row := table.rows[partition]).owner not in staying
-            or sum(holder in staying for holder in row.replicas) < wanted
-        ]
+            for partition, row in enumerate(table.rows)
+            if me in row.replicas or me in row.joining
+            if row.owner not in staying or sum(one in staying for one in row.replicas) < wanted
+        )
 
     def _has_successor(self) -> bool:
         return bool(self._staying())
