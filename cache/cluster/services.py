@@ -226,6 +226,7 @@ def build_services(context: NodeContext) -> Services:
     )
     rpc.on_refused, rpc.on_lost = membership.report_refused, membership.report_lost
     rpc.detours.members = membership.other_addresses
+    rpc.detours.is_enabled = not context.finder.is_only_host
     partitions = PartitionService(
         config=config, membership=membership, rpc=rpc, clock=clock, metrics=metrics, scope=scope
     )
