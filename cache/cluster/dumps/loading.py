@@ -40,8 +40,8 @@ confirmation of all replicas.
 BATCH_SECONDS: Final = 0.3 * CALL_TIMEOUT
 """Seconds that a batch should take at most. A batch that exceeds the timeout of a call would never arrive."""
 
-RETRIES: Final = RetryPolicy(errors=(CacheError,), first=0.05, longest=0.05)
-"""The retry policy for an offer that its owner does not accept."""
+RETRIES: Final = RetryPolicy(errors=(CacheError,), first=0.05, longest=0.4)
+"""The retry policy for an offer that its owner does not accept. `SENT_COUNT` offers may wait at once."""
 
 
 class DumpLoader:

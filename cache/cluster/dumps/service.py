@@ -70,6 +70,11 @@ LOOK_INTERVAL: Final = 1.0
 PROGRESS_INTERVAL: Final = 0.05
 """Seconds between two progress requests to loading members."""
 
+ROUND_TRIPS_PER_POLL: Final = 8
+"""Minimum length of `Dumps.poll_interval` in round trips, up to `LOOK_INTERVAL`.
+Every waiting member polls all others. On a busy host, a fixed rate would starve the one that loads.
+"""
+
 PROGRESS_TIMEOUT: Final = 1.0
 
 STARTERS_TIMEOUT: Final = 1.0
@@ -95,6 +100,9 @@ class Dumps:
         worker: see `StartProgress.worker`.
         invalidate_unfinished: see `WriteThrough.invalidate_unfinished`.
     """
+
+    poll_interval = PROGRESS_INTERVAL
+    """Seconds between two requests for the others' progress. It grows with the time of the last response."""
 
     def __init__(
         self,
@@ -410,7 +418,7 @@ class Dumps:
         if not start.is_over:
             self._warn_of_absent_host(start)
             self._warn_of_long_load(start)
-            await asyncio.sleep(PROGRESS_INTERVAL)
+            await asyncio.sleep(self.poll_interval)
 
     async def _find_peers(self, absent: Sequence[Address]) -> set[Address]:
         """Return the peers whose workers have joined, of `absent` and of those that a start has missed."""
@@ -518,13 +526,7 @@ class Dumps:
         self._await_dumps(names_of_peers(start.absent_peers))
         if start.phase is Phase.INCOMPLETE:
             self._await_dumps(self.folder.last_run)
-            logger.warning(
-                "dumps.incomplete: entries of the last run may be missing, and no other host brought them"
-                " within %.3g s; serving without them, so counters can restart. Raise join_timeout to wait"
-                " longer. Other hosts join at their first call, unless they"
-                " use SyncCache.start() or `async with`",
-                self._elapsed(start),
-            )
+            _warn_of_incomplete_start(self._elapsed(start), is_only_host=self.folder.is_only_host)
         may_lack_dumps = self._late_dumps_seconds() > 0 or self.folder.awaited.is_waiting(now)
         if start.phase is Phase.INCOMPLETE or (may_lack_dumps and not start.is_ordinary_join):
             self._expect_late_dumps(self._config.tombstone_lifetime)
@@ -810,7 +812,7 @@ class Dumps:
 
         A stall of this member counts as a timeout, because the times in the response are then outdated.
         """
-        deadline = self._clock.monotonic() + PROGRESS_TIMEOUT
+        sent_at = self._clock.monotonic()
         try:
             response = await self._replication.rpc.call(
                 address, FetchProgress(), timeout=PROGRESS_TIMEOUT, anybody=anybody
@@ -819,7 +821,11 @@ class Dumps:
             logger.debug("dumps.no_progress address=%s error=%s", address, error)
             return None
         assert isinstance(response, StartProgress)
-        return response if self._clock.monotonic() <= deadline else None
+        seconds = self._clock.monotonic() - sent_at
+        self.poll_interval = min(
+            max(ROUND_TRIPS_PER_POLL * seconds, PROGRESS_INTERVAL), LOOK_INTERVAL
+        )
+        return response if seconds <= PROGRESS_TIMEOUT else None
 
     async def _query(self, member: Member) -> StartProgress | None:
         """Fetch the progress of a data member. A starting member passes it to its start and its hold."""
@@ -898,7 +904,7 @@ class Dumps:
                 # The members still serve other partitions, so they poll rarely until a sibling returns.
                 self._members_changed.clear()
                 await wait_for_event(
-                    self._members_changed, LOOK_INTERVAL if paused else PROGRESS_INTERVAL
+                    self._members_changed, LOOK_INTERVAL if paused else self.poll_interval
                 )
 
     def discard_copied(self) -> None:
@@ -1028,6 +1034,21 @@ class Dumps:
         self.folder.awaited.renew(sorted(self._hold.awaited), deadline)
         history = self._history_after_stall() if self._history.is_known else self._early_history
         return await self.writer.write(replicas, history, self._stage)
+
+
+def _warn_of_incomplete_start(seconds: float, *, is_only_host: bool) -> None:
+    """Log that a start has timed out."""
+    if is_only_host:
+        source, hint = "worker", "Check whether a worker is paused, or the host is overloaded"
+    else:
+        source = "host"
+        hint = "Other hosts join at their first call, unless they use SyncCache.start() or `async with`"
+    logger.warning(
+        "dumps.incomplete: entries of the last run may be missing, and no other %s brought them"
+        " within %.3g s; serving without them, so counters can restart. Raise join_timeout to wait"
+        " longer. %s",
+        *(source, seconds, hint),
+    )
 
 
 def _warn_of_missing_entries(dumps: set[str], paused: set[Address]) -> None:
