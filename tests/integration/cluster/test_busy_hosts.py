@@ -1,0 +1,73 @@
+"""Members that lack processor time respond late. Their reactions must not add to the load."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+
+from cache.cluster.dumps.service import LOOK_INTERVAL
+from cache.cluster.dumps.start import Start
+from cache.cluster.partitions.messages import TableReply
+from cache.cluster.partitions.service import PartitionService
+from cache.cluster.transport.link import Link
+from cache.testing import TestCluster
+from tests.simulations.reloads.blocked import run_on_workers
+
+pytestmark = pytest.mark.sim
+
+
+def test_workers_that_stall_together_send_each_other_no_table(tmp_path: Path) -> None:
+    replies: list[TableReply] = []
+    respond = PartitionService._on_fetch
+
+    def record(*arguments: Any) -> TableReply:  # Any: those of a handler
+        reply = respond(*arguments)
+        assert isinstance(reply, TableReply)
+        replies.append(reply)
+        return reply
+
+    async def scenario(cluster: TestCluster) -> None:
+        replies.clear()
+        await asyncio.gather(*map(cluster.pause, range(3)))
+        await cluster.sleep(1.2)
+        await asyncio.gather(*map(cluster.resume, range(3)))
+        await cluster.sleep(1.0)
+
+        assert [None] * 6 == [reply.table for reply in replies]
+
+    with patch.object(PartitionService, "_on_fetch", record):
+        run_on_workers(scenario, tmp_path, 3)
+
+
+def test_a_slow_sibling_gets_no_further_connections(tmp_path: Path) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        await cluster.pause(2)
+        with patch.object(Link, "_connect", autospec=True, side_effect=Link._connect) as connect:
+            writing = asyncio.create_task(cluster.member(0).map("shop").set("key", 1))
+            await cluster.sleep(0.9)
+            await cluster.resume(2)
+            await writing
+
+        assert [] == connect.call_args_list
+
+    run_on_workers(scenario, tmp_path, 3)
+
+
+def test_a_starting_worker_polls_less_often_if_the_responses_are_slow(tmp_path: Path) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        with patch.object(Start, "advance") as advance:  # The start does not end.
+            starting = asyncio.create_task(cluster.add_member(peers=()))
+            await cluster.sleep(1.0)
+            cluster.link(0, 1, latency=0.15)
+            await cluster.sleep(1.0)
+            advance.reset_mock()
+            await cluster.sleep(2 * (LOOK_INTERVAL + 0.15))
+        await starting
+
+        assert 2 == advance.call_count
+
+    run_on_workers(scenario, tmp_path, 1)
