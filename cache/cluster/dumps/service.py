@@ -51,6 +51,7 @@ from cache.cluster.membership.suspicion import SUSPICION_MIN
 from cache.cluster.partitions.service import QUORUM_WARNING_INTERVAL
 from cache.cluster.partitions.stalls import STALL_LIMIT, TableCheck
 from cache.cluster.partitions.table import Table, epoch_of
+from cache.cluster.replication.ownership import PendingWrite
 from cache.cluster.replication.repair import Repair
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.service import ReplicationService
@@ -978,15 +979,16 @@ class Dumps:
         until = self._clock.monotonic() + (0.0 if self.writer.is_urgent else PENDING_WRITES_TIMEOUT)
         while self._replication.unconfirmed and self._clock.monotonic() < until:  # noqa: ASYNC110
             await asyncio.sleep(PROGRESS_INTERVAL)
-        self._roll_back(
-            IndeterminateError("the owner stopped before its backups confirmed the write")
-        )
+        for write in self._roll_back():
+            write.fail(
+                IndeterminateError("the owner stopped before its backups confirmed the write")
+            )
         return await self._write(self._replication.replicas)
 
     def write_without_loop(self) -> None:
         """Dump all replicas after the event loop has stopped, without notifying any task or member."""
         self._replication.isolate()
-        self._roll_back(None)
+        self._roll_back()
         if self._stage is Stage.STARTING and self._opening is None:
             self.folder.unlock()  # The found dumps stay, as in `give_up_start`.
         elif self._stage not in (Stage.MIGRATING, Stage.DUMPING):
@@ -995,16 +997,15 @@ class Dumps:
         self._stage, self.writer.is_urgent = Stage.DUMPING, True
         run_at_once(self._write(self._replication.replicas))
 
-    def _roll_back(self, error: CacheError | None) -> None:
-        """Keep the unconfirmed writes out of the dump, because a substitute may serve without them.
+    def _roll_back(self) -> list[PendingWrite]:
+        """Roll back and return the unacknowledged writes, because a substitute may serve without them.
 
         Its delete of an absent key leaves no tombstone, so a dumped load would restore the key.
         Merged entries stay, because their source may have seen them here and dropped its replica.
-        See `Ownership.abandon` for `error`.
         """
-        for ownership in self._replication.owned.values():
-            ownership.abandon(error, keeps_imported=True)
+        writes = [write for one in self._replication.owned.values() for write in one.roll_back()]
         self._invalidate_unfinished()  # Last, because a rollback can restore an intent.
+        return writes
 
     async def write_after_migration(self) -> None:
         """Write a dump after a complete migration, so that the next start here waits for the other hosts.

@@ -122,7 +122,7 @@ class PendingWrite:
         self.evicted = evicted
         self.merging = merging
         self.is_imported = False
-        """Whether the changes come from another replica or a dump, so that they may be acknowledged."""
+        """Whether the changes are from a replica or a dump. Another owner may have acknowledged them."""
         self.is_over = False
         """Whether the outcome is known. Holders beyond the quorum may still be in `waiting`."""
         self.error: CacheError | None = None
@@ -706,32 +706,49 @@ class Ownership:
                     found.pop(key, None)
         return found
 
-    def abandon(self, error: CacheError | None, *, keeps_imported: bool = False) -> None:
+    def abandon(self, error: CacheError) -> None:
         """Roll back and fail all unconfirmed writes, because the partition has moved or its epoch is over.
 
-        This also discards the unsent operation records. A write is not rolled back if a later write of its
-        key stays. Otherwise it could take effect twice under a lower write quorum:
+        This also discards the unsent operation records, and ends the replication of acknowledged writes.
+        """
+        self.replica.operations.discard_unsent()
+        for pending, is_revocable in self._newest_first():
+            if is_revocable:
+                self._undo(pending)
+            pending.fail(error)
+        self.pending.clear()
+
+    def roll_back(self) -> list[PendingWrite]:
+        """Roll back the unacknowledged writes, and return them without notifying their waiters.
+
+        Acknowledged and imported writes stay pending, so that lagging backups still receive them.
+        """
+        writes = [
+            one
+            for one, is_revocable in self._newest_first()
+            if is_revocable and not one.is_imported
+        ]
+        for pending in writes:
+            self._undo(pending)
+            del self.pending[pending]
+        return writes
+
+    def _newest_first(self) -> Iterator[tuple[PendingWrite, bool]]:
+        """Yield each pending write, with whether it may be rolled back.
+
+        It may not if a later write of its key stays. It could take effect twice under a lower write quorum:
 
         1. An increment waits for all holders, because a backup lags.
         2. The lag shrinks. A second increment is acknowledged at once, and its value includes the first.
         3. The rollback discards the record of the first increment, so its retry runs it again.
-
-        Args:
-            error: the exception for the waiters. Pass None if the event loop has stopped.
-            keeps_imported: whether a write that `is_imported` fails without a rollback.
         """
-        self.replica.operations.discard_unsent()
         staying: set[Key] = set()
         for pending in reversed(self.writes()):
             keys = [(name, key) for name, key, _ in pending.changes]
             is_acknowledged = pending.is_over and pending.error is None
-            if is_acknowledged or not staying.isdisjoint(keys):
+            if stays := is_acknowledged or not staying.isdisjoint(keys):
                 staying.update(keys)
-            elif not (pending.is_over or (keeps_imported and pending.is_imported)):
-                self._undo(pending)
-            if error is not None:
-                pending.fail(error)
-        self.pending.clear()
+            yield pending, not (stays or pending.is_over)
 
     def _undo(self, pending: PendingWrite) -> None:
         """Restore the entries that a write replaced, and discard its operation records.
