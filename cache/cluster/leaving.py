@@ -186,7 +186,7 @@ class Leaving:
         3. Dump the entries that no member took.
         4. Stop serving. Flush the write-behind queues again if no member or dump has taken them.
         5. Wait until the backups have all acknowledged writes.
-        6. In a full stop with stores, send the table to the others. Withdraw from discovery, and leave.
+        6. In a full stop, send the table to those that need it. Withdraw from discovery, and leave.
         """
         clock, replicas = self._replication.clock, self._replication.replicas
         started_at = clock.monotonic()
@@ -232,8 +232,7 @@ class Leaving:
                 "leaving.incomplete partitions=%d queued=%d: no store, member or dump has taken these writes",
                 *(remaining, queued),
             )
-        if self._replication.config.stores and not self._has_successor():
-            await self._replication.partitions.share_table()
+        await self._share_table(deadline, is_last=is_last)
         await self._finder.withdraw()
         await self._membership.leave()
         return DrainReceipt(
@@ -246,6 +245,19 @@ class Leaving:
             voting=voting,
             dumped=dumped or 0,
         )
+
+    async def _share_table(self, deadline: float, *, is_last: bool) -> None:
+        """In a full stop, send the table to the dropped backups. With stores, send it to all leaving members.
+
+        A backup that has missed its removal would otherwise take over, and migrate its outdated replica to a
+        joining member. On a single host, that member finds this one's dump instead.
+        """
+        replication = self._replication
+        timeout = deadline - replication.clock.monotonic()
+        if is_last and timeout > 0 and not self._finder.is_only_host:
+            await replication.partitions.deliver_table(replication.dropped_backups(), timeout)
+        if replication.config.stores and not self._has_successor():
+            await replication.partitions.share_table()
 
     def _reserve_time(self) -> float:
         """Return the seconds for the migration, and make the exit and the server wait that long.

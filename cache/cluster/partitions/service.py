@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from itertools import combinations
 from typing import Final, NamedTuple, TypeVar
@@ -484,6 +484,18 @@ class PartitionService:
         with suppress(TimeoutError):
             async with time_limit(SHARE_TIMEOUT):
                 await asyncio.gather(*map(self._push_once, others))
+
+    async def deliver_table(self, recipients: Collection[MemberId], timeout: float) -> None:
+        """Send the table to those of `recipients` that are live. Wait until each has responded or is gone."""
+
+        async def deliver(member: Member) -> None:
+            with suppress(CacheError):
+                message = self._updates.message(self.table, None)
+                await self._rpc.call(member.address, message, timeout=timeout)
+
+        await asyncio.gather(
+            *(deliver(one) for one in self._membership.members() if one.id in recipients)
+        )
 
     async def refresh(self) -> None:
         """Fetch the coordinator's table. Concurrent callers share one request."""

@@ -548,6 +548,18 @@ class ReplicationService:
             if owned[partition].settling is None:  # Otherwise `Settler` calls it.
                 self.on_taken_over(owned[partition])
 
+    def dropped_backups(self) -> set[MemberId]:
+        """Return the members whose outdated tables may list them as backups of the partitions owned here."""
+        table, now = self.partitions.table, self.clock.monotonic()
+        return {
+            member
+            for partition in self.owned
+            for member in (
+                *table.rows[partition].joining,
+                *self._former_holders.of(partition, table, now),
+            )
+        } - {self.member}
+
     def _take_over(self, partition: int, old: Table, new: Table) -> None:
         row = new.rows[partition]
         ownership = Ownership(partition, row, self.replica_of(partition))

@@ -2144,3 +2144,38 @@ def test_a_restart_does_not_forget_the_late_dump_of_a_migration(tmp_path: Path) 
         assert {0: 1} == await survivor.map("shop").get_many(keys)
 
     run_cluster(scenario, size=0, partition_count=8)
+
+
+@pytest.mark.parametrize("write_quorum", [None, 1])
+@pytest.mark.parametrize("join_at", [0.005, 0.012, 0.02, 0.04])
+def test_a_member_that_joins_during_a_full_stop_serves_no_lagging_backup(
+    tmp_path: Path, write_quorum: int | None, join_at: float
+) -> None:
+    """With the default quorum, the owner drops the backup, and the narrow link delays that table."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await add_hosts(cluster, tmp_path, 2)
+        await cluster.sleep(2.0)
+        owner = await cluster.owner_of(0)
+        shop = cluster.member(owner).map("shop")
+        peers = (cluster.member(1 - owner).address, cluster.member(owner).address)
+        folder = node_of(cluster, 1 - owner).config.dump_dir
+        await shop.set("n", 0)
+        cluster.link(owner, 1 - owner, bandwidth=32_000)
+        await shop.set("large", bytes(80_000))
+        await shop.incr("n")
+
+        async def restart_owner() -> None:
+            await cluster.sleep(0.01)
+            await cluster.remove_member(owner)
+            await cluster.sleep(1.0)
+            await cluster.restart(owner, peers=peers)
+
+        async def join() -> None:
+            await cluster.sleep(join_at)
+            member = await cluster.add_member(dump_dir=folder, peers=peers)
+            assert 2 == await member.map("shop").incr("n")
+
+        await asyncio.gather(restart_owner(), cluster.remove_member(1 - owner), join())
+
+    run_cluster(scenario, size=0, partition_count=1, join_timeout=10.0, write_quorum=write_quorum)
