@@ -5,7 +5,6 @@ The later version of a key wins. The owner commits the winners like a write, so 
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Sequence
 from typing import Final
 
@@ -95,18 +94,18 @@ class Merger:
         counted_from: float,
         *,
         is_offer: bool = False,
-    ) -> asyncio.Future[None] | None:
+    ) -> None:
         """Commit those of `records` that are later than the owner's entries.
 
         Their times to live count from the instant `counted_from`. The operations of an offer count even if
         the owner has its entries, because they may take several messages.
         """
         if self._replication.owned.get(ownership.partition) is not ownership:
-            return None
+            return
         if self._replication.has_lower_quorum and (settling := ownership.settling):
             if settling.awaits_witness(ownership.row.replicas):
                 settling.postpone(records, operations, counted_from)
-                return None
+                return
             settling.note_fetched(records)
             records = settling.with_tombstones(records)
         replica, changes = ownership.replica, []
@@ -130,7 +129,7 @@ class Merger:
         # An operation whose version lost has had no effect, so a retry must run it again.
         effective = without_keys(operations, overtaken)
         if not changes and (overtaken or not effective or not is_offer):
-            return None
+            return
         if not ownership.settled:
             names = (*ownership.merged_maps, *(name for name, _, _ in changes))
             ownership.merged_maps = tuple(dict.fromkeys(names))
@@ -138,10 +137,8 @@ class Merger:
         pending = self._commits.commit(
             ownership, changes, effective, merging=True, needs_quorum=False
         )
-        if pending is None:
-            return None
-        pending.is_imported = True
-        return pending.future
+        if pending is not None:
+            pending.is_imported = True
 
     def drop(
         self, ownership: Ownership, victims: Sequence[KeyVersion]

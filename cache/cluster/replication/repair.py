@@ -420,11 +420,10 @@ class Repair:
             await self._evict(ownership, message.evictions)
             return Done()
         now = self._clock.monotonic()
-        confirmed = self.merger.merge(
-            ownership, message.entries, message.operations, now, is_offer=True
-        )
-        if confirmed is not None:
-            await confirmed
+        self.merger.merge(ownership, message.entries, message.operations, now, is_offer=True)
+        # Earlier writes count, too. An entry may have lost to one that is then rolled back.
+        if writes := [one for one in ownership.pending if not one.is_over]:
+            await after(None, *writes)
         return Done()
 
     async def _evict(self, ownership: Ownership, evictions: Evictions) -> None:
