@@ -27,6 +27,7 @@ from cache.cluster.maps.messages import Modification, Modify
 from cache.cluster.membership.service import EXCHANGE_TIMEOUT
 from cache.cluster.opened import ClusterCache
 from cache.cluster.owner.replies import outcome
+from cache.cluster.partitions.service import PartitionService
 from cache.cluster.partitions.table import Row
 from cache.cluster.replication.messages import Offer
 from cache.cluster.replication.repair import Repair
@@ -196,7 +197,8 @@ def test_a_backup_that_outlasts_its_owner_in_a_full_stop_waits_for_its_dump(
 
         await run_on(cluster, backup, node._services.dumps.begin_leave)
         await run_on(cluster, backup, node._services.membership.announce_leaving)
-        await cluster.remove_member(owner)
+        with patch.object(PartitionService, "deliver_table"):  # As if it had timed out.
+            await cluster.remove_member(owner)
         assert node.partition_table().rows[0].owner == node.id
         serving = [*node._services.replication.serving]
         await cluster.remove_member(backup)
