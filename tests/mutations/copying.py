@@ -37,7 +37,7 @@ COPYING_MUTATIONS: Final[tuple[Mutation, ...]] = (
     Mutation(
         "acknowledge an offer before the backups have it",
         "Repair._on_offer",
-        never("is_over"),
+        never("writes"),
         f"{CONFIRMATIONS}::test_an_offer_is_not_acknowledged_before_the_backups_have_it[simulated]",
     ),
     Mutation(

@@ -422,7 +422,8 @@ class Repair:
         now = self._clock.monotonic()
         self.merger.merge(ownership, message.entries, message.operations, now, is_offer=True)
         # Earlier writes count, too. An entry may have lost to one that is then rolled back.
-        if writes := [one for one in ownership.pending if not one.is_over]:
+        writes = [one for one in ownership.pending if not one.is_over]
+        if writes:
             await after(None, *writes)
         return Done()
 
