@@ -115,3 +115,5 @@ class StartProgress(WireMessage, frozen=True, tag=56):
     """The partitions that the member's hold covers; None for all."""
     hold_siblings: tuple[Address, ...] = ()
     """Addresses of the paused siblings that the member's hold waits for."""
+    may_await_merge: bool = False
+    """Whether the requester's table may have owners that still lack the member's entries."""

@@ -30,6 +30,8 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import Final
 
+from msgspec.structs import replace
+
 from cache.cluster.discovery.finder import Finder
 from cache.cluster.dumps.awaited import names_of_peers
 from cache.cluster.dumps.file import UNLISTED
@@ -767,7 +769,9 @@ class Dumps:
 
     def _progress_for(self, peer: Peer) -> Reply:
         is_known = peer.member is not None and self._membership.member(peer.member) is not None
-        return self._progress(knows_requester=is_known)
+        is_listed = peer.member in self._replication.partitions.table.addresses
+        progress = self._progress(knows_requester=is_known)
+        return replace(progress, may_await_merge=self._repair.may_have_unmerged or not is_listed)
 
     def _last_loss(self) -> float:
         """Return the version of the last table that lost a partition, or infinity if the next one will."""

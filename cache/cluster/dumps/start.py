@@ -95,6 +95,8 @@ class Start:
         self._companions = set(self.known)
         """Members that cannot have formed another cluster."""
         self._partition_count = partition_count
+        self._may_have_joined_starters = not is_only_host
+        """Whether this member may be in an empty cluster that other starting members have formed."""
         self._may_merge = not is_only_host
         """Whether another member may have formed a cluster of its own."""
         self._deadlines = {
@@ -139,9 +141,16 @@ class Start:
             self._companions.clear()
 
     def receive(self, member: MemberId, response: StartProgress, *, version: int) -> None:
-        """Record a response of this round. `version` is `epoch_of` the table of this member."""
+        """Record a response of this round. `version` is `epoch_of` the table of this member.
+
+        Even a member that was known at the join can be on another side:
+
+        1. Restarted hosts form an empty cluster, because the host that stayed is not among their `peers`.
+        2. That host finds them. This member joins before its entries are merged.
+        """
         has_entries = self.is_ordinary_join or (self._saw_migrating and not self.saw_dumping)
-        is_unrelated = not has_entries and member not in self._companions
+        is_other_side = self._may_have_joined_starters and response.may_await_merge
+        is_unrelated = not has_entries and (is_other_side or member not in self._companions)
         if response.stage is Stage.STARTING:
             (self._companions.discard if self._may_merge else self._companions.add)(member)
             self.dead.update(response.dead)
@@ -182,6 +191,7 @@ class Start:
         self.starters = {one for one, it in self._responses.items() if it.stage is Stage.STARTING}
         members, self._responses = {**self._responses, self._me: mine}, {}
         lacks_response = any(other not in members for other in others)
+        self._may_have_joined_starters &= bool(self.starters) or lacks_response
         self._is_restart |= self.saw_dumping or any(one.expects_dumps for one in members.values())
         if self.saw_entries or self._is_restart:
             self.absent_peers = []  # Members or dumps say which hosts are needed.

@@ -81,6 +81,8 @@ class Repair:
         self._scope = replication.scope
         self._slots = asyncio.Semaphore(self._config.migration_parallelism)
         self.merges = Merges()
+        self.may_have_unmerged = False
+        """Whether a merge is in progress, or has left orphans here."""
         self._comparer = Comparer(replication)
         self.merger = Merger(replication, commits, self.merges, metrics)
         self._settler = Settler(
@@ -121,6 +123,7 @@ class Repair:
             logger.info("repair.merged report=%s", report)
             if self.on_merged is not None:
                 self.on_merged(report)
+        self.may_have_unmerged |= self.merges.is_merging
         me = self._replication.member
         rows = [row for row in dict.fromkeys(new.rows) if row.owner == me]
         joining = dict.fromkeys(holder for row in rows for holder in row.joining)
@@ -340,6 +343,8 @@ class Repair:
             if orphans := self.orphans():
                 queue = iter(orphans)
                 await asyncio.gather(*(self._offer_each(queue) for _ in orphans[:OFFERS_AT_ONCE]))
+            else:
+                self.may_have_unmerged = self.merges.is_merging
             if orphans and self.orphans():
                 await asyncio.sleep(RETRY_INTERVAL)
                 self._offers_due.set()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import math
 import shutil
 from collections.abc import Mapping
@@ -2181,3 +2182,29 @@ def test_a_member_that_joins_during_a_full_stop_serves_no_lagging_backup(
         await asyncio.gather(restart_owner(), cluster.remove_member(1 - owner), join())
 
     run_cluster(scenario, size=0, partition_count=1, join_timeout=10.0, write_quorum=write_quorum)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("gap", [0.05, 0.1, 0.2, 0.3])
+def test_restarted_peers_wait_for_the_entries_of_an_unlisted_host(
+    tmp_path: Path, gap: float
+) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        await add_hosts(cluster, tmp_path, 4)
+        await cluster.sleep(2.0)
+        peers, keys = tuple(one.address for one in cluster.members)[:3], list(range(30))
+        await cluster.member(3).map("shop").set_many(dict.fromkeys(keys, 100))
+        for source, target in itertools.permutations(range(4), 2):
+            cluster.link(source, target, latency=0.02)
+        await asyncio.gather(*map(cluster.remove_member, range(3)))
+
+        async def start_and_count(index: int) -> None:
+            await cluster.sleep(0.2 + index * gap)
+            await cluster.restart(index, peers=peers)
+            await asyncio.gather(*map(cluster.member(index).map("shop").incr, keys))
+
+        await asyncio.gather(*map(start_and_count, range(3)))
+
+        assert dict.fromkeys(keys, 103) == await cluster.member(3).map("shop").get_many(keys)
+
+    run_cluster(scenario, size=0, seed=1, partition_count=64, join_timeout=10.0)
