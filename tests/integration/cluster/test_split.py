@@ -175,6 +175,7 @@ def test_a_split_heals_over_a_narrow_link(writer: int) -> None:
 
 
 @pytest.mark.sim
+@pytest.mark.slow
 @pytest.mark.parametrize("write_quorum", [None, 1])
 def test_the_larger_side_accepts_writes_while_it_merges(write_quorum: int | None) -> None:
     """The smaller side has the higher table version, so the larger one seems to have missed tables."""
