@@ -74,7 +74,7 @@ PROGRESS_INTERVAL: Final = 0.05
 """Seconds between two progress requests to loading members."""
 
 ROUND_TRIPS_PER_POLL: Final = 8
-"""Minimum length of `Dumps.poll_interval` in round trips, up to `LOOK_INTERVAL`.
+"""Minimum length of `Dumps._poll_interval` in round trips, up to `LOOK_INTERVAL`.
 Every waiting member polls all others. On a busy host, a fixed rate would starve the one that loads.
 """
 
@@ -104,7 +104,7 @@ class Dumps:
         invalidate_unfinished: see `WriteThrough.invalidate_unfinished`.
     """
 
-    poll_interval = PROGRESS_INTERVAL
+    _poll_interval = PROGRESS_INTERVAL
     """Seconds between two requests for the others' progress. It grows with the time of the last response."""
 
     def __init__(
@@ -421,7 +421,7 @@ class Dumps:
         if not start.is_over:
             self._warn_of_absent_host(start)
             self._warn_of_long_load(start)
-            await asyncio.sleep(self.poll_interval)
+            await asyncio.sleep(self._poll_interval)
 
     async def _find_peers(self, absent: Sequence[Address]) -> set[Address]:
         """Return the peers whose workers have joined, of `absent` and of those that a start has missed."""
@@ -827,7 +827,7 @@ class Dumps:
             return None
         assert isinstance(response, StartProgress)
         seconds = self._clock.monotonic() - sent_at
-        self.poll_interval = min(
+        self._poll_interval = min(
             max(ROUND_TRIPS_PER_POLL * seconds, PROGRESS_INTERVAL), LOOK_INTERVAL
         )
         return response if seconds <= PROGRESS_TIMEOUT else None
@@ -909,7 +909,7 @@ class Dumps:
                 # The members still serve other partitions, so they poll rarely until a sibling returns.
                 self._members_changed.clear()
                 await wait_for_event(
-                    self._members_changed, LOOK_INTERVAL if paused else self.poll_interval
+                    self._members_changed, LOOK_INTERVAL if paused else self._poll_interval
                 )
 
     def discard_copied(self) -> None:
@@ -1004,7 +1004,7 @@ class Dumps:
     def _roll_back(self) -> list[PendingWrite]:
         """Roll back and return the unacknowledged writes, because a substitute may serve without them.
 
-        Its delete of an absent key leaves no tombstone, so a dumped load would restore the key.
+        A delete of an absent key leaves no tombstone, so such a write in a dump would restore the key.
         Merged entries stay, because their source may have seen them here and dropped its replica.
         """
         writes = [write for one in self._replication.owned.values() for write in one.roll_back()]
