@@ -64,7 +64,8 @@ async def test_hanging_lookups_do_not_delay_disk_work() -> None:
 
 
 async def test_an_idle_pool_keeps_no_thread() -> None:
-    thread = await in_thread(threading.current_thread)
+    """The pool is the test's own. A store that another test has killed may still hold the default one."""
+    thread = await in_thread(threading.current_thread, pool="idle")
     thread.join(10)
     assert not thread.is_alive()
 
@@ -91,9 +92,9 @@ async def test_a_call_runs_once_if_no_thread_can_start() -> None:
         done.wait(10)
         return threading.current_thread()
 
-    busy = in_thread(block)
+    busy = in_thread(block, pool="exhausted")
     with patch.object(threading.Thread, "start", side_effect=RuntimeError):
-        await in_thread(calls.append, 1)
+        await in_thread(calls.append, 1, pool="exhausted")
     done.set()
     (await busy).join(10)
     assert calls == [1]
