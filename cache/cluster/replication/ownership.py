@@ -88,6 +88,7 @@ class PendingWrite:
         "operation",
         "operations",
         "ownership",
+        "records_before",
         "repeats",
         "waiting",
         "waits_for_all",
@@ -123,6 +124,8 @@ class PendingWrite:
         self.merging = merging
         self.is_imported = False
         """Whether the changes are from a replica or a dump. Another owner may have acknowledged them."""
+        self.records_before: Sequence[OperationRecord] = ()
+        """The owner's earlier records of imported `operations`. A rollback restores them with `before`."""
         self.is_over = False
         """Whether the outcome is known. Holders beyond the quorum may still be in `waiting`."""
         self.error: CacheError | None = None
@@ -722,7 +725,12 @@ class Ownership:
         """Roll back the unacknowledged writes, and return them without notifying their waiters.
 
         Acknowledged and imported writes stay pending, so that lagging backups still receive them.
+        An imported record stays, too, even if it is that of another attempt of a rolled back write.
         """
+        operations = self.replica.operations
+        imported = operations.replicated(
+            record.id for one in self.writes() if one.is_imported for record in one.operations
+        )
         writes = [
             one
             for one, is_revocable in self._newest_first()
@@ -731,6 +739,8 @@ class Ownership:
         for pending in writes:
             self._undo(pending)
             del self.pending[pending]
+        for record in imported:
+            operations.remember(record)
         return writes
 
     def _newest_first(self) -> Iterator[tuple[PendingWrite, bool]]:
@@ -765,6 +775,8 @@ class Ownership:
             return  # The write only resent the changes of an earlier one.
         for number in (pending.operation, *(operation.id for operation in pending.operations)):
             self.replica.operations.discard(number)
+        for record in pending.records_before:
+            self.replica.operations.remember(record)
         for (map_name, key, entry), before in pairs:
             held = self.replica.entry(map_name, key)
             if held is not None and held.version == entry.version:  # Even if it has expired.
