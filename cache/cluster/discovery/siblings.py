@@ -260,7 +260,11 @@ class SiblingsPresence(Presence, StreamPaths):
                     self._warn_of_misplaced_files(config)
             else:
                 # A stalled process holds the lock. If two clusters form now, they will find each other.
-                logger.warning("siblings.lock_busy folder=%s: starting without it", register.folder)
+                logger.warning(
+                    "siblings.lock_busy folder=%s: starting without the lock, which another worker still"
+                    " holds. Check whether a worker is paused, or too many workers share a core",
+                    register.folder,
+                )
             self._entries = register.entries()
             self._joined_earlier = {one.id for one in self._entries if one.has_joined}
             provided = {"secret": register.secret(), "host": host_label()}
