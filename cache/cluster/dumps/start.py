@@ -93,7 +93,7 @@ class Start:
         self.grace = 0.0
         """Seconds by which all deadlines are postponed. It is 0 once no further process is expected."""
         self._companions = set(self.known)
-        """Members that cannot have formed another cluster."""
+        """Members that count as part of this cluster, unless they report `may_await_merge`."""
         self._partition_count = partition_count
         self._may_have_joined_starters = not is_only_host
         """Whether this member may be in an empty cluster that other starting members have formed."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import itertools
 import math
 import shutil
 from collections.abc import Mapping
@@ -2194,7 +2193,7 @@ def test_restarted_peers_wait_for_the_entries_of_an_unlisted_host(
         await cluster.sleep(2.0)
         peers, keys = tuple(one.address for one in cluster.members)[:3], list(range(30))
         await cluster.member(3).map("shop").set_many(dict.fromkeys(keys, 100))
-        for source, target in itertools.permutations(range(4), 2):
+        for source, target in permutations(range(4), 2):
             cluster.link(source, target, latency=0.02)
         await asyncio.gather(*map(cluster.remove_member, range(3)))
 

@@ -269,3 +269,23 @@ def test_a_host_without_a_dump_waits_when_the_only_reader_is_gone() -> None:
 
     assert Phase.AWAITING_HOST is play(start, "empty", 1.0)
     assert Phase.INCOMPLETE is play(start, "empty", 1.0 + ABSENT)
+
+
+@pytest.mark.parametrize(
+    ("first_round", "phase"),
+    [
+        ("loading empty", Phase.LOADING),
+        ("loading silent", Phase.LOADING),
+        ("loading", Phase.COMPLETE),
+    ],
+)
+def test_a_known_member_is_another_side_only_while_others_may_be_starting(
+    first_round: str, phase: Phase
+) -> None:
+    start = begin(OTHER, THIRD)
+    play(start, first_round)
+    merging = replace(MEMBERS["serving"], may_await_merge=True, settled_version=UNSETTLED)
+
+    start.receive(THIRD, merging, version=VERSION)
+
+    assert phase is start.advance(EMPTY, 0.0, others=[THIRD], has_unfound_dump=False)
