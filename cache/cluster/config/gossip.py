@@ -49,7 +49,10 @@ class GossipConfig:
     """Exclusive upper limit of the local health score, which stretches the probe interval (Lifeguard)."""
 
     rejoin_interval: float = 5.0
-    """Seconds between two attempts to reach a configured peer that is not a member. Attempts never stop."""
+    """Seconds between two attempts to reach a peer that is not a member. Attempts never stop.
+
+    The first eight absent entries of `peers` are tried at least every second.
+    """
 
     packet_bytes_max: int = 1400
     """Largest packet sent, below the usual MTU of 1500."""

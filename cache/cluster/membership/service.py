@@ -79,6 +79,12 @@ SEARCH_WARNING_DELAY: Final = 10.0
 FORMING_TURN: Final = 0.5
 """Seconds that a node waits after `join_timeout` for each searching node with a lower id."""
 
+REDIAL_INTERVAL: Final = 1.0
+"""Seconds between two attempts to reach an absent entry of `config.peers`, unless SWIM's are as frequent."""
+
+LOWEST_ID: Final = ""
+"""Replaces a node's id in `Looking`, so that no other node forms the cluster before it."""
+
 LEAVE_ROUNDS: Final = 3
 """Number of times that the leave message is sent, because packets may be lost."""
 
@@ -179,6 +185,12 @@ class MembershipService:
         self._refused: dict[Address, None] = {}
         self._joining_until: dict[MemberId, float] = {}
         """Nodes that have requested to join, and until when each is expected."""
+        self._responders: set[Address] = set()
+        """The addresses that have reported an equal member list since the members last changed."""
+        self._caller: asyncio.Future[Address] | None = None
+        """The address of the first member that contacts this node after `_await_caller` has begun."""
+        self._own_addresses = {address}
+        """The addresses and names under which this node has reached itself."""
         self._register_gauges()
         rpc.register(StreamPing, self._on_stream_ping)
         rpc.register(PushPull, self._on_push_pull)
@@ -316,6 +328,7 @@ class MembershipService:
 
         Waits up to `timeout` seconds for peers that do not respond, by default `join_timeout`.
         `now` measures that wait. It is the monotonic clock by default.
+        A node that is its own only peer cannot find its cluster, so it briefly waits to be found.
 
         Raises:
             JoinRefusedError: every peer that responded rejected this node.
@@ -325,6 +338,9 @@ class MembershipService:
         timeout = self._config.join_timeout if timeout is None else timeout
         now = now or self._clock.monotonic
         responses = await self._find_healed_cluster(timeout, now)
+        is_only_peer = self._config.peers and self._own_addresses.issuperset(self._config.peers)
+        if not responses and is_only_peer and await self._await_caller():
+            responses = await self._find_healed_cluster(timeout, now)
         if not self.may_form_cluster:
             deadline = self._clock.monotonic() + self._config.leave_timeout
             while _are_all_leaving(responses) and self._clock.monotonic() < deadline:
@@ -339,6 +355,8 @@ class MembershipService:
         self._driver.flush()
         if not self._finder.is_constant:
             self._scope.spawn(self._keep_looking(), name="keep_looking")
+        if self._config.peers and self._config.gossip.rejoin_interval > REDIAL_INTERVAL:
+            self._scope.spawn(self._redial_peers(), name="redial_peers")
         return not any(lists)
 
     async def meet(self, addresses: Sequence[Address]) -> None:
@@ -380,6 +398,28 @@ class MembershipService:
             await asyncio.sleep(self._config.gossip.rejoin_interval)
             self._swim.peers = await self._finder.find()
 
+    async def _redial_peers(self) -> None:
+        """Contact the absent `config.peers` until shutdown.
+
+        A restarted peer may not list this member. It waits only briefly before it serves an empty cache.
+        """
+        while True:
+            await asyncio.sleep(REDIAL_INTERVAL)
+            present = {self.local().address, *self.other_addresses(), *self._responders}
+            absent = [peer for peer in self._config.peers if self._joined and peer not in present]
+            for peer in absent[: EXCHANGES_MAX // 2]:  # Silent peers must not block all exchanges.
+                self._start_exchange(peer)
+
+    async def _await_caller(self) -> bool:
+        """Wait until a member redials this node; return whether one has in time.
+
+        Joining nodes wait for this one meanwhile, so the wait ends well before their `join_timeout`.
+        """
+        seconds = 2 * REDIAL_INTERVAL + self._config.gossip.probe_timeout
+        self._caller = caller = asyncio.get_running_loop().create_future()
+        await asyncio.wait([caller], timeout=min(seconds, self._config.join_timeout / 2))
+        return caller.done()
+
     async def _find_healed_cluster(
         self, timeout: float, now: Callable[[], float]
     ) -> list[PushPull]:
@@ -406,9 +446,10 @@ class MembershipService:
         deadline = now() + timeout
         warn_at = math.inf if self._finder.is_only_host else now() + SEARCH_WARNING_DELAY
         was_first = False
+        callers = [self._caller.result()] if self._caller and self._caller.done() else []
         while True:
             self._swim.peers = await self._finder.find()
-            if not (peers := self.peers()):
+            if not (peers := [*self.peers(), *callers]):
                 break
             responses = await asyncio.gather(*(self._request_join(peer) for peer in peers))
             if self.gate is not None and await self.gate.await_ticket():
@@ -515,6 +556,8 @@ class MembershipService:
                 return UnavailableError(f"{peer}: one of the two nodes is not admitted")
             request = PushPull(join=True, records=[])
             response = await self._rpc.call(peer, request, timeout=EXCHANGE_TIMEOUT, anybody=True)
+            if response == Looking(member=self.local().id):
+                self._own_addresses.add(peer)
             is_rejected = isinstance(response, JoinVerdict)
             return JoinRefusedError(f"{peer}: {ADMIT_DIFFERS}") if is_rejected else response
         except CacheError as error:
@@ -570,6 +613,7 @@ class MembershipService:
             case StartExchange(address):
                 self._start_exchange(address)
             case MembersChanged():
+                self._responders.clear()
                 for callback in self._subscribers:
                     callback()
             case Noted(event, member):
@@ -616,6 +660,7 @@ class MembershipService:
                 address, request, timeout=EXCHANGE_TIMEOUT, anybody=True
             )
             if isinstance(compared, MembersCompared) and compared.equal:
+                self._responders.add(address)
                 self._metrics.counter("member.exchanges_spared").add()
                 return
             message = PushPull(join=False, records=self._records())
@@ -640,7 +685,11 @@ class MembershipService:
 
     def _on_compare(self, message: CompareMembers, peer: Peer) -> Reply:
         if not self._joined:
+            if self._caller is not None and not self._caller.done() and peer.address is not None:
+                self._caller.set_result(peer.address)
             raise UnavailableError("this member has not joined yet")
+        if self._swim.view.left:  # The caller would otherwise stop redialling this address.
+            return MembersCompared(equal=False)
         return MembersCompared(equal=self._swim.view.agrees(message.digest))
 
     def _on_push_pull(self, message: PushPull, peer: Peer) -> Reply:
@@ -651,7 +700,8 @@ class MembershipService:
             self._joining_until = self.joiners()
             self._joining_until[peer.member] = self._clock.monotonic() + JOIN_SECONDS
         if not self._joined and message.join:
-            return Looking(member=self.local().id)
+            comes_first = self._caller is not None and peer.member != self.local().id
+            return Looking(member=LOWEST_ID if comes_first else self.local().id)
         if not self._joined:
             raise UnavailableError("this member has not joined yet")
         if message.join and self._swim.view.left:

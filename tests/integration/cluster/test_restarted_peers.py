@@ -1,0 +1,96 @@
+"""All `peers` of a member restart, while members that it does not list keep the entries."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+
+from cache.cluster import ClusterConfig
+from cache.cluster.membership.service import REDIAL_INTERVAL, MembershipService
+from cache.testing import TestCluster, run_cluster
+from tests.integration.inside import node_of
+
+pytestmark = pytest.mark.sim
+
+
+def run_with_preset(
+    scenario: Callable[[TestCluster], Awaitable[None]], preset: str, **settings: Any
+) -> None:  # Any: field values
+    config = getattr(ClusterConfig, preset)()
+    timings = {"gossip": config.gossip, "join_timeout": config.join_timeout}
+    run_cluster(scenario, partition_count=4, **timings | settings)
+
+
+@pytest.mark.parametrize("preset", ["local", "lan", "wan"])
+@pytest.mark.parametrize("stop", ["kill", "remove_member"])
+@pytest.mark.parametrize("downtime", [0.0, 0.7, 6.3])
+def test_the_only_peer_rejoins_the_others_before_it_serves(
+    preset: str, stop: str, downtime: float
+) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        peers = (cluster.member(0).address,)
+        await cluster.member(1).map("shop").set("n", 100)
+        await getattr(cluster, stop)(0)
+        await cluster.sleep(downtime)
+
+        restarted = await cluster.restart(0, peers=peers)
+
+        assert 101 == await restarted.map("shop").incr("n")
+
+    run_with_preset(scenario, preset, size=2)
+
+
+@pytest.mark.parametrize("preset", ["local", "lan", "wan"])
+def test_others_form_no_cluster_while_the_only_peer_waits(preset: str) -> None:
+    """The peer has the highest id, so each of the others would come first."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        peers = (cluster.member(2).address,)
+        await asyncio.gather(*map(cluster.kill, range(3)))
+        waiting = asyncio.create_task(cluster.restart(2, peers=peers))
+        await cluster.sleep(0.1)
+
+        await asyncio.gather(waiting, *(cluster.restart(one, peers=peers) for one in (0, 1)))
+
+        assert [False, False, True] == [node_of(cluster, one)._is_founder for one in range(3)]
+
+    run_with_preset(scenario, preset, size=3)
+
+
+def test_restarted_peers_are_found_before_the_next_rejoin(tmp_path: Path) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        for index in range(3):
+            await cluster.add_member(dump_dir=str(tmp_path / str(index)))
+        peers = (cluster.member(0).address, cluster.member(1).address)
+        await cluster.member(2).map("shop").set("n", 100)
+        await asyncio.gather(*map(cluster.remove_member, (0, 1)))
+        await cluster.sleep(1.0)
+
+        await asyncio.gather(*(cluster.restart(one, peers=peers) for one in (0, 1)))
+
+        assert 101 == await cluster.member(0).map("shop").incr("n")
+
+    run_with_preset(scenario, "wan", size=0, join_timeout=5.0)
+
+
+def test_a_peer_that_responds_under_another_address_is_redialled_once() -> None:
+    """A host name in `peers` is no member's address, so only a response shows that the peer is present."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await cluster.sleep(10.0)  # The join is followed by an exchange.
+        membership = node_of(cluster, 1)._services.membership
+        membership._responders.clear()
+        with (
+            patch.object(MembershipService, "other_addresses", return_value=[]),
+            patch.object(membership, "_exchange", wraps=membership._exchange) as exchange,
+        ):
+            await cluster.sleep(3 * REDIAL_INTERVAL)
+
+        assert 1 == exchange.call_count
+
+    run_with_preset(scenario, "wan", size=2)
