@@ -133,7 +133,7 @@ class Merger:
         if not ownership.settled:
             names = (*ownership.merged_maps, *(name for name, _, _ in changes))
             ownership.merged_maps = tuple(dict.fromkeys(names))
-        before = replica.operations.replicated(one.id for one in effective)
+        before = replica.operations.without_unsent(one.id for one in effective)
         # A merge acknowledges no write. If it failed below the write quorum, a dump would never be loaded.
         pending = self._commits.commit(
             ownership, changes, effective, merging=True, needs_quorum=False

@@ -341,7 +341,7 @@ class Operations:
         kept = self.recent.get(operation) or self.before.get(operation)
         return None if kept is None else _record(operation, kept)
 
-    def replicated(self, operations: Iterable[int]) -> list[OperationRecord]:
+    def without_unsent(self, operations: Iterable[int]) -> list[OperationRecord]:
         """Return the records of these operations, without absent and unsent ones."""
         return [one for one in map(self.get, operations) if one and not self.is_unsent(one)]
 

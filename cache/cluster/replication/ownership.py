@@ -725,10 +725,10 @@ class Ownership:
         """Roll back the unacknowledged writes, and return them without notifying their waiters.
 
         Acknowledged and imported writes stay pending, so that lagging backups still receive them.
-        An imported record stays, too, even if it is that of another attempt of a rolled back write.
+        Imported records stay, even if a rolled back write has the same operation id.
         """
         operations = self.replica.operations
-        imported = operations.replicated(
+        imported = operations.without_unsent(
             record.id for one in self.writes() if one.is_imported for record in one.operations
         )
         writes = [
