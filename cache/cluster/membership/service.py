@@ -80,7 +80,10 @@ FORMING_TURN: Final = 0.5
 """Seconds that a node waits after `join_timeout` for each searching node with a lower id."""
 
 REDIAL_INTERVAL: Final = 1.0
-"""Seconds between two attempts to reach an absent entry of `config.peers`, unless SWIM's are as frequent."""
+"""Seconds between two attempts to reach an absent peer, if `gossip.rejoin_interval` is longer."""
+
+FOUND_INTERVAL: Final = 0.05
+"""Seconds between two checks of a node that waits to be found."""
 
 LOWEST_ID: Final = ""
 """Replaces a node's id in `Looking`, so that no other node forms the cluster before it."""
@@ -187,8 +190,10 @@ class MembershipService:
         """Nodes that have requested to join, and until when each is expected."""
         self._responders: set[Address] = set()
         """The addresses that have reported an equal member list since the members last changed."""
-        self._caller: asyncio.Future[Address] | None = None
-        """The address of the first member that contacts this node after `_await_caller` has begun."""
+        self._is_only_peer = False
+        """Whether this node's first search has found no peer but itself."""
+        self._found_by: dict[Address, None] = {}
+        """The members that have contacted this node since that search. Later searches include them."""
         self._own_addresses = {address}
         """The addresses and names under which this node has reached itself."""
         self._register_gauges()
@@ -338,9 +343,10 @@ class MembershipService:
         timeout = self._config.join_timeout if timeout is None else timeout
         now = now or self._clock.monotonic
         responses = await self._find_healed_cluster(timeout, now)
-        is_only_peer = self._config.peers and self._own_addresses.issuperset(self._config.peers)
-        if not responses and is_only_peer and await self._await_caller():
-            responses = await self._find_healed_cluster(timeout, now)
+        if not (responses or self._finder.is_only_host) and self._swim.peers:
+            self._is_only_peer = self._own_addresses.issuperset(self._swim.peers)
+        if self._is_only_peer:
+            responses = await self._wait_to_be_found(timeout, now)
         if not self.may_form_cluster:
             deadline = self._clock.monotonic() + self._config.leave_timeout
             while _are_all_leaving(responses) and self._clock.monotonic() < deadline:
@@ -355,7 +361,7 @@ class MembershipService:
         self._driver.flush()
         if not self._finder.is_constant:
             self._scope.spawn(self._keep_looking(), name="keep_looking")
-        if self._config.peers and self._config.gossip.rejoin_interval > REDIAL_INTERVAL:
+        if self._config.gossip.rejoin_interval > REDIAL_INTERVAL:
             self._scope.spawn(self._redial_peers(), name="redial_peers")
         return not any(lists)
 
@@ -399,26 +405,32 @@ class MembershipService:
             self._swim.peers = await self._finder.find()
 
     async def _redial_peers(self) -> None:
-        """Contact the absent `config.peers` until shutdown.
+        """Contact the absent peers until shutdown.
 
         A restarted peer may not list this member. It waits only briefly before it serves an empty cache.
         """
         while True:
             await asyncio.sleep(REDIAL_INTERVAL)
-            present = {self.local().address, *self.other_addresses(), *self._responders}
-            absent = [peer for peer in self._config.peers if self._joined and peer not in present]
+            present = {*self.other_addresses(), *self._responders}
+            absent = [peer for peer in self.peers() if self._joined and peer not in present]
             for peer in absent[: EXCHANGES_MAX // 2]:  # Silent peers must not block all exchanges.
                 self._start_exchange(peer)
 
-    async def _await_caller(self) -> bool:
-        """Wait until a member redials this node; return whether one has in time.
+    async def _wait_to_be_found(self, timeout: float, now: Callable[[], float]) -> list[PushPull]:
+        """Return the member lists of the members that redial this node, or none if no member does in time.
 
         Joining nodes wait for this one meanwhile, so the wait ends well before their `join_timeout`.
+        It is counted in rounds, so that a stall of this node does not use it up.
         """
         seconds = 2 * REDIAL_INTERVAL + self._config.gossip.probe_timeout
-        self._caller = caller = asyncio.get_running_loop().create_future()
-        await asyncio.wait([caller], timeout=min(seconds, self._config.join_timeout / 2))
-        return caller.done()
+        tried_count = 0
+        for _ in range(int(min(seconds, self._config.join_timeout / 2) / FOUND_INTERVAL)):
+            await asyncio.sleep(FOUND_INTERVAL)
+            if len(self._found_by) > tried_count:
+                tried_count = len(self._found_by)
+                if responses := await self._find_healed_cluster(timeout, now):
+                    return responses
+        return []
 
     async def _find_healed_cluster(
         self, timeout: float, now: Callable[[], float]
@@ -446,10 +458,9 @@ class MembershipService:
         deadline = now() + timeout
         warn_at = math.inf if self._finder.is_only_host else now() + SEARCH_WARNING_DELAY
         was_first = False
-        callers = [self._caller.result()] if self._caller and self._caller.done() else []
         while True:
             self._swim.peers = await self._finder.find()
-            if not (peers := [*self.peers(), *callers]):
+            if not (peers := [*self.peers(), *self._found_by]):
                 break
             responses = await asyncio.gather(*(self._request_join(peer) for peer in peers))
             if self.gate is not None and await self.gate.await_ticket():
@@ -685,8 +696,8 @@ class MembershipService:
 
     def _on_compare(self, message: CompareMembers, peer: Peer) -> Reply:
         if not self._joined:
-            if self._caller is not None and not self._caller.done() and peer.address is not None:
-                self._caller.set_result(peer.address)
+            if self._is_only_peer and peer.address and len(self._found_by) < EXCHANGES_MAX:
+                self._found_by[peer.address] = None
             raise UnavailableError("this member has not joined yet")
         if self._swim.view.left:  # The caller would otherwise stop redialling this address.
             return MembersCompared(equal=False)
@@ -700,7 +711,7 @@ class MembershipService:
             self._joining_until = self.joiners()
             self._joining_until[peer.member] = self._clock.monotonic() + JOIN_SECONDS
         if not self._joined and message.join:
-            comes_first = self._caller is not None and peer.member != self.local().id
+            comes_first = self._is_only_peer and peer.member != self.local().id
             return Looking(member=LOWEST_ID if comes_first else self.local().id)
         if not self._joined:
             raise UnavailableError("this member has not joined yet")

@@ -10,12 +10,11 @@ from unittest.mock import patch
 
 import pytest
 
-from cache.cluster import ClusterConfig
+from cache.cluster import ClusterConfig, Node, StaticPeers
 from cache.cluster.membership.service import REDIAL_INTERVAL, MembershipService
 from cache.testing import TestCluster, run_cluster
 from tests.integration.inside import node_of
-
-pytestmark = pytest.mark.sim
+from tests.ports import free_ports
 
 
 def run_with_preset(
@@ -26,6 +25,7 @@ def run_with_preset(
     run_cluster(scenario, partition_count=4, **timings | settings)
 
 
+@pytest.mark.sim
 @pytest.mark.parametrize("preset", ["local", "lan", "wan"])
 @pytest.mark.parametrize("stop", ["kill", "remove_member"])
 @pytest.mark.parametrize("downtime", [0.0, 0.7, 6.3])
@@ -45,6 +45,46 @@ def test_the_only_peer_rejoins_the_others_before_it_serves(
     run_with_preset(scenario, preset, size=2)
 
 
+@pytest.mark.sim
+def test_a_discovery_counts_like_peers_at_each_restart() -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        discovery = StaticPeers((cluster.member(0).address,))
+        await cluster.add_member(peers=(), discovery=discovery)
+
+        for expected in (1, 2, 3):
+            await cluster.sleep(10.0)
+            await cluster.kill(0)
+            restarted = await cluster.restart(0, peers=(), discovery=discovery)
+
+            assert expected == await restarted.map("shop").incr("n")
+
+    run_with_preset(scenario, "wan", size=1)
+
+
+@pytest.mark.sim
+@pytest.mark.parametrize("tenths", range(10))
+def test_the_wait_outlasts_a_member_that_redials_and_leaves(tenths: int) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        peers = (cluster.member(0).address,)
+        for index in (1, 2):
+            await cluster.add_member(peers=peers)
+            cluster.link(0, index, latency=0.02)
+            cluster.link(index, 0, latency=0.02)
+            await cluster.sleep(0.6)
+        await cluster.member(1).map("shop").set("n", 100)
+        await cluster.remove_member(0)
+        await cluster.sleep(4.8)
+        restarting = asyncio.create_task(cluster.restart(0, peers=peers))
+        await cluster.sleep(tenths / 10)
+
+        await cluster.remove_member(2)
+
+        assert 101 == await (await restarting).map("shop").incr("n")
+
+    run_with_preset(scenario, "lan", size=1)
+
+
+@pytest.mark.sim
 @pytest.mark.parametrize("preset", ["local", "lan", "wan"])
 def test_others_form_no_cluster_while_the_only_peer_waits(preset: str) -> None:
     """The peer has the highest id, so each of the others would come first."""
@@ -59,9 +99,10 @@ def test_others_form_no_cluster_while_the_only_peer_waits(preset: str) -> None:
 
         assert [False, False, True] == [node_of(cluster, one)._is_founder for one in range(3)]
 
-    run_with_preset(scenario, preset, size=3)
+    run_with_preset(scenario, preset, size=3, join_timeout=3.0)
 
 
+@pytest.mark.sim
 def test_restarted_peers_are_found_before_the_next_rejoin(tmp_path: Path) -> None:
     async def scenario(cluster: TestCluster) -> None:
         for index in range(3):
@@ -78,6 +119,7 @@ def test_restarted_peers_are_found_before_the_next_rejoin(tmp_path: Path) -> Non
     run_with_preset(scenario, "wan", size=0, join_timeout=5.0)
 
 
+@pytest.mark.sim
 def test_a_peer_that_responds_under_another_address_is_redialled_once() -> None:
     """A host name in `peers` is no member's address, so only a response shows that the peer is present."""
 
@@ -94,3 +136,14 @@ def test_a_peer_that_responds_under_another_address_is_redialled_once() -> None:
         assert 1 == exchange.call_count
 
     run_with_preset(scenario, "wan", size=2)
+
+
+@pytest.mark.sockets
+@pytest.mark.parametrize("peer_count", [0, 1, 2])
+async def test_a_node_waits_only_if_its_single_peer_is_its_own_name(peer_count: int) -> None:
+    ports = free_ports(2)
+    peers = tuple(f"localhost:{port}" for port in ports[:peer_count])
+
+    with patch.object(MembershipService, "_wait_to_be_found", return_value=[]) as wait:
+        async with Node(ClusterConfig.local(bind=f"127.0.0.1:{ports[0]}", peers=peers)):
+            assert (peer_count == 1) == wait.called
