@@ -190,6 +190,8 @@ class MembershipService:
         """Nodes that have requested to join, and until when each is expected."""
         self._responders: set[Address] = set()
         """The addresses that have reported an equal member list since the members last changed."""
+        self._disconnected: set[Address] = set()
+        """The peers whose links have broken since they last reported an equal member list."""
         self._is_only_peer = False
         """Whether this node's first search has found no peer but itself."""
         self._found_by: dict[Address, None] = {}
@@ -318,6 +320,7 @@ class MembershipService:
     def report_lost(self, address: Address) -> None:
         """Report a broken link, so that the member at `address` is checked at once."""
         if self._joined:
+            self._disconnected = {*self._disconnected, address}.intersection(self._swim.peers)
             self._driver.post(Refused(address))
 
     # -- lifecycle ---------------------------------------------------------------------------
@@ -405,13 +408,13 @@ class MembershipService:
             self._swim.peers = await self._finder.find()
 
     async def _redial_peers(self) -> None:
-        """Contact the absent peers until shutdown.
+        """Contact the absent and the disconnected peers until shutdown.
 
         A restarted peer may not list this member. It waits only briefly before it serves an empty cache.
         """
         while True:
             await asyncio.sleep(REDIAL_INTERVAL)
-            present = {*self.other_addresses(), *self._responders}
+            present = {*self.other_addresses(), *self._responders} - self._disconnected
             absent = [peer for peer in self.peers() if self._joined and peer not in present]
             for peer in absent[: EXCHANGES_MAX // 2]:  # Silent peers must not block all exchanges.
                 self._start_exchange(peer)
@@ -672,6 +675,7 @@ class MembershipService:
             )
             if isinstance(compared, MembersCompared) and compared.equal:
                 self._responders.add(address)
+                self._disconnected.discard(address)
                 self._metrics.counter("member.exchanges_spared").add()
                 return
             message = PushPull(join=False, records=self._records())
@@ -699,8 +703,6 @@ class MembershipService:
             if self._is_only_peer and peer.address and len(self._found_by) < EXCHANGES_MAX:
                 self._found_by[peer.address] = None
             raise UnavailableError("this member has not joined yet")
-        if self._swim.view.left:  # The caller would otherwise stop redialling this address.
-            return MembersCompared(equal=False)
         return MembersCompared(equal=self._swim.view.agrees(message.digest))
 
     def _on_push_pull(self, message: PushPull, peer: Peer) -> Reply:

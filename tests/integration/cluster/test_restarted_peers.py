@@ -12,6 +12,7 @@ import pytest
 
 from cache.cluster import ClusterConfig, Node, StaticPeers
 from cache.cluster.membership.service import REDIAL_INTERVAL, MembershipService
+from cache.cluster.membership.swim import Swim
 from cache.testing import TestCluster, run_cluster
 from tests.integration.inside import node_of
 from tests.ports import free_ports
@@ -43,6 +44,25 @@ def test_the_only_peer_rejoins_the_others_before_it_serves(
         assert 101 == await restarted.map("shop").incr("n")
 
     run_with_preset(scenario, preset, size=2)
+
+
+@pytest.mark.sim
+def test_a_broken_link_is_redialled_although_the_peer_still_counts_as_alive() -> None:
+    """A dying process can accept the probe's connection, which then proves nothing."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        peers = (cluster.member(0).address,)
+        await cluster.member(1).map("shop").set("n", 100)
+        await cluster.sleep(10.0)
+        with patch.object(Swim, "_on_refused"):
+            await cluster.kill(0)
+            await cluster.sleep(0.1)
+
+        restarted = await cluster.restart(0, peers=peers)
+
+        assert 101 == await restarted.map("shop").incr("n")
+
+    run_with_preset(scenario, "wan", size=2)
 
 
 @pytest.mark.sim
