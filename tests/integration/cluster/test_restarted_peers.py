@@ -47,13 +47,14 @@ def test_the_only_peer_rejoins_the_others_before_it_serves(
 
 
 @pytest.mark.sim
-def test_a_broken_link_is_redialled_although_the_peer_still_counts_as_alive() -> None:
+@pytest.mark.parametrize("uptime", range(10, 15))  # One probe interval.
+def test_a_broken_link_is_redialled_although_the_peer_still_counts_as_alive(uptime: int) -> None:
     """A dying process can accept the probe's connection, which then proves nothing."""
 
     async def scenario(cluster: TestCluster) -> None:
         peers = (cluster.member(0).address,)
         await cluster.member(1).map("shop").set("n", 100)
-        await cluster.sleep(10.0)
+        await cluster.sleep(uptime)
         with patch.object(Swim, "_on_refused"):
             await cluster.kill(0)
             await cluster.sleep(0.1)
