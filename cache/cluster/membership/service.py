@@ -80,9 +80,9 @@ FORMING_TURN: Final = 0.5
 """Seconds that a node waits after `join_timeout` for each searching node with a lower id."""
 
 REDIAL_INTERVAL: Final = 1.0
-"""Seconds between two attempts to reach an absent peer, if `gossip.rejoin_interval` is longer."""
+"""Seconds between two attempts to reach an absent peer, if the timers of SWIM are slower."""
 
-FOUND_INTERVAL: Final = 0.05
+CONTACT_POLL_INTERVAL: Final = 0.05
 """Seconds between two checks of a node that waits to be found."""
 
 LOWEST_ID: Final = ""
@@ -188,7 +188,7 @@ class MembershipService:
         self._refused: dict[Address, None] = {}
         self._joining_until: dict[MemberId, float] = {}
         """Nodes that have requested to join, and until when each is expected."""
-        self._responders: set[Address] = set()
+        self._in_sync: set[Address] = set()
         """The addresses that have reported an equal member list since the members last changed."""
         self._disconnected: set[Address] = set()
         """The peers whose links have broken since they last reported an equal member list."""
@@ -336,7 +336,7 @@ class MembershipService:
 
         Waits up to `timeout` seconds for peers that do not respond, by default `join_timeout`.
         `now` measures that wait. It is the monotonic clock by default.
-        A node that is its own only peer cannot find its cluster, so it briefly waits to be found.
+        A node that finds no peer but itself, or whose discovery fails, briefly waits to be found.
 
         Raises:
             JoinRefusedError: every peer that responded rejected this node.
@@ -346,7 +346,8 @@ class MembershipService:
         timeout = self._config.join_timeout if timeout is None else timeout
         now = now or self._clock.monotonic
         responses = await self._find_healed_cluster(timeout, now)
-        if not (responses or self._finder.is_only_host) and self._swim.peers:
+        expects_others = self._swim.peers or self._finder.is_failing
+        if expects_others and not (responses or self._finder.is_only_host):
             self._is_only_peer = self._own_addresses.issuperset(self._swim.peers)
         if self._is_only_peer:
             responses = await self._wait_to_be_found(timeout, now)
@@ -364,7 +365,8 @@ class MembershipService:
         self._driver.flush()
         if not self._finder.is_constant:
             self._scope.spawn(self._keep_looking(), name="keep_looking")
-        if self._config.gossip.rejoin_interval > REDIAL_INTERVAL:
+        gossip = self._config.gossip
+        if max(gossip.rejoin_interval, gossip.probe_interval) > REDIAL_INTERVAL:
             self._scope.spawn(self._redial_peers(), name="redial_peers")
         return not any(lists)
 
@@ -410,11 +412,11 @@ class MembershipService:
     async def _redial_peers(self) -> None:
         """Contact the absent and the disconnected peers until shutdown.
 
-        A restarted peer may not list this member. It waits only briefly before it serves an empty cache.
+        A restarted peer may not list this member. That peer soon stops waiting, and serves an empty cache.
         """
         while True:
             await asyncio.sleep(REDIAL_INTERVAL)
-            present = {*self.other_addresses(), *self._responders} - self._disconnected
+            present = {*self.other_addresses(), *self._in_sync} - self._disconnected
             absent = [peer for peer in self.peers() if self._joined and peer not in present]
             for peer in absent[: EXCHANGES_MAX // 2]:  # Silent peers must not block all exchanges.
                 self._start_exchange(peer)
@@ -422,13 +424,13 @@ class MembershipService:
     async def _wait_to_be_found(self, timeout: float, now: Callable[[], float]) -> list[PushPull]:
         """Return the member lists of the members that redial this node, or none if no member does in time.
 
-        Joining nodes wait for this one meanwhile, so the wait ends well before their `join_timeout`.
-        It is counted in rounds, so that a stall of this node does not use it up.
+        Joining nodes wait for this one meanwhile, so it waits for at most half of `join_timeout`.
+        The wait is counted in rounds, so that a stall of this node does not use it up.
         """
         seconds = 2 * REDIAL_INTERVAL + self._config.gossip.probe_timeout
         tried_count = 0
-        for _ in range(int(min(seconds, self._config.join_timeout / 2) / FOUND_INTERVAL)):
-            await asyncio.sleep(FOUND_INTERVAL)
+        for _ in range(int(min(seconds, self._config.join_timeout / 2) / CONTACT_POLL_INTERVAL)):
+            await asyncio.sleep(CONTACT_POLL_INTERVAL)
             if len(self._found_by) > tried_count:
                 tried_count = len(self._found_by)
                 if responses := await self._find_healed_cluster(timeout, now):
@@ -627,7 +629,7 @@ class MembershipService:
             case StartExchange(address):
                 self._start_exchange(address)
             case MembersChanged():
-                self._responders.clear()
+                self._in_sync.clear()
                 for callback in self._subscribers:
                     callback()
             case Noted(event, member):
@@ -674,7 +676,7 @@ class MembershipService:
                 address, request, timeout=EXCHANGE_TIMEOUT, anybody=True
             )
             if isinstance(compared, MembersCompared) and compared.equal:
-                self._responders.add(address)
+                self._in_sync.add(address)
                 self._disconnected.discard(address)
                 self._metrics.counter("member.exchanges_spared").add()
                 return

@@ -125,7 +125,7 @@ class PendingWrite:
         self.is_imported = False
         """Whether the changes are from a replica or a dump. Another owner may have acknowledged them."""
         self.records_before: Sequence[OperationRecord] = ()
-        """The owner's earlier records of imported `operations`. A rollback restores them with `before`."""
+        """The owner's earlier records of imported `operations`, for a rollback."""
         self.is_over = False
         """Whether the outcome is known. Holders beyond the quorum may still be in `waiting`."""
         self.error: CacheError | None = None

@@ -10,11 +10,11 @@ from unittest.mock import patch
 
 import pytest
 
-from cache.cluster import ClusterConfig, Node, StaticPeers
+from cache.cluster import ClusterConfig, Node, PeersFunction, StaticPeers
 from cache.cluster.membership.service import REDIAL_INTERVAL, MembershipService
 from cache.cluster.membership.swim import Swim
 from cache.testing import TestCluster, run_cluster
-from tests.integration.inside import node_of
+from tests.integration.inside import node_of, run_on
 from tests.ports import free_ports
 
 
@@ -83,6 +83,22 @@ def test_a_discovery_counts_like_peers_at_each_restart() -> None:
 
 
 @pytest.mark.sim
+def test_a_member_whose_discovery_fails_waits_to_be_found() -> None:
+    async def fail() -> list[str]:
+        raise ConnectionError("the registry is down")
+
+    async def scenario(cluster: TestCluster) -> None:
+        await cluster.member(1).map("shop").set("n", 100)
+        await cluster.remove_member(0)
+
+        restarted = await cluster.restart(0, peers=(), discovery=PeersFunction(fail))
+
+        assert 101 == await restarted.map("shop").incr("n")
+
+    run_with_preset(scenario, "lan", size=2)
+
+
+@pytest.mark.sim
 @pytest.mark.parametrize("tenths", range(10))
 def test_the_wait_outlasts_a_member_that_redials_and_leaves(tenths: int) -> None:
     async def scenario(cluster: TestCluster) -> None:
@@ -147,7 +163,7 @@ def test_a_peer_that_responds_under_another_address_is_redialled_once() -> None:
     async def scenario(cluster: TestCluster) -> None:
         await cluster.sleep(10.0)  # The join is followed by an exchange.
         membership = node_of(cluster, 1)._services.membership
-        membership._responders.clear()
+        await run_on(cluster, 1, lambda: membership.report_lost(cluster.member(0).address))
         with (
             patch.object(MembershipService, "other_addresses", return_value=[]),
             patch.object(membership, "_exchange", wraps=membership._exchange) as exchange,
