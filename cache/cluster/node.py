@@ -25,6 +25,7 @@ from cache.cluster.config.checks import port_choices
 from cache.cluster.consistent.consistent import Consistent
 from cache.cluster.consistent.earlier_log import folder_in_use, record_host_folder
 from cache.cluster.discovery.finder import Finder
+from cache.cluster.discovery.hosts import is_only_listed
 from cache.cluster.discovery.siblings import Siblings
 from cache.cluster.discovery.standbys import Standbys
 from cache.cluster.environment import Environment, member_name, store_of
@@ -315,6 +316,8 @@ class Node:
         services.dumps.prepare()
         services.leaving.start()  # Before the join, because partitions can move here during it.
         services.membership.may_form_cluster = not self._is_beside_port
+        host = (self._worker or self)._finder.host_member
+        services.membership.is_on_only_listed_host = is_only_listed(host)
         self._is_founder = await services.dumps.join()
         services.consensus.start()
         self._scope.spawn(services.dumps.learn_history(), name="dumps")

@@ -205,6 +205,11 @@ def settings_of_host(config: ClusterConfig, place: Place, folder: Path) -> Clust
     )
 
 
+def is_only_listed(host: ClusterConfig | None) -> bool:
+    """Return whether a result of `settings_of_host` belongs to the only entry of `peers`."""
+    return host is not None and bool(host.consistent.votes) and len(set(host.peers)) == 1
+
+
 def settings_of_entry_point(config: ClusterConfig) -> ClusterConfig:
     """Return the settings of a member that only listens at its address, so that others join through it."""
     return config.with_changes(

@@ -82,11 +82,8 @@ FORMING_TURN: Final = 0.5
 REDIAL_INTERVAL: Final = 1.0
 """Seconds between two attempts to reach an absent peer, if the timers of SWIM are slower."""
 
-CONTACT_POLL_INTERVAL: Final = 0.05
-"""Seconds between two checks of a node that waits to be found."""
-
-LOWEST_ID: Final = ""
-"""Replaces a node's id in `Looking`, so that no other node forms the cluster before it."""
+PRIORITY_PREFIX: Final = " "
+"""Precedes the id of a node that waits to be found, so that its rank is lower than every plain id."""
 
 LEAVE_ROUNDS: Final = 3
 """Number of times that the leave message is sent, because packets may be lost."""
@@ -142,6 +139,11 @@ class JoinGate(Protocol):
 class MembershipService:
     """Maintains the member list: joins the cluster, detects failures and leaves."""
 
+    may_form_cluster = True
+    """Whether `join` may form a cluster, or join one whose members are all leaving."""
+    is_on_only_listed_host = False
+    """Whether `config.peers` of the siblings names only their own host."""
+
     def __init__(
         self,
         *,
@@ -177,8 +179,6 @@ class MembershipService:
         self._subscribers: list[Callable[[], None]] = []
         self.note_listeners: list[Callable[[str, MemberId], None]] = []
         """Called with the name of each logged event, such as "member.suspect", and the member concerned."""
-        self.may_form_cluster = True
-        """Whether `join` may form a cluster, or join one whose members are all leaving."""
         self.gate: JoinGate | None = None
         """Set if `admit="ask"`."""
         self._joined = self._is_suspecting = False
@@ -192,10 +192,10 @@ class MembershipService:
         """The addresses that have reported an equal member list since the members last changed."""
         self._disconnected: set[Address] = set()
         """The peers whose links have broken since they last reported an equal member list."""
-        self._is_only_peer = False
-        """Whether this node's first search has found no peer but itself."""
+        self._rank: str = member
+        """The searching node with the lowest rank forms the cluster; see `PRIORITY_PREFIX`."""
         self._found_by: dict[Address, None] = {}
-        """The members that have contacted this node since that search. Later searches include them."""
+        """The members that have contacted this node while it waited to be found."""
         self._own_addresses = {address}
         """The addresses and names under which this node has reached itself."""
         self._register_gauges()
@@ -346,11 +346,6 @@ class MembershipService:
         timeout = self._config.join_timeout if timeout is None else timeout
         now = now or self._clock.monotonic
         responses = await self._find_healed_cluster(timeout, now)
-        expects_others = self._swim.peers or self._finder.is_failing
-        if expects_others and not (responses or self._finder.is_only_host):
-            self._is_only_peer = self._own_addresses.issuperset(self._swim.peers)
-        if self._is_only_peer:
-            responses = await self._wait_to_be_found(timeout, now)
         if not self.may_form_cluster:
             deadline = self._clock.monotonic() + self._config.leave_timeout
             while _are_all_leaving(responses) and self._clock.monotonic() < deadline:
@@ -421,22 +416,6 @@ class MembershipService:
             for peer in absent[: EXCHANGES_MAX // 2]:  # Silent peers must not block all exchanges.
                 self._start_exchange(peer)
 
-    async def _wait_to_be_found(self, timeout: float, now: Callable[[], float]) -> list[PushPull]:
-        """Return the member lists of the members that redial this node, or none if no member does in time.
-
-        Joining nodes wait for this one meanwhile, so it waits for at most half of `join_timeout`.
-        The wait is counted in rounds, so that a stall of this node does not use it up.
-        """
-        seconds = 2 * REDIAL_INTERVAL + self._config.gossip.probe_timeout
-        tried_count = 0
-        for _ in range(int(min(seconds, self._config.join_timeout / 2) / CONTACT_POLL_INTERVAL)):
-            await asyncio.sleep(CONTACT_POLL_INTERVAL)
-            if len(self._found_by) > tried_count:
-                tried_count = len(self._found_by)
-                if responses := await self._find_healed_cluster(timeout, now):
-                    return responses
-        return []
-
     async def _find_healed_cluster(
         self, timeout: float, now: Callable[[], float]
     ) -> list[PushPull]:
@@ -462,31 +441,26 @@ class MembershipService:
         """
         deadline = now() + timeout
         warn_at = math.inf if self._finder.is_only_host else now() + SEARCH_WARNING_DELAY
-        was_first = False
+        was_first, waited_count = False, 0
         while True:
             self._swim.peers = await self._finder.find()
-            if not (peers := [*self.peers(), *self._found_by]):
-                break
+            peers = [*self.peers(), *self._found_by]
             responses = await asyncio.gather(*(self._request_join(peer) for peer in peers))
-            if self.gate is not None and await self.gate.await_ticket():
+            if peers and self.gate is not None and await self.gate.await_ticket():
                 deadline, was_first = now() + timeout, False
                 continue  # The responses are from before this node was admitted.
             if found := _member_lists(responses):
                 return found
-            rejections = [
-                response for response in responses if isinstance(response, JoinRefusedError)
-            ]
-            if rejections:
-                raise rejections[0]
-            if all(peer in self._refused for peer in peers):
-                logger.info(
-                    "member.alone peers=%s: none of them has started yet; this member starts alone, and "
-                    "joins them when they do",
-                    peers,
-                )
-                self._scope.spawn(self._warn_if_still_alone(peers), name="still_alone")
-                break
+            _check_not_rejected(responses)
             is_first = all(map(self._comes_before, peers, responses))
+            round_count = self._begin_wait_to_be_found(is_late=now() >= deadline)
+            if is_first and waited_count < round_count:
+                waited_count += 1
+                await asyncio.sleep(JOIN_RETRY_INTERVAL)
+                continue
+            if all(peer in self._refused for peer in peers):
+                self._log_absent(peers)
+                break
             if is_first and was_first:
                 logger.info(
                     "member.first peers=%s: they are waiting, so this member forms the cluster",
@@ -494,7 +468,7 @@ class MembershipService:
                 )
                 break
             was_first = is_first
-            if now() >= deadline:
+            if now() >= deadline and not any(map(self._has_priority, responses)):
                 self._check_no_cluster_runs(responses)
                 return await self._await_turn(dict(zip(peers, responses, strict=True)))
             if now() >= warn_at:
@@ -502,6 +476,36 @@ class MembershipService:
                 _warn_of_long_search(dict(zip(peers, responses, strict=True)), deadline - now())
             await asyncio.sleep(JOIN_RETRY_INTERVAL)
         return []
+
+    def _begin_wait_to_be_found(self, *, is_late: bool) -> int:
+        """Return the number of rounds for which this node waits before it forms a cluster, and set its rank.
+
+        A node that knows no peer but itself cannot find its cluster, so the members must redial it.
+        They dial the host's port, so a worker lets its host member come first.
+        The wait is counted in rounds, so that a stall does not use it up.
+        """
+        expects_others = self._swim.peers or (self._finder.is_failing and not is_late)
+        is_only_peer = expects_others and self._own_addresses.issuperset(self._swim.peers)
+        if self._finder.is_only_host or not (is_only_peer or self.is_on_only_listed_host):
+            return 0
+        if self._finder.host_member is None:
+            self._rank = PRIORITY_PREFIX + self.local().id
+        seconds = 2 * REDIAL_INTERVAL + self._config.gossip.probe_timeout
+        return int(min(seconds, self._config.join_timeout / 2) / JOIN_RETRY_INTERVAL)
+
+    def _has_priority(self, response: Reply | CacheError) -> bool:
+        """Return whether the responder waits to be found, and will then form the cluster before this node."""
+        rank = response.member if isinstance(response, Looking) else self._rank
+        return rank < self._rank and rank.startswith(PRIORITY_PREFIX)
+
+    def _log_absent(self, peers: Sequence[Address]) -> None:
+        if peers:
+            logger.info(
+                "member.alone peers=%s: none of them has started yet; this member starts alone, and "
+                "joins them when they do",
+                peers,
+            )
+            self._scope.spawn(self._warn_if_still_alone(peers), name="still_alone")
 
     async def _await_turn(self, last_round: dict[Address, Reply | CacheError]) -> list[PushPull]:
         """Return the member lists of searching peers that form a cluster before this node's turn.
@@ -512,7 +516,7 @@ class MembershipService:
         searching = {
             peer: one.member for peer, one in last_round.items() if isinstance(one, Looking)
         }
-        earlier = {member for member in searching.values() if member < self.local().id}
+        earlier = {member for member in searching.values() if member < self._rank}
         turn = self._clock.monotonic() + FORMING_TURN * len(earlier)
         while True:
             found = _member_lists(await asyncio.gather(*map(self._request_join, searching)))
@@ -561,7 +565,7 @@ class MembershipService:
     def _comes_before(self, peer: Address, response: Reply | CacheError) -> bool:
         """Return whether `peer` is absent, waits for this node to form the cluster, or is this node."""
         if isinstance(response, Looking):
-            return response.member >= self.local().id
+            return response.member >= self._rank
         return peer in self._refused
 
     async def _request_join(self, peer: Address) -> Reply | CacheError:
@@ -572,7 +576,7 @@ class MembershipService:
                 return UnavailableError(f"{peer}: one of the two nodes is not admitted")
             request = PushPull(join=True, records=[])
             response = await self._rpc.call(peer, request, timeout=EXCHANGE_TIMEOUT, anybody=True)
-            if response == Looking(member=self.local().id):
+            if response == Looking(member=self._rank):
                 self._own_addresses.add(peer)
             is_rejected = isinstance(response, JoinVerdict)
             return JoinRefusedError(f"{peer}: {ADMIT_DIFFERS}") if is_rejected else response
@@ -702,7 +706,8 @@ class MembershipService:
 
     def _on_compare(self, message: CompareMembers, peer: Peer) -> Reply:
         if not self._joined:
-            if self._is_only_peer and peer.address and len(self._found_by) < EXCHANGES_MAX:
+            waits_to_be_found = self._rank.startswith(PRIORITY_PREFIX)
+            if waits_to_be_found and peer.address and len(self._found_by) < EXCHANGES_MAX:
                 self._found_by[peer.address] = None
             raise UnavailableError("this member has not joined yet")
         return MembersCompared(equal=self._swim.view.agrees(message.digest))
@@ -715,8 +720,7 @@ class MembershipService:
             self._joining_until = self.joiners()
             self._joining_until[peer.member] = self._clock.monotonic() + JOIN_SECONDS
         if not self._joined and message.join:
-            comes_first = self._is_only_peer and peer.member != self.local().id
-            return Looking(member=LOWEST_ID if comes_first else self.local().id)
+            return Looking(member=self._rank)
         if not self._joined:
             raise UnavailableError("this member has not joined yet")
         if message.join and self._swim.view.left:
@@ -724,6 +728,13 @@ class MembershipService:
         if not message.join:
             self._driver.post(Exchanged(message.records))
         return PushPull(join=message.join, records=self._records())
+
+
+def _check_not_rejected(responses: Sequence[Reply | CacheError]) -> None:
+    """Raise the first `JoinRefusedError` among the responses."""
+    for response in responses:
+        if isinstance(response, JoinRefusedError):
+            raise response
 
 
 def _live_members(responses: Sequence[PushPull]) -> list[Member]:

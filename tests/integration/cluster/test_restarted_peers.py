@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
@@ -10,8 +11,8 @@ from unittest.mock import patch
 
 import pytest
 
-from cache.cluster import ClusterConfig, Node, PeersFunction, StaticPeers
-from cache.cluster.membership.service import REDIAL_INTERVAL, MembershipService
+from cache.cluster import ClusterConfig, Node, PeersFunction, Siblings, StaticPeers
+from cache.cluster.membership.service import PRIORITY_PREFIX, REDIAL_INTERVAL, MembershipService
 from cache.cluster.membership.swim import Swim
 from cache.testing import TestCluster, run_cluster
 from tests.integration.inside import node_of, run_on
@@ -181,6 +182,20 @@ async def test_a_node_waits_only_if_its_single_peer_is_its_own_name(peer_count: 
     ports = free_ports(2)
     peers = tuple(f"localhost:{port}" for port in ports[:peer_count])
 
-    with patch.object(MembershipService, "_wait_to_be_found", return_value=[]) as wait:
-        async with Node(ClusterConfig.local(bind=f"127.0.0.1:{ports[0]}", peers=peers)):
-            assert (peer_count == 1) == wait.called
+    config = ClusterConfig.local(bind=f"127.0.0.1:{ports[0]}", peers=peers, join_timeout=1.0)
+
+    async with Node(config) as node:
+        assert (peer_count == 1) == node._services.membership._rank.startswith(PRIORITY_PREFIX)
+
+
+@pytest.mark.sockets
+@pytest.mark.slow
+async def test_a_worker_forms_no_cluster_before_it_has_taken_over_the_port(tmp_path: Path) -> None:
+    """A dying worker holds the port at the first attempt. The other hosts redial only that port."""
+    peers = (f"127.0.0.1:{free_ports(1)[0]}",)
+    config = ClusterConfig.lan(discovery=Siblings("shop", tmp_path), peers=peers, secret="s" * 32)
+    attempts = [OSError(errno.EADDRINUSE, "in use"), None]
+
+    with patch("cache.cluster.node.require_free", side_effect=attempts):
+        async with Node(config) as worker:
+            assert not worker._is_founder
