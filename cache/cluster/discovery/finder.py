@@ -60,8 +60,7 @@ class Finder:
         self._presence = discovery.presence()
         self._failures = metrics.counter("discovery.failures")
         self._found: tuple[Address, ...] = ()
-        self.is_failing = False
-        """Whether the last query of the discovery has failed."""
+        self._is_failing = False
         self.contacts: tuple[Address, ...] = ()
         """Further peers, which this node learnt of while it waited for approval."""
 
@@ -146,11 +145,11 @@ class Finder:
         try:
             async with time_limit(FIND_TIMEOUT):
                 self._found = tuple(await self._presence.find())[:PEERS_MAX]
-            self.is_failing = False
+            self._is_failing = False
         except Exception as error:  # An application's own class may raise anything.
             self._failures.add()
             # Warn once per outage, not in every round.
-            level = logging.DEBUG if self.is_failing else logging.WARNING
+            level = logging.DEBUG if self._is_failing else logging.WARNING
             expected = isinstance(error, (CacheError, OSError))  # A TimeoutError is one, too.
             logger.log(
                 level,
@@ -159,7 +158,7 @@ class Finder:
                 error,
                 exc_info=not expected,
             )
-            self.is_failing = True
+            self._is_failing = True
 
     async def announce(self) -> None:
         """Notify the discovery that the node is in the cluster."""

@@ -336,7 +336,7 @@ class MembershipService:
 
         Waits up to `timeout` seconds for peers that do not respond, by default `join_timeout`.
         `now` measures that wait. It is the monotonic clock by default.
-        A node that finds no peer but itself, or whose discovery fails, briefly waits to be found.
+        A node whose `peers` or discovery name no other node briefly waits to be found.
 
         Raises:
             JoinRefusedError: every peer that responded rejected this node.
@@ -436,12 +436,12 @@ class MembershipService:
     async def _find_cluster(self, timeout: float, now: Callable[[], float]) -> list[PushPull]:
         """Return the peers' member lists, longest first, or an empty list if there is no cluster.
 
-        If several nodes search at once, the one with the lowest id forms the cluster. It first waits for a
+        If several nodes search at once, the one with the lowest rank forms the cluster. It first waits for a
         whole round in which the others still search, because a node that knows a cluster joins it by then.
         """
         deadline = now() + timeout
         warn_at = math.inf if self._finder.is_only_host else now() + SEARCH_WARNING_DELAY
-        was_first, waited_count = False, 0
+        was_first, waiting = False, None
         while True:
             self._swim.peers = await self._finder.find()
             peers = [*self.peers(), *self._found_by]
@@ -453,11 +453,13 @@ class MembershipService:
                 return found
             _check_not_rejected(responses)
             is_first = all(map(self._comes_before, peers, responses))
-            round_count = self._begin_wait_to_be_found(is_late=now() >= deadline)
-            if is_first and waited_count < round_count:
-                waited_count += 1
-                await asyncio.sleep(JOIN_RETRY_INTERVAL)
-                continue
+            if self._must_be_found():
+                self._take_priority()
+                if is_first:
+                    waiting = waiting or self._scope.spawn(self._await_redials(), name="redials")
+                    if not waiting.done():
+                        await asyncio.sleep(JOIN_RETRY_INTERVAL)
+                        continue
             if all(peer in self._refused for peer in peers):
                 self._log_absent(peers)
                 break
@@ -471,27 +473,28 @@ class MembershipService:
             if now() >= deadline and not any(map(self._has_priority, responses)):
                 self._check_no_cluster_runs(responses)
                 return await self._await_turn(dict(zip(peers, responses, strict=True)))
-            if now() >= warn_at:
+            if now() >= warn_at and any(isinstance(one, CacheError) for one in responses):
                 warn_at = math.inf
                 _warn_of_long_search(dict(zip(peers, responses, strict=True)), deadline - now())
             await asyncio.sleep(JOIN_RETRY_INTERVAL)
         return []
 
-    def _begin_wait_to_be_found(self, *, is_late: bool) -> int:
-        """Return the number of rounds for which this node waits before it forms a cluster, and set its rank.
+    def _must_be_found(self) -> bool:
+        """Return whether this node may have a cluster, but knows no peer through which to find it."""
+        if self._finder.is_only_host or not (self._config.peers or self._config.discovery):
+            return False
+        return self.is_on_only_listed_host or self._own_addresses.issuperset(self._swim.peers)
 
-        A node that knows no peer but itself cannot find its cluster, so the members must redial it.
-        They dial the host's port, so a worker lets its host member come first.
-        The wait is counted in rounds, so that a stall does not use it up.
-        """
-        expects_others = self._swim.peers or (self._finder.is_failing and not is_late)
-        is_only_peer = expects_others and self._own_addresses.issuperset(self._swim.peers)
-        if self._finder.is_only_host or not (is_only_peer or self.is_on_only_listed_host):
-            return 0
+    def _take_priority(self) -> None:
+        """Make joining nodes wait for this one. A worker lets its host member, which others dial, do that."""
         if self._finder.host_member is None:
             self._rank = PRIORITY_PREFIX + self.local().id
+
+    async def _await_redials(self) -> None:
+        """Sleep until running members have had time to redial this node. A stall uses up only one step."""
         seconds = 2 * REDIAL_INTERVAL + self._config.gossip.probe_timeout
-        return int(min(seconds, self._config.join_timeout / 2) / JOIN_RETRY_INTERVAL)
+        for _ in range(int(min(seconds, self._config.join_timeout / 2) / JOIN_RETRY_INTERVAL)):
+            await asyncio.sleep(JOIN_RETRY_INTERVAL)
 
     def _has_priority(self, response: Reply | CacheError) -> bool:
         """Return whether the responder waits to be found, and will then form the cluster before this node."""

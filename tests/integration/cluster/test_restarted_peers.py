@@ -84,15 +84,35 @@ def test_a_discovery_counts_like_peers_at_each_restart() -> None:
 
 
 @pytest.mark.sim
-def test_a_member_whose_discovery_fails_waits_to_be_found() -> None:
-    async def fail() -> list[str]:
-        raise ConnectionError("the registry is down")
+def test_slow_lookups_count_towards_the_wait() -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        address, lookups = cluster.member(0).address, []
+
+        async def find() -> list[str]:
+            lookups.append(cluster.now())
+            return await asyncio.sleep(4.0, [address])
+
+        await cluster.kill(0)
+        await cluster.restart(0, peers=(), discovery=PeersFunction(find))
+
+        assert 2 == len(lookups)
+
+    run_with_preset(scenario, "lan", size=1)
+
+
+@pytest.mark.sim
+@pytest.mark.parametrize("result", ["an error", "nobody"])
+def test_a_member_whose_discovery_finds_nobody_waits_to_be_found(result: str) -> None:
+    async def find() -> list[str]:
+        if result == "an error":
+            raise ConnectionError("the registry is down")
+        return []
 
     async def scenario(cluster: TestCluster) -> None:
         await cluster.member(1).map("shop").set("n", 100)
         await cluster.remove_member(0)
 
-        restarted = await cluster.restart(0, peers=(), discovery=PeersFunction(fail))
+        restarted = await cluster.restart(0, peers=(), discovery=PeersFunction(find))
 
         assert 101 == await restarted.map("shop").incr("n")
 
@@ -125,7 +145,7 @@ def test_the_wait_outlasts_a_member_that_redials_and_leaves(tenths: int) -> None
 @pytest.mark.sim
 @pytest.mark.parametrize("preset", ["local", "lan", "wan"])
 def test_others_form_no_cluster_while_the_only_peer_waits(preset: str) -> None:
-    """The peer has the highest id, so each of the others would come first."""
+    """The peer has the highest id, so each of the others would come first. They also time out first."""
 
     async def scenario(cluster: TestCluster) -> None:
         peers = (cluster.member(2).address,)
@@ -133,11 +153,12 @@ def test_others_form_no_cluster_while_the_only_peer_waits(preset: str) -> None:
         waiting = asyncio.create_task(cluster.restart(2, peers=peers))
         await cluster.sleep(0.1)
 
-        await asyncio.gather(waiting, *(cluster.restart(one, peers=peers) for one in (0, 1)))
+        others = (cluster.restart(one, peers=peers, join_timeout=0.5) for one in (0, 1))
+        await asyncio.gather(waiting, *others)
 
         assert [False, False, True] == [node_of(cluster, one)._is_founder for one in range(3)]
 
-    run_with_preset(scenario, preset, size=3, join_timeout=3.0)
+    run_with_preset(scenario, preset, size=3)
 
 
 @pytest.mark.sim
