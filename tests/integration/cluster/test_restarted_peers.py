@@ -90,7 +90,8 @@ def test_slow_lookups_count_towards_the_wait() -> None:
 
         async def find() -> list[str]:
             lookups.append(cluster.now())
-            return await asyncio.sleep(4.0, [address])
+            await cluster.sleep(4.0)
+            return [address]
 
         await cluster.kill(0)
         await cluster.restart(0, peers=(), discovery=PeersFunction(find))
