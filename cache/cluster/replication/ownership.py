@@ -29,6 +29,7 @@ from cache.cluster.partitions.table import Row
 from cache.cluster.replication.differences import Key
 from cache.cluster.replication.entries import Entry
 from cache.cluster.replication.messages import KeyVersion, OperationRecord
+from cache.cluster.replication.operations import key_written_by, with_keys
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.settling import Settling
 from cache.errors import CacheError, IndeterminateError, NoQuorumError, UnavailableError
@@ -725,12 +726,9 @@ class Ownership:
         """Roll back the unacknowledged writes, and return them without notifying their waiters.
 
         Acknowledged and imported writes stay pending, so that lagging backups still receive them.
-        Imported records stay, even if a rolled back write has the same operation id.
+        The records of imported entries stay, even if a rolled back write has the same operation id.
         """
-        operations = self.replica.operations
-        imported = operations.without_unsent(
-            record.id for one in self.writes() if one.is_imported for record in one.operations
-        )
+        imported = self._imported_records()
         writes = [
             one
             for one, is_revocable in self._newest_first()
@@ -740,8 +738,17 @@ class Ownership:
             self._undo(pending)
             del self.pending[pending]
         for record in imported:
-            operations.remember(record)
+            self.replica.operations.remember(record)
         return writes
+
+    def _imported_records(self) -> list[OperationRecord]:
+        """Return the records that pending merges have brought for the entries that they changed."""
+        merges = [one for one in self.writes() if one.is_imported]
+        changes = (change for one in merges for change in one.changes)
+        keys = [key_written_by(name, key, entry.value) for name, key, entry in changes]
+        ids = (record.id for one in merges for record in one.operations)
+        records = self.replica.operations.without_unsent(ids)
+        return with_keys(records, keys, (name for name, _ in keys))
 
     def _newest_first(self) -> Iterator[tuple[PendingWrite, bool]]:
         """Yield each pending write, with whether it may be rolled back.

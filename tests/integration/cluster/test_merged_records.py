@@ -24,16 +24,24 @@ def _abandon(ownership: Ownership) -> None:
 
 
 @pytest.mark.parametrize(
-    ("is_confirmed", "roll_back", "expected"),
+    ("is_confirmed", "is_later", "roll_back", "expected"),
     [
-        (True, _abandon, ["increment"]),
-        (False, _abandon, []),
-        (True, Ownership.roll_back, ["increment", "merged"]),
-        (False, Ownership.roll_back, ["increment", "merged"]),
+        (True, True, _abandon, ["increment"]),
+        (True, False, _abandon, ["increment"]),
+        (False, True, _abandon, []),
+        (False, False, _abandon, []),
+        (True, True, Ownership.roll_back, ["increment", "merged"]),
+        (True, False, Ownership.roll_back, ["increment"]),
+        (False, True, Ownership.roll_back, ["increment", "merged"]),
+        (False, False, Ownership.roll_back, []),
     ],
 )
 def test_a_record_stays_exactly_if_its_effect_does(
-    *, is_confirmed: bool, roll_back: Callable[[Ownership], object], expected: list[str]
+    *,
+    is_confirmed: bool,
+    is_later: bool,
+    roll_back: Callable[[Ownership], object],
+    expected: list[str],
 ) -> None:
     async def scenario(cluster: TestCluster) -> None:
         owner = await cluster.owner_of(0)
@@ -50,7 +58,9 @@ def test_a_record_stays_exactly_if_its_effect_does(
             second = OperationRecord(MERGED_ID, first.map, first.key, b"2")
             hlc = services.replication.next_timestamp()
             later = EntryRecord(first.map, first.key, b"2", hlc, 1, math.inf)
-            services.repair.merger.merge(ownership, [later], [first, second], cluster.now())
+            same = ownership.replica.records_for([(first.map, first.key)], cluster.now())
+            entries, records = ([later], [first, second]) if is_later else (same, [first])
+            services.repair.merger.merge(ownership, entries, records, cluster.now(), is_offer=True)
             roll_back(ownership)
             names = {first.id: "increment", second.id: "merged"}
             return sorted(names[one.id] for one in operations.all())
