@@ -51,7 +51,7 @@ class GossipConfig:
     rejoin_interval: float = 5.0
     """Seconds between two attempts to reach a peer that is not a member. Attempts never stop.
 
-    The first eight absent peers are tried at least every second.
+    Absent peers that the last lookup has named are also tried every second.
     """
 
     packet_bytes_max: int = 1400

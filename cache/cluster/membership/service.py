@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+from collections import OrderedDict
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from functools import partial
@@ -77,7 +78,7 @@ SEARCH_WARNING_DELAY: Final = 10.0
 """Seconds after which a search for a cluster logs its silent peers. By default, the search ends by then."""
 
 FORMING_TURN: Final = 0.5
-"""Seconds that a node waits after `join_timeout` for each searching node with a lower id."""
+"""Seconds that a node waits after `join_timeout` for each searching node with a lower rank."""
 
 REDIAL_INTERVAL: Final = 1.0
 """Seconds between two attempts to reach an absent peer, if the timers of SWIM are slower."""
@@ -93,7 +94,7 @@ LEAVE_RESPONSE_TIMEOUT: Final = 0.25
 """Seconds for which a member that does not respond can delay a leave."""
 
 EXCHANGES_MAX: Final = 16
-"""Push-pulls under way at once."""
+"""Push-pulls under way at once. Further ones are queued."""
 
 UNKNOWN_SENDERS_MAX: Final = 4
 """Senders that may be dialled within `EXCHANGE_TIMEOUT` and remain unknown."""
@@ -183,6 +184,7 @@ class MembershipService:
         """Set if `admit="ask"`."""
         self._joined = self._is_suspecting = False
         self._exchanging: dict[Address, None] = {}
+        self._queued: OrderedDict[Address, None] = OrderedDict()
         self._unknown_until: dict[MemberId, float] = {}
         """Unknown senders that were dialled, and when each may be dialled again."""
         self._refused: dict[Address, None] = {}
@@ -339,7 +341,7 @@ class MembershipService:
         A node whose `peers` or discovery name no other node briefly waits to be found.
 
         Raises:
-            JoinRefusedError: every peer that responded rejected this node.
+            JoinRefusedError: a peer rejected this node, and none admitted it.
             UnavailableError: members are running, but none admitted this node.
             StorageMismatchError: another member runs with a copy of this one's Raft logs.
         """
@@ -412,9 +414,9 @@ class MembershipService:
         while True:
             await asyncio.sleep(REDIAL_INTERVAL)
             present = {*self.other_addresses(), *self._in_sync} - self._disconnected
-            absent = [peer for peer in self.peers() if self._joined and peer not in present]
-            for peer in absent[: EXCHANGES_MAX // 2]:  # Silent peers must not block all exchanges.
-                self._start_exchange(peer)
+            for peer in self.peers():
+                if self._joined and peer not in present:
+                    self._start_exchange(peer)
 
     async def _find_healed_cluster(
         self, timeout: float, now: Callable[[], float]
@@ -461,7 +463,7 @@ class MembershipService:
                         await asyncio.sleep(JOIN_RETRY_INTERVAL)
                         continue
             if all(peer in self._refused for peer in peers):
-                self._log_absent(peers)
+                self._begin_alone(peers)
                 break
             if is_first and was_first:
                 logger.info(
@@ -470,7 +472,7 @@ class MembershipService:
                 )
                 break
             was_first = is_first
-            if now() >= deadline and not any(map(self._has_priority, responses)):
+            if now() >= deadline and not any(map(self._must_wait_for, responses)):
                 self._check_no_cluster_runs(responses)
                 return await self._await_turn(dict(zip(peers, responses, strict=True)))
             if now() >= warn_at and any(isinstance(one, CacheError) for one in responses):
@@ -496,12 +498,12 @@ class MembershipService:
         for _ in range(int(min(seconds, self._config.join_timeout / 2) / JOIN_RETRY_INTERVAL)):
             await asyncio.sleep(JOIN_RETRY_INTERVAL)
 
-    def _has_priority(self, response: Reply | CacheError) -> bool:
+    def _must_wait_for(self, response: Reply | CacheError) -> bool:
         """Return whether the responder waits to be found, and will then form the cluster before this node."""
         rank = response.member if isinstance(response, Looking) else self._rank
         return rank < self._rank and rank.startswith(PRIORITY_PREFIX)
 
-    def _log_absent(self, peers: Sequence[Address]) -> None:
+    def _begin_alone(self, peers: Sequence[Address]) -> None:
         if peers:
             logger.info(
                 "member.alone peers=%s: none of them has started yet; this member starts alone, and "
@@ -514,7 +516,7 @@ class MembershipService:
         """Return the member lists of searching peers that form a cluster before this node's turn.
 
         A silent peer makes a round last for seconds, so the other responses are outdated at its end. Nodes
-        that started together also give up together, so they take turns in the order of their ids.
+        that started together also give up together, so they take turns in the order of their ranks.
         """
         searching = {
             peer: one.member for peer, one in last_round.items() if isinstance(one, Looking)
@@ -669,9 +671,24 @@ class MembershipService:
         self._driver.post(StreamProbed(probe.token, alive, gone))
 
     def _start_exchange(self, address: Address) -> None:
-        if address not in self._exchanging and len(self._exchanging) < EXCHANGES_MAX:
+        """Start or queue an exchange. Absent peers go last, because many of them may be silent."""
+        if address in self._exchanging:
+            return
+        if len(self._exchanging) < EXCHANGES_MAX:
             self._exchanging[address] = None
-            self._scope.spawn(self._exchange(address), name="exchange")
+            self._scope.spawn(self._run_exchanges(address), name="exchange")
+            return
+        self._queued[address] = None
+        if address not in self._swim.peers or self._swim.view.members.at(address):
+            self._queued.move_to_end(address, last=False)
+
+    async def _run_exchanges(self, address: Address) -> None:
+        """Exchange member lists with `address`, and then with the queued addresses."""
+        await self._exchange(address)
+        while self._queued and self._joined:
+            address, _ = self._queued.popitem(last=False)
+            self._exchanging[address] = None
+            await self._exchange(address)
 
     async def _exchange(self, address: Address) -> None:
         until = self._clock.monotonic() + EXCHANGE_TIMEOUT

@@ -12,7 +12,12 @@ from unittest.mock import patch
 import pytest
 
 from cache.cluster import ClusterConfig, Node, PeersFunction, Siblings, StaticPeers
-from cache.cluster.membership.service import PRIORITY_PREFIX, REDIAL_INTERVAL, MembershipService
+from cache.cluster.membership.service import (
+    EXCHANGES_MAX,
+    PRIORITY_PREFIX,
+    REDIAL_INTERVAL,
+    MembershipService,
+)
 from cache.cluster.membership.swim import Swim
 from cache.testing import TestCluster, run_cluster
 from tests.integration.inside import node_of, run_on
@@ -81,6 +86,22 @@ def test_a_discovery_counts_like_peers_at_each_restart() -> None:
             assert expected == await restarted.map("shop").incr("n")
 
     run_with_preset(scenario, "wan", size=1)
+
+
+@pytest.mark.sim
+@pytest.mark.parametrize("preset", ["local", "lan"])
+def test_a_peer_is_redialled_behind_many_absent_ones(preset: str) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        address = cluster.member(0).address
+        absent = [f"127.0.0.2:{1000 + number}" for number in range(2 * EXCHANGES_MAX)]
+        await (await cluster.add_member(peers=(*absent, address))).map("shop").set("n", 100)
+        await cluster.remove_member(0)
+
+        restarted = await cluster.restart(0, peers=(address,))
+
+        assert 101 == await restarted.map("shop").incr("n")
+
+    run_with_preset(scenario, preset, size=1)
 
 
 @pytest.mark.sim
