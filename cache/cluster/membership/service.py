@@ -494,8 +494,10 @@ class MembershipService:
 
     async def _await_redials(self) -> None:
         """Sleep until running members have had time to redial this node. A stall uses up only one step."""
-        seconds = 2 * REDIAL_INTERVAL + self._config.gossip.probe_timeout
-        for _ in range(int(min(seconds, self._config.join_timeout / 2) / JOIN_RETRY_INTERVAL)):
+        config = self._config
+        seconds = min(2 * REDIAL_INTERVAL + config.gossip.probe_timeout, config.join_timeout / 2)
+        logger.info("member.awaits_contact seconds=%g: it knows no peer but itself", seconds)
+        for _ in range(int(seconds / JOIN_RETRY_INTERVAL)):
             await asyncio.sleep(JOIN_RETRY_INTERVAL)
 
     def _must_wait_for(self, response: Reply | CacheError) -> bool:
