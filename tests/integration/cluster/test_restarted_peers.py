@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import socket
+import sys
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
@@ -123,12 +125,12 @@ def test_slow_lookups_count_towards_the_wait() -> None:
 
 
 @pytest.mark.sim
-@pytest.mark.parametrize("result", ["an error", "nobody"])
+@pytest.mark.parametrize("result", ["an error", "nobody", "a closed port"])
 def test_a_member_whose_discovery_finds_nobody_waits_to_be_found(result: str) -> None:
     async def find() -> list[str]:
         if result == "an error":
             raise ConnectionError("the registry is down")
-        return []
+        return [] if result == "nobody" else ["127.0.0.2:1000"]
 
     async def scenario(cluster: TestCluster) -> None:
         await cluster.member(1).map("shop").set("n", 100)
@@ -242,3 +244,16 @@ async def test_a_worker_forms_no_cluster_before_it_has_taken_over_the_port(tmp_p
     with patch("cache.cluster.node.require_free", side_effect=attempts):
         async with Node(config) as worker:
             assert not worker._is_founder
+
+
+@pytest.mark.sockets
+@pytest.mark.skipif(sys.platform != "linux", reason="other systems have one loopback address")
+async def test_a_node_that_reaches_itself_by_a_name_tries_the_other_addresses() -> None:
+    port, hosts = free_ports(1)[0], ("127.0.0.1", "127.0.0.2")
+    own, other = (ClusterConfig.local(bind=f"{host}:{port}") for host in hosts)
+    records = [(socket.AF_INET, socket.SOCK_STREAM, 0, "", (host, port)) for host in hosts]
+
+    async with Node(other):
+        with patch("socket.getaddrinfo", return_value=records):
+            async with Node(own.with_changes(peers=(f"web:{port}",))) as node:
+                assert 2 == len(node.members())
