@@ -22,9 +22,9 @@ from typing import Final
 from cache.asyncio_cleanup import time_limit
 from cache.cluster.config import ClusterConfig, ConsistentConfig
 from cache.cluster.config.checks import is_loopback, port_choices
+from cache.cluster.discovery.names import hosts_of
 from cache.cluster.ids import PROCESS_TAG, VISITOR_TAG, Address, format_address, parse_address
 from cache.errors import ConfigError
-from cache.threads import resolve
 
 logger = logging.getLogger(__name__)
 
@@ -206,7 +206,7 @@ def settings_of_host(config: ClusterConfig, place: Place, folder: Path) -> Clust
 
 
 def is_only_listed(host: ClusterConfig | None) -> bool:
-    """Return whether a result of `settings_of_host` belongs to the only entry of `peers`."""
+    """Return whether `peers` has one entry, which includes this host. Only listed hosts vote."""
     return host is not None and bool(host.consistent.votes) and len(set(host.peers)) == 1
 
 
@@ -280,11 +280,10 @@ async def _resolve_all(peers: Sequence[Address]) -> dict[Address, list[str]]:
 async def _resolve(host: str) -> list[str]:
     """Return a name's addresses of one family, preferring IPv4. Empty if the name does not resolve."""
     try:
-        found = await resolve(host)
+        return await hosts_of(host)
     except OSError as error:
         logger.warning("siblings.unknown_peer host=%s error=%s", host, error)
         return []
-    return list(dict.fromkeys(one for one in found if _family(one) == _family(found[0])))
 
 
 def host_link(log_link: Path) -> Path:

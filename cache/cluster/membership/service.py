@@ -14,13 +14,13 @@ from typing import Final, Protocol
 
 import msgspec
 
-from cache.asyncio_cleanup import time_limit
 from cache.clock import Clock
 from cache.cluster.admission.messages import JoinVerdict
 from cache.cluster.config import ClusterConfig
 from cache.cluster.discovery.finder import Finder
+from cache.cluster.discovery.names import expand_names, is_name
 from cache.cluster.driver import Driver
-from cache.cluster.ids import Address, MemberId, format_address, parse_address
+from cache.cluster.ids import Address, MemberId
 from cache.cluster.membership.gossip import LEAVE_DIRECT_MAX
 from cache.cluster.membership.lag import to_tenths
 from cache.cluster.membership.members import Member, MemberState, member_from_record, quorum_count
@@ -65,7 +65,6 @@ from cache.errors import (
     UnavailableError,
 )
 from cache.metrics import Metrics
-from cache.threads import resolve
 
 logger = logging.getLogger(__name__)
 
@@ -198,8 +197,8 @@ class MembershipService:
         """The peers whose links have broken since they last reported an equal member list."""
         self._rank: str = member
         """The searching node with the lowest rank forms the cluster; see `PRIORITY_PREFIX`."""
-        self._further_peers: dict[Address, None] = {}
-        """For the search: the members that have found this node, and other hosts that share its name."""
+        self._found_by: dict[Address, None] = {}
+        """The members that have contacted this node while it waited to be found."""
         self._own_addresses = {address}
         """The addresses and names under which this node has reached itself."""
         self._register_gauges()
@@ -362,7 +361,7 @@ class MembershipService:
         self._joined = True
         self._swim.join(lists, self._clock.monotonic())
         self._driver.flush()
-        if not self._finder.is_constant:
+        if not self._finder.is_constant or any(map(is_name, await self._finder.find())):
             self._scope.spawn(self._keep_looking(), name="keep_looking")
         gossip = self._config.gossip
         if max(gossip.rejoin_interval, gossip.probe_interval) > REDIAL_INTERVAL:
@@ -403,10 +402,10 @@ class MembershipService:
             )
 
     async def _keep_looking(self) -> None:
-        """Poll the discovery until shutdown. SWIM contacts the peers that are not members."""
+        """Repeat the lookup until shutdown. SWIM contacts the peers that are not members."""
         while True:
             await asyncio.sleep(self._config.gossip.rejoin_interval)
-            self._swim.peers = await self._finder.find()
+            self._swim.peers = await expand_names(await self._finder.find())
 
     async def _redial_peers(self) -> None:
         """Contact the absent and the disconnected peers until shutdown.
@@ -447,8 +446,8 @@ class MembershipService:
         warn_at = math.inf if self._finder.is_only_host else now() + SEARCH_WARNING_DELAY
         was_first, waiting = False, None
         while True:
-            self._swim.peers = await self._finder.find()
-            peers = [*self.peers(), *self._further_peers]
+            self._swim.peers = await expand_names(await self._finder.find())
+            peers = [*self.peers(), *self._found_by]
             responses = await asyncio.gather(*(self._request_join(peer) for peer in peers))
             if peers and self.gate is not None and await self.gate.await_ticket():
                 deadline, was_first = now() + timeout, False
@@ -487,8 +486,8 @@ class MembershipService:
         """Return whether this node may have a cluster, but knows no peer through which to find it."""
         if self._finder.is_only_host or not (self._config.peers or self._config.discovery):
             return False
-        # A discovery may also name addresses of this host at which the node does not listen.
-        useless = self._own_addresses.union(self._refused if self._config.discovery else ())
+        # A lookup may also return addresses of this host at which the node does not listen.
+        useless = self._own_addresses | (self._refused.keys() - self._config.peers)
         return self.is_on_only_listed_host or useless.issuperset(self._swim.peers)
 
     def _take_priority(self) -> None:
@@ -587,9 +586,8 @@ class MembershipService:
                 return UnavailableError(f"{peer}: one of the two nodes is not admitted")
             request = PushPull(join=True, records=[])
             response = await self._rpc.call(peer, request, timeout=EXCHANGE_TIMEOUT, anybody=True)
-            if response == Looking(member=self._rank) and peer not in self._own_addresses:
+            if response == Looking(member=self._rank):
                 self._own_addresses.add(peer)
-                self._further_peers.update(dict.fromkeys(await _addresses_behind(peer)))
             is_rejected = isinstance(response, JoinVerdict)
             return JoinRefusedError(f"{peer}: {ADMIT_DIFFERS}") if is_rejected else response
         except CacheError as error:
@@ -734,8 +732,8 @@ class MembershipService:
     def _on_compare(self, message: CompareMembers, peer: Peer) -> Reply:
         if not self._joined:
             waits_to_be_found = self._rank.startswith(PRIORITY_PREFIX)
-            if waits_to_be_found and peer.address and len(self._further_peers) < EXCHANGES_MAX:
-                self._further_peers[peer.address] = None
+            if waits_to_be_found and peer.address and len(self._found_by) < EXCHANGES_MAX:
+                self._found_by[peer.address] = None
             raise UnavailableError("this member has not joined yet")
         return MembersCompared(equal=self._swim.view.agrees(message.digest))
 
@@ -755,16 +753,6 @@ class MembershipService:
         if not message.join:
             self._driver.post(Exchanged(message.records))
         return PushPull(join=message.join, records=self._records())
-
-
-async def _addresses_behind(name: Address) -> list[Address]:
-    """Return the addresses of a name that has several. A connection reaches only the first that accepts."""
-    host, port = parse_address(name)
-    with suppress(OSError):
-        async with time_limit(EXCHANGE_TIMEOUT):
-            if len(hosts := await resolve(host)) > 1:
-                return [format_address(one, port) for one in hosts]
-    return []
 
 
 def _check_not_rejected(responses: Sequence[Reply | CacheError]) -> None:

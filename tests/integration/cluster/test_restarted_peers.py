@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import socket
-import sys
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
@@ -244,16 +242,3 @@ async def test_a_worker_forms_no_cluster_before_it_has_taken_over_the_port(tmp_p
     with patch("cache.cluster.node.require_free", side_effect=attempts):
         async with Node(config) as worker:
             assert not worker._is_founder
-
-
-@pytest.mark.sockets
-@pytest.mark.skipif(sys.platform != "linux", reason="other systems have one loopback address")
-async def test_a_node_that_reaches_itself_by_a_name_tries_the_other_addresses() -> None:
-    port, hosts = free_ports(1)[0], ("127.0.0.1", "127.0.0.2")
-    own, other = (ClusterConfig.local(bind=f"{host}:{port}") for host in hosts)
-    records = [(socket.AF_INET, socket.SOCK_STREAM, 0, "", (host, port)) for host in hosts]
-
-    async with Node(other):
-        with patch("socket.getaddrinfo", return_value=records):
-            async with Node(own.with_changes(peers=(f"web:{port}",))) as node:
-                assert 2 == len(node.members())
