@@ -51,9 +51,11 @@ def assert_no_leak(call: Callable[[], object], *watched: object, calls: int = 30
         for _ in range(calls):
             call()
         gc.collect(0)
+        # Python caches the temporary names with which C code looks up methods, up to 4,096 of them.
+        getattr(sys, "_clear_internal_caches", sys._clear_type_cache)()
         return sys.getallocatedblocks(), [sys.getrefcount(one) for one in watched]
 
     blocks, references = measure()  # The first round fills caches and free lists.
     blocks_after, references_after = measure()
     assert references == references_after
-    assert blocks_after - blocks < calls // 2
+    assert blocks_after - blocks < calls // 2, f"{blocks_after - blocks} blocks were added"
