@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 from random import Random
 from typing import Final
 
+from cache.cluster.transport.link import SILENCE_BEFORE_PING
 from cache.testing.history import Outcome
 from tests.simulations.campaign.load import MAP, Caller, Load, outcome_of
 
@@ -51,8 +53,14 @@ class Impatient(Outside):
     """External clients of members whose `operation_timeout` is much shorter than theirs."""
 
     async def check(self) -> list[str]:
-        """See `Outside`. The members first get time to replace the connections that a cut has broken."""
-        await self._cluster.sleep(TIMEOUT)
+        """See `Outside`. The members first get time to replace the connections that a cut has broken.
+
+        They read meanwhile, because a member checks a connection only while it has calls on it.
+        """
+        until, keys = self._cluster.now() + TIMEOUT, list(self.keys())
+        while self._cluster.now() < until:
+            reads = (outcome_of(member.map(MAP).get_many(keys)) for member in self.targets())
+            await asyncio.gather(self._cluster.sleep(SILENCE_BEFORE_PING), *reads)
         return await super().check()
 
 
