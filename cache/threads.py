@@ -178,8 +178,25 @@ async def resolve(host: str) -> list[str]:
     """
     with suppress(ValueError):
         return [str(ipaddress.ip_address(host))]
+    return await start_lookup(host)
+
+
+def is_ip_address(host: str) -> bool:
+    """Return whether `host` is an IPv4 or IPv6 address, which needs no lookup."""
+    with suppress(ValueError):
+        ipaddress.ip_address(host)
+        return True
+    return False
+
+
+def start_lookup(host: str) -> asyncio.Future[list[str]]:
+    """Return the future of a name's IP addresses, with the order and the errors of `resolve`."""
+    return in_thread(_look_up, host, pool="names")
+
+
+def _look_up(host: str) -> list[str]:
     try:
-        found = await in_thread(socket.getaddrinfo, host, None, 0, socket.SOCK_STREAM, pool="names")
+        found = socket.getaddrinfo(host, None, 0, socket.SOCK_STREAM)
     except UnicodeError as error:
         raise socket.gaierror(socket.EAI_NONAME, f"{host!r} is not a valid host name") from error
     found.sort(key=lambda entry: entry[0] != socket.AF_INET)

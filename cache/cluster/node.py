@@ -147,6 +147,7 @@ class Node:
                 tls=self.config.tls,
                 metrics=self._metrics,
                 paths=self._finder.stream_paths,
+                resolver=self._finder.resolver,
                 ports=port_choices(self.config.port_range),
             )
         self._environment = environment
@@ -400,7 +401,7 @@ class Node:
             raise
         # Once this node has joined, the host member can join through it without waiting for other hosts.
         joined = self._state is _State.SERVING
-        peers = (self._address,) if joined else await self._finder.find()
+        peers = (self._address,) if joined else await self._finder.find_unexpanded()
         siblings, folder = self.config.discovery, self._finder.log_folder
         if isinstance(siblings, Siblings) and folder is not None:
             # The host has one log, even if this process has another `data_dir` than its users.

@@ -16,6 +16,7 @@ from cache.cluster.environment import Environment
 from cache.cluster.shared_reads.base import SharedMemory
 from cache.cluster.shared_reads.cells import INSTANT_MAX
 from cache.cluster.transport.base import StreamPaths
+from cache.cluster.transport.names import Resolver
 from cache.cluster.transport.sockets import SocketTransport
 from cache.metrics import Metrics
 
@@ -29,6 +30,7 @@ def system_environment(
     metrics: Metrics | None = None,
     paths: StreamPaths | None = None,
     ports: Sequence[int] = (),
+    resolver: Resolver | None = None,
 ) -> Environment:
     """Return the real environment. The arguments configure its `SocketTransport`.
 
@@ -38,7 +40,9 @@ def system_environment(
         clock=SystemClock(),
         clock_origin=clock_origin(),
         seed=_entropy,
-        transport=partial(SocketTransport, tls=tls, metrics=metrics, paths=paths, ports=ports),
+        transport=partial(
+            SocketTransport, tls=tls, metrics=metrics, paths=paths, ports=ports, resolver=resolver
+        ),
         storage=_storage,
         kept_name=_kept_name,
         has_folders=True,

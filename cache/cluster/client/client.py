@@ -92,7 +92,9 @@ class ClusterClient:
         self._finder = Finder(self.config, self._metrics)
         self._name = f"client of {', '.join(self.config.peers) or self.config.discovery!r}"
         if environment is None:
-            environment = system_environment(tls=self.config.tls, metrics=self._metrics)
+            environment = system_environment(
+                tls=self.config.tls, metrics=self._metrics, resolver=self._finder.resolver
+            )
         self._environment = environment
         self._transport = environment.transport(NOWHERE)
         if isinstance(self._transport, SocketTransport):

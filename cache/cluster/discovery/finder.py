@@ -14,6 +14,7 @@ from cache.cluster.discovery.base import Discovery, Presence
 from cache.cluster.discovery.standbys import Standbys
 from cache.cluster.ids import Address
 from cache.cluster.transport.base import StreamPaths
+from cache.cluster.transport.names import Resolver, is_name
 from cache.errors import CacheError, ConfigError
 from cache.metrics import Metrics
 
@@ -63,11 +64,14 @@ class Finder:
         self._is_failing = False
         self.contacts: tuple[Address, ...] = ()
         """Further peers, which this node learnt of while it waited for approval."""
+        self.resolver = Resolver()
+        """The node's transport must use it, too, so that it knows the names of expanded addresses."""
 
     @property
     def is_constant(self) -> bool:
-        """Whether `find` always returns the same addresses."""
-        return self._presence.is_constant and self._standbys is None
+        """Whether `find` always returns the same addresses. Valid after its first call."""
+        has_names = any(map(is_name, (*self._peers, *self._found)))
+        return self._presence.is_constant and self._standbys is None and not has_names
 
     @property
     def stream_paths(self) -> StreamPaths | None:
@@ -133,7 +137,11 @@ class Finder:
         await self._presence.listening(address)
 
     async def find(self) -> list[Address]:
-        """Return the peers known now, without repeats; never raises."""
+        """Return the peers known now, without repeats and with one address for each host; never raises."""
+        return await self.resolver.expand(await self.find_unexpanded())
+
+    async def find_unexpanded(self) -> list[Address]:
+        """Return the peers as they are listed. One name may stand for several hosts."""
         if self._presence.is_constant:
             self._found = tuple(await self._presence.find())
         else:

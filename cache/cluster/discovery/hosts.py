@@ -7,7 +7,6 @@ which one process at a time runs the host member (`Presence.host_member`). Only 
 from __future__ import annotations
 
 import asyncio
-import ipaddress
 import logging
 import os
 import re
@@ -22,9 +21,10 @@ from typing import Final
 from cache.asyncio_cleanup import time_limit
 from cache.cluster.config import ClusterConfig, ConsistentConfig
 from cache.cluster.config.checks import is_loopback, port_choices
-from cache.cluster.discovery.names import hosts_of
 from cache.cluster.ids import PROCESS_TAG, VISITOR_TAG, Address, format_address, parse_address
+from cache.cluster.transport.names import is_name, of_first_family
 from cache.errors import ConfigError
+from cache.threads import is_ip_address, resolve
 
 logger = logging.getLogger(__name__)
 
@@ -114,7 +114,7 @@ def name_of(address: str) -> str:
 def majority_of(peers: Sequence[Address]) -> int | None:
     """Return the size of a majority of `peers`, or None for a single name, which may be many hosts."""
     hosts = dict.fromkeys(peers)
-    if len(hosts) == 1 and not _is_numeric(parse_address(next(iter(hosts)))[0]):
+    if len(hosts) == 1 and is_name(peers[0]):
         return None
     return len(hosts) // 2 + 1
 
@@ -147,7 +147,7 @@ def _bind_host(configured: str, advertised: str) -> str:
     """Return the address to listen on: the configured one, the advertised one if local, or a wildcard."""
     if not is_loopback(configured):
         return configured
-    if _is_numeric(advertised) and is_own(advertised):
+    if is_ip_address(advertised) and is_own(advertised):
         return advertised
     return configured if is_loopback(advertised) else WILDCARDS[":" in advertised]
 
@@ -257,13 +257,6 @@ def _family(host: str) -> socket.AddressFamily:
     return socket.AF_INET6 if ":" in host else socket.AF_INET
 
 
-def _is_numeric(host: str) -> bool:
-    with suppress(ValueError):
-        ipaddress.ip_address(host)
-        return True
-    return False
-
-
 async def _resolve_all(peers: Sequence[Address]) -> dict[Address, list[str]]:
     found: dict[Address, list[str]] = {peer: [] for peer in peers}
 
@@ -280,7 +273,7 @@ async def _resolve_all(peers: Sequence[Address]) -> dict[Address, list[str]]:
 async def _resolve(host: str) -> list[str]:
     """Return a name's addresses of one family, preferring IPv4. Empty if the name does not resolve."""
     try:
-        return await hosts_of(host)
+        return of_first_family(await resolve(host))
     except OSError as error:
         logger.warning("siblings.unknown_peer host=%s error=%s", host, error)
         return []

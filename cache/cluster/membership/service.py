@@ -18,7 +18,6 @@ from cache.clock import Clock
 from cache.cluster.admission.messages import JoinVerdict
 from cache.cluster.config import ClusterConfig
 from cache.cluster.discovery.finder import Finder
-from cache.cluster.discovery.names import expand_names, is_name
 from cache.cluster.driver import Driver
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.membership.gossip import LEAVE_DIRECT_MAX
@@ -361,7 +360,7 @@ class MembershipService:
         self._joined = True
         self._swim.join(lists, self._clock.monotonic())
         self._driver.flush()
-        if not self._finder.is_constant or any(map(is_name, await self._finder.find())):
+        if not self._finder.is_constant:
             self._scope.spawn(self._keep_looking(), name="keep_looking")
         gossip = self._config.gossip
         if max(gossip.rejoin_interval, gossip.probe_interval) > REDIAL_INTERVAL:
@@ -375,8 +374,13 @@ class MembershipService:
 
     async def search(self, addresses: Sequence[Address]) -> None:
         """Exchange member lists with the discovery's current peers, and with the nodes at `addresses`."""
-        peers = dict.fromkeys((*await self._finder.find(), *addresses))
-        await self.meet([peer for peer in peers if peer != self.local().address])
+        own = self.local().address
+        async with (
+            asyncio.TaskGroup() as tasks
+        ):  # A slow lookup must not delay the known addresses.
+            tasks.create_task(self.meet([one for one in dict.fromkeys(addresses) if one != own]))
+            found = await self._finder.find()
+            await self.meet([one for one in found if one != own and one not in addresses])
 
     async def _check_not_clone(self, responses: Sequence[PushPull]) -> None:
         """Raise `StorageMismatchError` if a member with the same Raft logs responds.
@@ -405,7 +409,7 @@ class MembershipService:
         """Repeat the lookup until shutdown. SWIM contacts the peers that are not members."""
         while True:
             await asyncio.sleep(self._config.gossip.rejoin_interval)
-            self._swim.peers = await expand_names(await self._finder.find())
+            self._swim.peers = await self._finder.find()
 
     async def _redial_peers(self) -> None:
         """Contact the absent and the disconnected peers until shutdown.
@@ -446,7 +450,7 @@ class MembershipService:
         warn_at = math.inf if self._finder.is_only_host else now() + SEARCH_WARNING_DELAY
         was_first, waiting = False, None
         while True:
-            self._swim.peers = await expand_names(await self._finder.find())
+            self._swim.peers = await self._finder.find()
             peers = [*self.peers(), *self._found_by]
             responses = await asyncio.gather(*(self._request_join(peer) for peer in peers))
             if peers and self.gate is not None and await self.gate.await_ticket():

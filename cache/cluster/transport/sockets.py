@@ -4,7 +4,7 @@ Streams within one host may use Unix sockets (`StreamPaths`), with the same byte
 fails, TCP is tried and its result counts. With TLS (`tls.py`), a stream reaches its protocol only after the
 certificates are verified. Packets always use plain UDP.
 
-The loop resolves host names. Packets to an unresolved name wait in a short queue, and overflow is dropped.
+Threads resolve host names. Packets to an unresolved name wait in a short queue, and overflow is dropped.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ from cache.cluster.scope import Scope
 from cache.cluster.transport.backlog import within_descriptors
 from cache.cluster.transport.base import PacketHandler, ProtocolFactory, StreamPaths, abort_stream
 from cache.cluster.transport.inherited import HasDescriptor, let_go
+from cache.cluster.transport.names import Resolver
 from cache.cluster.transport.tls import TlsContexts
 from cache.forks import watch
 from cache.metrics import Metrics
@@ -100,6 +101,7 @@ class SocketTransport:
         metrics: counts failed TLS handshakes (`tls.refused`) and streams to Unix sockets (`streams.unix`).
         paths: Unix sockets of the members on this host, if any.
         ports: candidates for port 0. By default the system chooses.
+        resolver: resolves the hosts of outgoing streams. By default the transport has its own.
     """
 
     def __init__(
@@ -110,7 +112,9 @@ class SocketTransport:
         metrics: Metrics | None = None,
         paths: StreamPaths | None = None,
         ports: Sequence[int] = (),
+        resolver: Resolver | None = None,
     ) -> None:
+        self._resolver = resolver or Resolver()
         self._bind = bind
         self._ports = ports
         self._tls_config = tls
@@ -268,7 +272,8 @@ class SocketTransport:
         host, port = parse_address(to)
         loop = asyncio.get_running_loop()
         tls = self.load_tls()
-        secured = {} if tls is None else {**_secured(tls.client), "server_hostname": host}
+        name = self._resolver.certificate_name(to)
+        secured = {} if tls is None else {**_secured(tls.client), "server_hostname": name}
 
         def factory() -> _Tracker:
             if tls is None:  # uvloop calls this function before it connects.
@@ -280,7 +285,8 @@ class SocketTransport:
         if near is not None:
             return near
         other_error: OSError | None = None
-        for where in await resolve(host):
+        answer = await self._resolver.resolve(host)
+        for where in answer.hosts:
             try:
                 if tls is None:
                     transport, _ = await loop.create_connection(factory, where, port)
@@ -293,6 +299,8 @@ class SocketTransport:
                 other_error = error
             else:
                 return transport
+        if answer.is_stale and other_error is None:  # The peer may run at a new address.
+            raise OSError(f"DNS gives no address for {host}, and nobody listens at its last one")
         raise other_error or refused
 
     async def _connect_by_path(
@@ -607,17 +615,17 @@ class _Packets(asyncio.DatagramProtocol):
     def send(self, to: Address, payload: bytes) -> None:
         now = asyncio.get_running_loop().time()
         known = self._resolved.get(to)
-        if known is not None and known[1] > now:
-            self._send_resolved(known[0], payload)
-            return
         waiting = self._waiting.get(to)
-        if waiting is not None:
-            if len(waiting) < WAITING_PACKETS_MAX:
-                waiting.append(payload)
-            return
-        self._look_up(to, payload)
+        if known is not None:  # An expired address is used until a lookup succeeds.
+            self._send_resolved(known[0], payload)
+            if known[1] <= now and waiting is None:
+                self._look_up(to, [])
+        elif waiting is None:
+            self._look_up(to, [payload])
+        elif len(waiting) < WAITING_PACKETS_MAX:
+            waiting.append(payload)
 
-    def _look_up(self, to: Address, payload: bytes) -> None:
+    def _look_up(self, to: Address, packets: list[bytes]) -> None:
         numeric = socket.AI_NUMERICHOST
         try:
             host, port = parse_address(to)
@@ -629,27 +637,24 @@ class _Packets(asyncio.DatagramProtocol):
             # A host name: resolve it in a thread. This needs only a future, not a task.
             if len(self._waiting) >= RESOLVING_NAMES_MAX:
                 return
-            self._waiting[to] = [payload]
+            self._waiting[to] = packets
             look_up = partial(socket.getaddrinfo, host, port, self._family, socket.SOCK_DGRAM)
             in_thread(look_up, pool="names").add_done_callback(partial(self._looked_up, to))
             return
-        self._remember(to, found[0][4])
-        self._send_resolved(found[0][4], payload)
+        self._use_address(to, found[0][4], packets)
 
     def _looked_up(self, to: Address, future: asyncio.Future[list[Any]]) -> None:  # Any: addrinfo
         packets = self._waiting.pop(to, [])
-        if future.cancelled() or future.exception() is not None:
-            return
-        where = future.result()[0][4]
-        self._remember(to, where)
-        for payload in packets:
-            self._send_resolved(where, payload)
+        if not future.cancelled() and future.exception() is None:
+            self._use_address(to, future.result()[0][4], packets)
 
-    def _remember(self, to: Address, where: SocketAddress) -> None:
+    def _use_address(self, to: Address, where: SocketAddress, packets: list[bytes]) -> None:
         if len(self._resolved) >= RESOLVED_MAX:
             self._resolved.clear()
         until = asyncio.get_running_loop().time() + RESOLVED_SECONDS
         self._resolved[to] = (where, until)
+        for payload in packets:
+            self._send_resolved(where, payload)
 
     def _send_resolved(self, where: SocketAddress, payload: bytes) -> None:
         transport = self._transport

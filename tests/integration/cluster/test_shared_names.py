@@ -2,39 +2,26 @@
 
 from __future__ import annotations
 
+import socket
 import sys
-from unittest.mock import patch
+from pathlib import Path
 
 import pytest
+import trustme
 
-from cache.cluster import ClusterConfig, Node
-from cache.cluster.discovery.names import expand_names
-from cache.cluster.ids import Address
+from cache.cluster import ClusterClient, ClusterConfig, Node, TlsConfig
+from tests.fake_dns import fake_dns
 from tests.integration.waiting import eventually
 from tests.ports import free_port
 
+pytestmark = [
+    pytest.mark.sockets,
+    pytest.mark.skipif(sys.platform != "linux", reason="other systems have one loopback address"),
+]
+
 HOSTS = ["127.0.0.1", "127.0.0.2"]
-RESOLVE = "cache.cluster.discovery.names.resolve"
 
 
-@pytest.mark.parametrize(
-    ("answer", "expected"),
-    [
-        (HOSTS, ["127.0.0.1:1", "127.0.0.2:1"]),
-        (["127.0.0.1", "::1"], ["web:1"]),
-        (["127.0.0.1", "127.0.0.1"], ["web:1"]),
-        (OSError("unknown name"), ["web:1"]),
-    ],
-)
-async def test_only_a_name_of_several_hosts_is_replaced(
-    answer: object, expected: list[str]
-) -> None:
-    with patch(RESOLVE, side_effect=[answer]):
-        assert [*expected, "[::1]:2"] == await expand_names([Address("web:1"), Address("[::1]:2")])
-
-
-@pytest.mark.sockets
-@pytest.mark.skipif(sys.platform != "linux", reason="other systems have one loopback address")
 @pytest.mark.parametrize("named_count", [1, 2])
 async def test_a_node_finds_the_other_host_of_its_own_name(named_count: int) -> None:
     """The name includes the other host at the start, or only later."""
@@ -44,8 +31,44 @@ async def test_a_node_finds_the_other_host_of_its_own_name(named_count: int) -> 
     async def has_met() -> bool:
         return 2 == len(node.members())
 
-    with patch(RESOLVE, return_value=HOSTS[:named_count]) as resolve:
-        async with Node(other), Node(own.with_changes(peers=(f"localhost:{port}",))) as node:
+    with fake_dns(web=HOSTS[:named_count]) as zone:
+        async with Node(other), Node(own.with_changes(peers=(f"web.test:{port}",))) as node:
             assert named_count == len(node.members())
-            resolve.return_value = HOSTS
+            zone["web"] = HOSTS
             await eventually(has_met, within=60.0, what="the merge")
+
+
+async def test_a_client_starts_although_the_first_host_hangs() -> None:
+    port = free_port()
+
+    with fake_dns(web=HOSTS), socket.create_server((HOSTS[0], port)):
+        async with (
+            Node(ClusterConfig.local(bind=f"{HOSTS[1]}:{port}")),
+            ClusterClient([f"web.test:{port}"]) as client,
+        ):
+            assert 1 == await client.map("shop").incr("n")
+
+
+async def test_certificates_need_only_the_names(tmp_path: Path) -> None:
+    port, authority = free_port(), trustme.CA()
+    leaf = authority.issue_cert("web.test", "a.test", "b.test")
+    leaf.private_key_and_cert_chain_pem.write_to_path(pem := tmp_path / "leaf.pem")
+    authority.cert_pem.write_to_path(ca := tmp_path / "ca.pem")
+    tls = TlsConfig(certificate=pem, key=pem, ca=ca, check_hostname=True)
+    peers, secret = (f"web.test:{port}",), "s" * 32
+    first, second = (
+        ClusterConfig.local(
+            bind=f"{host}:{port}", advertise=f"{name}.test:{port}", tls=tls, secret=secret
+        )
+        for host, name in zip(HOSTS, "ab", strict=True)
+    )
+
+    with fake_dns(web=HOSTS, a=HOSTS[:1], b=HOSTS[1:]):
+        async with (
+            Node(first) as founder,
+            Node(second.with_changes(peers=peers)) as joiner,
+            ClusterClient(peers, tls=tls, secret=secret) as client,
+        ):
+            assert [1, 2, 3] == [
+                await one.map("shop").incr("n") for one in (founder, joiner, client)
+            ]

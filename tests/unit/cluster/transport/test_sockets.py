@@ -8,11 +8,13 @@ import errno
 import os
 import socket
 from collections.abc import AsyncIterator
+from functools import partial
 
 import pytest
 
 from cache.cluster.ids import Address, parse_address
 from cache.cluster.transport.sockets import SocketTransport, serve
+from tests.fake_dns import fake_dns
 from tests.ports import free_port
 from tests.unit.cluster.transport.support import RawPeer, eventually
 
@@ -249,3 +251,24 @@ async def test_close_accepts_a_stream_that_has_flushed_its_buffer_after_its_own_
     await eventually(lambda: peer.lost)
 
     await first.transport.close()
+
+
+async def test_the_last_address_of_a_name_is_used_while_dns_is_down(
+    sides: tuple[_Side, _Side], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A refusal at that address is no evidence of a death, because the host may have moved."""
+    monkeypatch.setattr("cache.cluster.transport.sockets.RESOLVED_SECONDS", 0.0)
+    monkeypatch.setattr("cache.cluster.transport.names.FRESH_SECONDS", 0.0)
+    first, second = sides
+    named = Address(f"web.test:{parse_address(second.address)[1]}")
+
+    with fake_dns(web=["127.0.0.1"]) as zone:
+        for count in (1, 2):
+            first.transport.send_packet(named, b"hello")
+            await first.transport.connect(named, RawPeer)
+            await eventually(partial(lambda wanted: wanted == len(second.packets), count))
+            zone.clear()
+        await second.transport.close()
+
+        with pytest.raises(OSError, match="nobody listens at its last one"):
+            await first.transport.connect(named, RawPeer)

@@ -1,0 +1,127 @@
+"""Resolves host names for one node. A name may stand for many hosts, and DNS may be slow or down."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+from cache.cluster.ids import Address, format_address, parse_address
+from cache.threads import is_ip_address, start_lookup
+
+logger = logging.getLogger(__name__)
+
+EXPANSION_PATIENCE: Final = 3.0
+"""Seconds after the start of a lookup at which `expand` uses the previous answer, or else the bare name."""
+
+DIAL_PATIENCE: Final = 0.5
+"""Seconds after the start of a lookup at which `resolve` uses the previous answer, if there is one."""
+
+FRESH_SECONDS: Final = 1.0
+"""Age up to which a previous answer counts as current. A node dials its peers right after their lookup."""
+
+STALE_SECONDS_MAX: Final = 3600.0
+"""Age at which an answer is no longer used, because the host may have been retired."""
+
+NAMES_MAX: Final = 4096
+"""Names that one resolver keeps. Membership updates can bring any names."""
+
+
+class Answer(NamedTuple):
+    """The IP addresses of a host, IPv4 first."""
+
+    hosts: list[str]
+    is_stale: bool = False
+    """Whether they come from an earlier lookup, because the latest one has failed or is slow."""
+
+
+class _Name:
+    """A host name, its last answer, and its lookup in progress."""
+
+    def __init__(self, host: str) -> None:
+        self._host = host
+        self._hosts: list[str] = []
+        self._lookup: asyncio.Future[list[str]] | None = None
+        self._started_at = self._answered_at = -math.inf
+        self._is_failing = False
+
+    async def resolve(self, patience: float, *, awaits_first: bool) -> Answer:
+        """Return the lookup's answer, or the previous one if the lookup fails or outlasts `patience`."""
+        now = asyncio.get_running_loop().time()
+        if self._lookup is None:
+            self._lookup, self._started_at = start_lookup(self._host), now
+            self._lookup.add_done_callback(self._record)
+        lookup, age = self._lookup, now - self._answered_at
+        has_answer = age < STALE_SECONDS_MAX
+        timeout = None if awaits_first and not has_answer else self._started_at + patience - now
+        await asyncio.wait([lookup], timeout=timeout)
+        if has_answer and (not lookup.done() or lookup.exception()):
+            return Answer(self._hosts, is_stale=age >= FRESH_SECONDS)
+        return Answer(lookup.result() if lookup.done() else [])
+
+    def _record(self, lookup: asyncio.Future[list[str]]) -> None:
+        error = lookup.exception()
+        if error is None:
+            self._hosts, self._answered_at = lookup.result(), lookup.get_loop().time()
+        elif not self._is_failing:
+            logger.info("transport.lookup_failed host=%s error=%s", self._host, error)
+        self._lookup, self._is_failing = None, error is not None
+
+
+class Resolver:
+    """Shares lookups between callers, and serves stale answers while DNS fails (as in RFC 8767)."""
+
+    def __init__(self) -> None:
+        self._names: dict[str, _Name] = {}
+        self._expanded: dict[Address, list[Address]] = {}
+
+    async def resolve(self, host: str) -> Answer:
+        """Return the addresses of a host. The lookup outlives a cancelled caller, so a retry can use it.
+
+        Raises:
+            OSError: the lookup failed, and there is no recent answer.
+        """
+        if is_ip_address(host):
+            return Answer([host])
+        return await self._name(host).resolve(DIAL_PATIENCE, awaits_first=True)
+
+    def _name(self, host: str) -> _Name:
+        if len(self._names) >= NAMES_MAX:
+            self._names.clear()
+            self._expanded.clear()
+        return self._names.setdefault(host, _Name(host))
+
+    async def expand(self, peers: Sequence[Address]) -> list[Address]:
+        """Replace each name of several hosts with their addresses, because a connection reaches only one."""
+        names = list(filter(is_name, peers))
+        found = dict(zip(names, await asyncio.gather(*map(self._expand, names)), strict=True))
+        return list(dict.fromkeys(one for peer in peers for one in found.get(peer, [peer])))
+
+    async def _expand(self, peer: Address) -> list[Address]:
+        name, port = parse_address(peer)
+        with suppress(OSError):  # The connection to the name reports the error.
+            answer = await self._name(name).resolve(EXPANSION_PATIENCE, awaits_first=False)
+            if len(hosts := of_first_family(answer.hosts)) > 1:
+                self._expanded[peer] = [format_address(host, port) for host in hosts]
+                return self._expanded[peer]
+        return [peer]
+
+    def certificate_name(self, address: Address) -> str:
+        """Return the host that a certificate at `address` must name. An expanded address keeps its name."""
+        names = (name for name, addresses in self._expanded.items() if address in addresses)
+        return parse_address(next(names, address))[0]
+
+
+def is_name(peer: Address) -> bool:
+    """Return whether `peer` is a valid address whose host is not an IP address."""
+    with suppress(ValueError):
+        return not is_ip_address(parse_address(peer)[0])
+    return False
+
+
+def of_first_family(hosts: Sequence[str]) -> list[str]:
+    """Return the distinct addresses of the first one's family. A dual-stack host then counts once."""
+    return list(dict.fromkeys(one for one in hosts if (":" in one) == (":" in hosts[0])))
