@@ -45,6 +45,7 @@ from cache.cluster.membership.outputs import (
     StreamProbe,
     StreamProbed,
 )
+from cache.cluster.membership.search import Round, Search, Step
 from cache.cluster.membership.standing import Standing
 from cache.cluster.membership.swim import Swim
 from cache.cluster.scope import Scope
@@ -82,9 +83,6 @@ FORMING_TURN: Final = 0.5
 
 REDIAL_INTERVAL: Final = 1.0
 """Seconds between two attempts to reach an absent peer, if the timers of SWIM are slower."""
-
-PRIORITY_PREFIX: Final = " "
-"""Precedes the id of a node that waits to be found, so that its rank is lower than every plain id."""
 
 LEAVE_ROUNDS: Final = 3
 """Number of times that the leave message is sent, because packets may be lost."""
@@ -143,7 +141,7 @@ class MembershipService:
     may_form_cluster = True
     """Whether `join` may form a cluster, or join one whose members are all leaving."""
     is_on_only_listed_host = False
-    """Whether `config.peers` of the siblings names only their own host."""
+    """Whether `config.peers` of the siblings has a single entry, which includes their own host."""
 
     def __init__(
         self,
@@ -194,12 +192,7 @@ class MembershipService:
         """The addresses that have reported an equal member list since the members last changed."""
         self._disconnected: set[Address] = set()
         """The peers whose links have broken since they last reported an equal member list."""
-        self._rank: str = member
-        """The searching node with the lowest rank forms the cluster; see `PRIORITY_PREFIX`."""
-        self._found_by: dict[Address, None] = {}
-        """The members that have contacted this node while it waited to be found."""
-        self._own_addresses = {address}
-        """The addresses and names under which this node has reached itself."""
+        self._search = Search(member, address)
         self._register_gauges()
         rpc.register(StreamPing, self._on_stream_ping)
         rpc.register(PushPull, self._on_push_pull)
@@ -441,76 +434,70 @@ class MembershipService:
         return responses
 
     async def _find_cluster(self, timeout: float, now: Callable[[], float]) -> list[PushPull]:
-        """Return the peers' member lists, longest first, or an empty list if there is no cluster.
-
-        If several nodes search at once, the one with the lowest rank forms the cluster. It first waits for a
-        whole round in which the others still search, because a node that knows a cluster joins it by then.
-        """
-        deadline = now() + timeout
+        """Return the peers' member lists, longest first, or an empty list if there is no cluster."""
+        search, deadline = self._search, now() + timeout
         warn_at = math.inf if self._finder.is_only_host else now() + SEARCH_WARNING_DELAY
-        was_first, waiting = False, None
+        waiting: asyncio.Task[None] | None = None
+        search.restart()
         while True:
             self._swim.peers = await self._finder.find()
-            peers = [*self.peers(), *self._found_by]
-            responses = await asyncio.gather(*(self._request_join(peer) for peer in peers))
-            if peers and self.gate is not None and await self.gate.await_ticket():
-                deadline, was_first = now() + timeout, False
+            targets = search.begin_round(self.peers())
+            responses = await asyncio.gather(*map(self._request_join, targets))
+            if targets and self.gate is not None and await self.gate.await_ticket():
+                deadline = now() + timeout
+                search.restart()
                 continue  # The responses are from before this node was admitted.
             if found := _member_lists(responses):
                 return found
             _check_not_rejected(responses)
-            is_first = all(map(self._comes_before, peers, responses))
-            if self._must_be_found():
-                self._take_priority()
-                if is_first:
-                    waiting = waiting or self._scope.spawn(self._await_redials(), name="redials")
-                    if not waiting.done():
-                        await asyncio.sleep(JOIN_RETRY_INTERVAL)
-                        continue
-            if all(peer in self._refused for peer in peers):
-                self._begin_alone(peers)
-                break
-            if is_first and was_first:
-                logger.info(
-                    "member.first peers=%s: they are waiting, so this member forms the cluster",
-                    peers,
-                )
-                break
-            was_first = is_first
-            if now() >= deadline and not any(map(self._must_wait_for, responses)):
-                self._check_no_cluster_runs(responses)
-                return await self._await_turn(dict(zip(peers, responses, strict=True)))
-            if now() >= warn_at and any(isinstance(one, CacheError) for one in responses):
-                warn_at = math.inf
-                _warn_of_long_search(dict(zip(peers, responses, strict=True)), deadline - now())
+            last_round, must_be_found = (
+                dict(zip(targets, responses, strict=True)),
+                self._must_be_found(),
+            )
+            step = search.end_round(
+                last_round,
+                self._refused,
+                awaits_contact=must_be_found and not (waiting and waiting.done()),
+                is_late=now() >= deadline,
+            )
+            if must_be_found and self._finder.host_member is None:
+                search.take_priority()  # A worker leaves that to its host member, which others dial.
+            match step:
+                case Step.AWAIT_CONTACT if waiting is None:
+                    waiting = self._scope.spawn(self._sleep_for_redials(), name="redials")
+                case Step.FORM_ALONE:
+                    self._begin_alone(targets)
+                    return []
+                case Step.FORM_FIRST:
+                    logger.info(
+                        "member.first peers=%s: none has a cluster, so this one forms it", targets
+                    )
+                    return []
+                case Step.GIVE_UP:
+                    self._check_no_cluster_runs(last_round)
+                    return await self._await_turn(last_round)
+                case Step.REPEAT if now() >= warn_at and any(
+                    isinstance(one, CacheError) for one in responses
+                ):
+                    warn_at = math.inf
+                    _warn_of_long_search(last_round, max(0.0, deadline - now()))
             await asyncio.sleep(JOIN_RETRY_INTERVAL)
-        return []
 
     def _must_be_found(self) -> bool:
         """Return whether this node may have a cluster, but knows no peer through which to find it."""
         if self._finder.is_only_host or not (self._config.peers or self._config.discovery):
             return False
         # A lookup may also return addresses of this host at which the node does not listen.
-        useless = self._own_addresses | (self._refused.keys() - self._config.peers)
+        useless = self._search.own_addresses | (self._refused.keys() - self._config.peers)
         return self.is_on_only_listed_host or useless.issuperset(self._swim.peers)
 
-    def _take_priority(self) -> None:
-        """Make joining nodes wait for this one. A worker lets its host member, which others dial, do that."""
-        if self._finder.host_member is None:
-            self._rank = PRIORITY_PREFIX + self.local().id
-
-    async def _await_redials(self) -> None:
+    async def _sleep_for_redials(self) -> None:
         """Sleep until running members have had time to redial this node. A stall uses up only one step."""
         config = self._config
         seconds = min(2 * REDIAL_INTERVAL + config.gossip.probe_timeout, config.join_timeout / 2)
         logger.info("member.awaits_contact seconds=%g: it has found no peer but itself", seconds)
         for _ in range(int(seconds / JOIN_RETRY_INTERVAL)):
             await asyncio.sleep(JOIN_RETRY_INTERVAL)
-
-    def _must_wait_for(self, response: Reply | CacheError) -> bool:
-        """Return whether the responder waits to be found, and will then form the cluster before this node."""
-        rank = response.member if isinstance(response, Looking) else self._rank
-        return rank < self._rank and rank.startswith(PRIORITY_PREFIX)
 
     def _begin_alone(self, peers: Sequence[Address]) -> None:
         if peers:
@@ -521,7 +508,7 @@ class MembershipService:
             )
             self._scope.spawn(self._warn_if_still_alone(peers), name="still_alone")
 
-    async def _await_turn(self, last_round: dict[Address, Reply | CacheError]) -> list[PushPull]:
+    async def _await_turn(self, last_round: Round) -> list[PushPull]:
         """Return the member lists of searching peers that form a cluster before this node's turn.
 
         A silent peer makes a round last for seconds, so the other responses are outdated at its end. Nodes
@@ -530,7 +517,7 @@ class MembershipService:
         searching = {
             peer: one.member for peer, one in last_round.items() if isinstance(one, Looking)
         }
-        earlier = {member for member in searching.values() if member < self._rank}
+        earlier = {member for member in searching.values() if member < self._search.rank}
         turn = self._clock.monotonic() + FORMING_TURN * len(earlier)
         while True:
             found = _member_lists(await asyncio.gather(*map(self._request_join, searching)))
@@ -543,7 +530,7 @@ class MembershipService:
                 return []
             await asyncio.sleep(JOIN_RETRY_INTERVAL)
 
-    def _check_no_cluster_runs(self, responses: Sequence[Reply | CacheError]) -> None:
+    def _check_no_cluster_runs(self, last_round: Round) -> None:
         """Raise `UnavailableError` if a peer is a running member, although none admitted this node.
 
         A second, empty cluster would miss every key and add keys that already exist. A peer that does not
@@ -551,12 +538,18 @@ class MembershipService:
         paused, and must not keep the application from starting.
         """
         kinds = OverloadedError if self._finder.is_only_host else RUNNING_PEER_ERRORS
-        signs = [response for response in responses if isinstance(response, kinds)]
+        signs = [response for response in last_round.values() if isinstance(response, kinds)]
         if signs:
             raise UnavailableError(
                 f"members are running, but none admitted this one within {self._config.join_timeout:g} s "
                 f"(join_timeout): {'; '.join(map(str, signs))}. Check that they are not paused or "
                 "overloaded, and that no other program listens on their ports."
+            )
+        if callers := self._search.unreachable_callers(self._clock.monotonic()):
+            raise UnavailableError(
+                f"the member at {callers[0]} contacts this one, but was not reached within "
+                f"{self._config.join_timeout:g} s (join_timeout): {last_round[callers[0]]}. Check this "
+                "host's DNS, both firewalls, and that member's `advertise`."
             )
 
     async def _warn_if_still_alone(self, peers: Sequence[Address]) -> None:
@@ -576,12 +569,6 @@ class MembershipService:
             self._config.join_timeout,
         )
 
-    def _comes_before(self, peer: Address, response: Reply | CacheError) -> bool:
-        """Return whether `peer` is absent, waits for this node to form the cluster, or is this node."""
-        if isinstance(response, Looking):
-            return response.member >= self._rank
-        return peer in self._refused
-
     async def _request_join(self, peer: Address) -> Reply | CacheError:
         self._refused.pop(peer, None)
         try:
@@ -590,8 +577,7 @@ class MembershipService:
                 return UnavailableError(f"{peer}: one of the two nodes is not admitted")
             request = PushPull(join=True, records=[])
             response = await self._rpc.call(peer, request, timeout=EXCHANGE_TIMEOUT, anybody=True)
-            if response == Looking(member=self._rank):
-                self._own_addresses.add(peer)
+            self._search.note_response(peer, response)
             is_rejected = isinstance(response, JoinVerdict)
             return JoinRefusedError(f"{peer}: {ADMIT_DIFFERS}") if is_rejected else response
         except CacheError as error:
@@ -693,11 +679,15 @@ class MembershipService:
 
     async def _run_exchanges(self, address: Address) -> None:
         """Exchange member lists with `address`, and then with the queued addresses."""
-        await self._exchange(address)
-        while self._queued and self._joined:
+        while True:
+            try:
+                await self._exchange(address)
+            finally:
+                self._exchanging.pop(address, None)
+            if not (self._queued and self._joined):
+                return
             address, _ = self._queued.popitem(last=False)
             self._exchanging[address] = None
-            await self._exchange(address)
 
     async def _exchange(self, address: Address) -> None:
         until = self._clock.monotonic() + EXCHANGE_TIMEOUT
@@ -720,8 +710,6 @@ class MembershipService:
                 self._driver.post(Exchanged(response.records))
         except CacheError as error:
             logger.debug("member.exchange_failed address=%s error=%s", address, error)
-        finally:
-            self._exchanging.pop(address, None)
 
     def _records(self) -> list[MemberRecord]:
         return [member.to_record() for member in self._swim.view.members.all()]
@@ -735,9 +723,8 @@ class MembershipService:
 
     def _on_compare(self, message: CompareMembers, peer: Peer) -> Reply:
         if not self._joined:
-            waits_to_be_found = self._rank.startswith(PRIORITY_PREFIX)
-            if waits_to_be_found and peer.address and len(self._found_by) < EXCHANGES_MAX:
-                self._found_by[peer.address] = None
+            if peer.address and not self._finder.is_only_host:
+                self._search.note_caller(peer.address, self._clock.monotonic())
             raise UnavailableError("this member has not joined yet")
         return MembersCompared(equal=self._swim.view.agrees(message.digest))
 
@@ -749,7 +736,7 @@ class MembershipService:
             self._joining_until = self.joiners()
             self._joining_until[peer.member] = self._clock.monotonic() + JOIN_SECONDS
         if not self._joined and message.join:
-            return Looking(member=self._rank)
+            return Looking(member=self._search.rank)
         if not self._joined:
             raise UnavailableError("this member has not joined yet")
         if message.join and self._swim.view.left:
@@ -811,7 +798,7 @@ def _local_member(config: ClusterConfig, member: MemberId, address: Address) -> 
     )
 
 
-def _warn_of_long_search(last_round: dict[Address, Reply | CacheError], seconds: float) -> None:
+def _warn_of_long_search(last_round: Round, seconds: float) -> None:
     logger.warning(
         "member.awaits_peers peers=%s: they do not respond, but may run a cluster. This start waits for"
         " another %.0f s. Start their hosts, remove them from peers, or lower join_timeout",

@@ -12,14 +12,16 @@ from unittest.mock import patch
 import pytest
 
 from cache.cluster import ClusterConfig, Node, PeersFunction, Siblings, StaticPeers
+from cache.cluster.membership.search import PRIORITY_PREFIX
 from cache.cluster.membership.service import (
     EXCHANGES_MAX,
-    PRIORITY_PREFIX,
     REDIAL_INTERVAL,
     MembershipService,
 )
 from cache.cluster.membership.swim import Swim
+from cache.errors import UnavailableError
 from cache.testing import TestCluster, run_cluster
+from tests.fake_dns import fake_dns
 from tests.integration.inside import node_of, run_on
 from tests.ports import free_ports
 
@@ -228,7 +230,9 @@ async def test_a_node_waits_only_if_its_single_peer_is_its_own_name(peer_count: 
     config = ClusterConfig.local(bind=f"127.0.0.1:{ports[0]}", peers=peers, join_timeout=1.0)
 
     async with Node(config) as node:
-        assert (peer_count == 1) == node._services.membership._rank.startswith(PRIORITY_PREFIX)
+        assert (peer_count == 1) == node._services.membership._search.rank.startswith(
+            PRIORITY_PREFIX
+        )
 
 
 @pytest.mark.sockets
@@ -242,3 +246,36 @@ async def test_a_worker_forms_no_cluster_before_it_has_taken_over_the_port(tmp_p
     with patch("cache.cluster.node.require_free", side_effect=attempts):
         async with Node(config) as worker:
             assert not worker._is_founder
+
+
+@pytest.mark.sockets
+@pytest.mark.slow
+async def test_a_member_that_restarts_while_dns_is_down_keeps_the_counters() -> None:
+    """The survivor dials the name's last address, and the restarted member calls back."""
+    ports = free_ports(2)
+    peers = tuple(f"web.test:{port}" for port in ports)
+    first, second = (ClusterConfig.lan(bind=f"127.0.0.1:{port}", peers=peers) for port in ports)
+
+    with fake_dns(web=["127.0.0.1"]) as zone:
+        async with Node(first):
+            async with Node(second) as node:
+                await node.map("shop").set("n", 100)
+            zone.clear()
+
+            async with Node(second) as restarted:
+                assert 101 == await restarted.map("shop").incr("n")
+
+
+@pytest.mark.sockets
+@pytest.mark.slow
+async def test_a_start_fails_if_it_cannot_reach_a_member_that_contacts_it() -> None:
+    ports = free_ports(2)
+    first, second = (f"127.0.0.1:{port}" for port in ports)
+    name, secret = f"web.test:{ports[0]}", "s" * 32
+
+    with fake_dns():
+        async with Node(
+            ClusterConfig.lan(bind=first, advertise=name, peers=(second,), secret=secret)
+        ):
+            with pytest.raises(UnavailableError, match=f"the member at {name} contacts this one"):
+                await Node(ClusterConfig.local(bind=second, peers=(name,), secret=secret)).start()
