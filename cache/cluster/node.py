@@ -142,15 +142,13 @@ class Node:
         self._finder = Finder(self.config, self._metrics, self._standbys)
         self._processors = build_processors(self.config)
         self._given_environment = environment
-        if environment is None:
-            environment = system_environment(
-                tls=self.config.tls,
-                metrics=self._metrics,
-                paths=self._finder.stream_paths,
-                resolver=self._finder.resolver,
-                ports=port_choices(self.config.port_range),
-            )
-        self._environment = environment
+        self._environment = environment = environment or system_environment(
+            tls=self.config.tls,
+            metrics=self._metrics,
+            paths=self._finder.stream_paths,
+            resolver=self._finder.resolver,
+            ports=port_choices(self.config.port_range),
+        )
         self._has_siblings = self._finder.stream_paths is not None
         own = self.config
         if own.admit == "ask" and (self._has_siblings or host_member is not None):

@@ -36,7 +36,7 @@ Round = Mapping[Address, Reply | CacheError]
 
 
 class Step(Enum):
-    """What follows a round in which no member admitted the node."""
+    """A node's action after a round in which no member admitted it."""
 
     REPEAT = auto()
     AWAIT_CONTACT = auto()
@@ -47,7 +47,7 @@ class Step(Enum):
 
 
 class Search:
-    """What one node has learnt in its search."""
+    """The state of one node's search: its rank, its callers and its last round."""
 
     def __init__(self, member: MemberId, address: Address) -> None:
         self._member = member

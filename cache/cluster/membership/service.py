@@ -367,13 +367,13 @@ class MembershipService:
 
     async def search(self, addresses: Sequence[Address]) -> None:
         """Exchange member lists with the discovery's current peers, and with the nodes at `addresses`."""
-        own = self.local().address
+        own, known = self.local().address, dict.fromkeys((*self.peers(), *addresses))
         async with (
             asyncio.TaskGroup() as tasks
         ):  # A slow lookup must not delay the known addresses.
-            tasks.create_task(self.meet([one for one in dict.fromkeys(addresses) if one != own]))
+            tasks.create_task(self.meet([one for one in known if one != own]))
             found = await self._finder.find()
-            await self.meet([one for one in found if one != own and one not in addresses])
+            await self.meet([one for one in found if one != own and one not in known])
 
     async def _check_not_clone(self, responses: Sequence[PushPull]) -> None:
         """Raise `StorageMismatchError` if a member with the same Raft logs responds.
