@@ -61,6 +61,9 @@ class LockToken(int):
         token.lost = asyncio.Event()
         return token
 
+    def __str__(self) -> str:
+        return str(int(self))
+
     def __repr__(self) -> str:
         return f"<LockToken {int(self)}{' lost' * self.lost.is_set()}>"
 
