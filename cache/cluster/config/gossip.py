@@ -49,9 +49,9 @@ class GossipConfig:
     """Exclusive upper limit of the local health score, which stretches the probe interval (Lifeguard)."""
 
     rejoin_interval: float = 5.0
-    """Seconds between two attempts to reach a peer that is not a member. Attempts never stop.
+    """Seconds between two lookups of the peers, and between two attempts to reach a dead member.
 
-    Absent peers that the last lookup has named are also tried every second.
+    A peer that is not a member is tried at this interval, but at least once a second. Attempts never stop.
     """
 
     packet_bytes_max: int = 1400
