@@ -11,11 +11,9 @@ import asyncio
 import atexit
 import faulthandler
 import functools
-import ipaddress
 import os
 import select
 import signal
-import socket
 import sys
 import threading
 import traceback
@@ -166,41 +164,6 @@ def singleton(make: Callable[[], R]) -> Callable[[], R]:
         return made[None] if made else made.setdefault(None, make())
 
     return get
-
-
-async def resolve(host: str) -> list[str]:
-    """Return the IP addresses of `host`, IPv4 first, as users expect of "localhost".
-
-    Pass these to asyncio, which would resolve a name in the default executor.
-
-    Raises:
-        OSError: the name is unknown or malformed.
-    """
-    with suppress(ValueError):
-        return [str(ipaddress.ip_address(host))]
-    return await start_lookup(host)
-
-
-def is_ip_address(host: str) -> bool:
-    """Return whether `host` is an IPv4 or IPv6 address, which needs no lookup."""
-    with suppress(ValueError):
-        ipaddress.ip_address(host)
-        return True
-    return False
-
-
-def start_lookup(host: str) -> asyncio.Future[list[str]]:
-    """Return the future of a name's IP addresses, with the order and the errors of `resolve`."""
-    return in_thread(_look_up, host, pool="names")
-
-
-def _look_up(host: str) -> list[str]:
-    try:
-        found = socket.getaddrinfo(host, None, 0, socket.SOCK_STREAM)
-    except UnicodeError as error:
-        raise socket.gaierror(socket.EAI_NONAME, f"{host!r} is not a valid host name") from error
-    found.sort(key=lambda entry: entry[0] != socket.AF_INET)
-    return [str(entry[4][0]) for entry in found]
 
 
 _PIPED_SIGNALS: Final[set[int]] = set()

@@ -29,7 +29,7 @@ from cache.errors import (
     RemoteProtocolError,
     UnavailableError,
 )
-from cache.threads import resolve
+from cache.lookups import resolve
 
 Word = bytes | str | int
 Command = tuple[Word, ...]

@@ -13,15 +13,13 @@ import asyncio
 import socket
 from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
-from cache.asyncio_cleanup import mark_retrieved, shielded
 from cache.cluster.config.checks import check_address, require
 from cache.cluster.discovery.base import Discovery, Presence
 from cache.cluster.ids import Address, format_address, parse_address
 from cache.errors import ConfigError
-from cache.threads import in_thread
+from cache.lookups import resolve
 
 if TYPE_CHECKING:
     from dns.asyncresolver import Resolver
@@ -119,32 +117,16 @@ class _DnsPresence(Presence):
 class System(Lookup):
     """The system's resolver; for SRV records, the name servers that the system has."""
 
-    def __init__(self) -> None:
-        self._lookups: dict[str, asyncio.Future[Sequence[str]]] = {}
-
     async def addresses(self, name: str) -> Sequence[str]:
-        """Resolve in a thread. Callers share one query per name, because a thread cannot be cancelled."""
-        lookup = self._lookups.get(name)
-        if lookup is None:
-            lookup = self._lookups[name] = in_thread(_addresses, name, pool="names")
-            lookup.add_done_callback(partial(self._on_resolved, name))
-        return await shielded(lookup)
-
-    def _on_resolved(self, name: str, lookup: asyncio.Future[Sequence[str]]) -> None:
-        self._lookups.pop(name, None)
-        mark_retrieved(lookup)
+        """Resolve in a thread."""
+        try:
+            return await resolve(name)
+        except socket.gaierror as error:
+            raise OSError(f"{name} cannot be looked up: {error}") from error
 
     async def services(self, name: str) -> Sequence[tuple[str, int]]:
         """Query the system's name servers for SRV records."""
         return await Servers(()).services(name)
-
-
-def _addresses(name: str) -> Sequence[str]:
-    try:
-        found = socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)
-    except (socket.gaierror, UnicodeError) as error:
-        raise OSError(f"{name} cannot be looked up: {error}") from error
-    return [str(entry[4][0]) for entry in found]
 
 
 class Servers(Lookup):

@@ -24,7 +24,7 @@ from cache.cluster.config.checks import is_loopback, port_choices
 from cache.cluster.ids import PROCESS_TAG, VISITOR_TAG, Address, format_address, parse_address
 from cache.cluster.transport.names import is_name, of_first_family
 from cache.errors import ConfigError
-from cache.threads import is_ip_address, resolve
+from cache.lookups import is_ip_address, resolve
 
 logger = logging.getLogger(__name__)
 

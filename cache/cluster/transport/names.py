@@ -10,7 +10,7 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from cache.cluster.ids import Address, format_address, parse_address
-from cache.threads import is_ip_address, start_lookup
+from cache.lookups import NAMES_MAX, is_ip_address, start_lookup
 
 logger = logging.getLogger(__name__)
 
@@ -25,9 +25,6 @@ FRESH_SECONDS: Final = 1.0
 
 STALE_SECONDS_MAX: Final = 3600.0
 """Age at which an answer is no longer used, because the host may have been retired."""
-
-NAMES_MAX: Final = 4096
-"""Names that one resolver keeps. Membership updates can bring any names."""
 
 
 class Answer(NamedTuple):

@@ -30,8 +30,8 @@ from cache.cluster.transport.inherited import HasDescriptor, let_go
 from cache.cluster.transport.names import Resolver
 from cache.cluster.transport.tls import TlsContexts
 from cache.forks import watch
+from cache.lookups import resolve, start_lookup
 from cache.metrics import Metrics
-from cache.threads import in_thread, resolve
 
 with suppress(ImportError):  # Windows lacks these modules.
     import fcntl
@@ -64,7 +64,7 @@ WAITING_PACKETS_MAX: Final = 8
 
 RESOLVING_NAMES_MAX: Final = 64
 """Names being resolved at once. Packets to further names are dropped. Membership updates can bring any names,
-and each takes a thread of the loop's executor, which also resolves the addresses of streams.
+and each takes a thread.
 """
 
 PACKET_BUFFER_BYTES_MAX: Final = 1024 * 1024
@@ -638,15 +638,15 @@ class _Packets(asyncio.DatagramProtocol):
             if len(self._waiting) >= RESOLVING_NAMES_MAX:
                 return
             self._waiting[to] = packets
-            look_up = partial(socket.getaddrinfo, host, port, self._family, socket.SOCK_DGRAM)
-            in_thread(look_up, pool="names").add_done_callback(partial(self._looked_up, to))
+            start_lookup(host).add_done_callback(partial(self._looked_up, to, port))
             return
         self._use_address(to, found[0][4], packets)
 
-    def _looked_up(self, to: Address, future: asyncio.Future[list[Any]]) -> None:  # Any: addrinfo
-        packets = self._waiting.pop(to, [])
-        if not future.cancelled() and future.exception() is None:
-            self._use_address(to, future.result()[0][4], packets)
+    def _looked_up(self, to: Address, port: int, lookup: asyncio.Future[list[str]]) -> None:
+        packets, is_ipv6 = self._waiting.pop(to, []), self._family == socket.AF_INET6
+        found = () if lookup.exception() else lookup.result()
+        if hosts := [one for one in found if (":" in one) == is_ipv6]:
+            self._use_address(to, (hosts[0], port), packets)
 
     def _use_address(self, to: Address, where: SocketAddress, packets: list[bytes]) -> None:
         if len(self._resolved) >= RESOLVED_MAX:

@@ -462,10 +462,26 @@ shop = open_shop()
 
 RESOLVING: Final = """
 import atexit
-from cache.threads import resolve
+from cache.lookups import resolve
 loop = asyncio.new_event_loop()
 loop.run_until_complete(resolve("localhost"))
 atexit.register(lambda: print(bool(loop.run_until_complete(resolve("localhost")))))
+"""
+
+SILENT_NAME_SERVER: Final = """
+import atexit, socket
+from cache.cluster.transport.names import Resolver
+
+def refuse(thread):
+    raise RuntimeError("can't create new thread at interpreter shutdown")
+
+def resolve():
+    print(loop.run_until_complete(resolver.resolve("localhost")).hosts[0])
+
+loop, resolver = asyncio.new_event_loop(), Resolver()
+resolve()
+socket.getaddrinfo = lambda *_: threading.Event().wait()
+atexit.register(resolve)
 """
 
 STORING: Final = """
@@ -1531,6 +1547,14 @@ def test_a_first_call_after_the_exit_hook_leaves_the_dump_alone(run: Run) -> Non
 
 def test_host_names_are_resolved_while_the_interpreter_exits(run: Run) -> None:
     assert (0, "True") == run(RESOLVING)
+
+
+@pytest.mark.parametrize("before", ["", "resolve()", "threading.Thread.start = refuse"])
+def test_a_silent_name_server_does_not_block_the_exit(run: Run, before: str) -> None:
+    """The lookup begins during the exit, before it, or when no thread can start, as on Python 3.12."""
+    code, output = run(SILENT_NAME_SERVER + before)
+
+    assert (0, ["127.0.0.1"] * (2 + (before == "resolve()"))) == (code, output.split())
 
 
 def test_a_store_that_uses_threads_gets_the_queued_writes_at_exit(run: Run) -> None:

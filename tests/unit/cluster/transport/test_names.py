@@ -68,3 +68,16 @@ async def test_a_slow_lookup_is_shared_and_serves_later_callers() -> None:
         assert Answer(HOSTS) == await resolver.resolve("web.test")
         assert Answer(HOSTS, is_stale=True) == await resolver.resolve("web.test")
         assert EXPANDED == await resolver.expand([WEB])
+
+
+async def test_patience_counts_from_the_start_of_a_shared_lookup() -> None:
+    resolver = Resolver()
+    with (
+        patch.object(names, "EXPANSION_PATIENCE", 0.01),
+        patch.object(names, "start_lookup", return_value=asyncio.Future[list[str]]()),
+        patch("asyncio.wait", wraps=asyncio.wait) as wait,
+    ):
+        await resolver.expand([WEB])
+        await resolver.expand([WEB])
+
+    assert wait.call_args.kwargs["timeout"] < 0.005
