@@ -7,7 +7,10 @@ In each round, the node requests to join through all of its targets. It forms a 
   cluster has joined it by the second round.
 * Its timeout has passed, and there is no sign of a running member.
 
-A node that knows no other peer first waits for a member to contact it.
+A node that knows no other peer first waits for a member to contact it. Two kinds of nodes form no cluster:
+
+* One that a member keeps contacting, even if it cannot reach that member.
+* A worker with a host member. Other hosts contact only the host member, so that one decides.
 """
 
 from __future__ import annotations
@@ -25,11 +28,17 @@ from cache.errors import CacheError
 PRIORITY_PREFIX: Final = " "
 """Precedes the id of a node that waits to be found, so that its rank is lower than every plain id."""
 
+WORKER_PREFIX: Final = "~"
+"""Precedes the id of a worker with a host member, so that no other node waits for it."""
+
 CALLERS_MAX: Final = 16
 """Callers that become targets. One that responds is enough."""
 
 CONTACT_SECONDS: Final = 6.0
 """Seconds for which a contact shows that the caller runs. A slow member redials within that time."""
+
+HOST_MEMBER_GRACE: Final = 20.0
+"""Seconds after its timeout for which a worker waits for a host member that is absent or searching."""
 
 Round = Mapping[Address, Reply | CacheError]
 """Each target's response to a join request."""
@@ -43,22 +52,30 @@ class Step(Enum):
     """Repeat the round, and start the wait for a contact unless it is running."""
     FORM_ALONE = auto()
     FORM_FIRST = auto()
-    GIVE_UP = auto()
+    TIME_OUT = auto()
+    """Form a cluster, unless a response shows a running member."""
+    FAIL = auto()
+    """Raise an error that has `Search.failure`."""
 
 
 class Search:
     """The state of one node's search: its rank, its callers and its last round."""
 
-    def __init__(self, member: MemberId, address: Address) -> None:
+    def __init__(
+        self, member: MemberId, address: Address, host_member: Address | None = None
+    ) -> None:
         self._member = member
-        self.rank: str = member
+        self._host_member = host_member
+        self.rank: str = member if host_member is None else WORKER_PREFIX + member
         """The searching node with the lowest rank forms the cluster."""
         self.own_addresses = {address}
         """The addresses and names under which this node has reached itself."""
-        self._callers: dict[Address, None] = {}
-        """The members that have contacted this node."""
-        self._unreached: dict[Address, float] = {}
-        """The callers that did not respond in the last round, and when each has called since it failed."""
+        self.failure = ""
+        """The reason for `Step.FAIL`, and its remedy."""
+        self._callers: dict[Address, float] = {}
+        """The members that have contacted this node, with the instant of each one's latest contact."""
+        self._unreached_at: dict[Address, float] = {}
+        """The end of the first round in which each caller did not respond."""
         self._has_new_caller = self._was_first = False
 
     def restart(self) -> None:
@@ -67,10 +84,11 @@ class Search:
 
     def note_caller(self, address: Address, now: float) -> None:
         """Record a running member's contact. This node may not list it, or may fail to resolve its name."""
-        if address in self._unreached:
-            self._unreached[address] = now
-        elif address not in self._callers and len(self._callers) < CALLERS_MAX:
-            self._callers[address], self._has_new_caller = None, True
+        is_new = address not in self._callers
+        if is_new and len(self._callers) >= CALLERS_MAX:
+            return
+        self._callers[address] = now
+        self._has_new_caller |= is_new
 
     def note_response(self, target: Address, response: Reply) -> None:
         """Record `target` as an own address if this node has sent the response."""
@@ -87,27 +105,43 @@ class Search:
         return list(dict.fromkeys((*peers, *self._callers)))
 
     def end_round(
-        self, responses: Round, refused: Collection[Address], *, awaits_contact: bool, is_late: bool
+        self,
+        responses: Round,
+        refused: Collection[Address],
+        *,
+        now: float,
+        overdue: float,
+        awaits_contact: bool,
     ) -> Step:
         """Return the next step.
 
         Args:
             responses: the round's responses, of which none is a member list.
             refused: the addresses that have refused the connection.
+            now: the instant, on the clock of `note_caller`.
+            overdue: seconds since the timeout, or a negative number before it.
             awaits_contact: whether this node knows no other peer, and has not finished its wait.
-            is_late: whether the timeout has passed.
         """
         if self._has_new_caller:
             return Step.REPEAT
+        failed = [target for target, one in responses.items() if not isinstance(one, Looking)]
+        silent = [target for target in failed if target not in refused]
+        if (host := self._host_member) is not None:
+            state = responses[host] if host in failed else "it is still searching"
+            self.failure = (
+                f"this host's own member at {host} has not admitted this worker: {state}. Check"
+                " the other workers' logs, this host's DNS, and that no other program has that port"
+            )
+            return (
+                Step.FAIL
+                if overdue >= (0.0 if host in silent else HOST_MEMBER_GRACE)
+                else Step.REPEAT
+            )
+        if running := [
+            one for one in failed if now < self._callers.get(one, -math.inf) + CONTACT_SECONDS
+        ]:
+            return self._await_callers({one: responses[one] for one in running}, now, overdue)
         ranks = [one.member for one in responses.values() if isinstance(one, Looking)]
-        silent = [
-            target
-            for target, one in responses.items()
-            if not isinstance(one, Looking) and target not in refused
-        ]
-        self._unreached = {
-            one: self._unreached.get(one, -math.inf) for one in silent if one in self._callers
-        }
         lowest = min(ranks, default=self.rank)
         is_first = not silent and self.rank <= lowest
         if is_first and awaits_contact:
@@ -118,8 +152,15 @@ class Search:
             return Step.FORM_FIRST
         self._was_first = is_first
         must_yield = lowest < self.rank and lowest.startswith(PRIORITY_PREFIX)
-        return Step.GIVE_UP if is_late and not must_yield else Step.REPEAT
+        return Step.TIME_OUT if overdue >= 0 and not must_yield else Step.REPEAT
 
-    def unreachable_callers(self, now: float) -> list[Address]:
-        """Return the members that still contact this node, although it cannot reach them."""
-        return [one for one, at in self._unreached.items() if now < at + CONTACT_SECONDS]
+    def _await_callers(self, errors: Round, now: float, overdue: float) -> Step:
+        """Fail only for a caller that has called again since its error. Another one may just have stopped."""
+        for caller, error in errors.items():
+            if self._unreached_at.setdefault(caller, now) < self._callers[caller] and overdue >= 0:
+                self.failure = (
+                    f"the member at {caller} contacts this one, but cannot be reached: {error}. Check this"
+                    " host's DNS, both firewalls, and that member's `advertise`"
+                )
+                return Step.FAIL
+        return Step.REPEAT

@@ -192,7 +192,8 @@ class MembershipService:
         """The addresses that have reported an equal member list since the members last changed."""
         self._disconnected: set[Address] = set()
         """The peers whose links have broken since they last reported an equal member list."""
-        self._search = Search(member, address)
+        host = self._finder.host_member
+        self._search = Search(member, address, None if host is None else host.advertise)
         self._register_gauges()
         rpc.register(StreamPing, self._on_stream_ping)
         rpc.register(PushPull, self._on_push_pull)
@@ -365,7 +366,7 @@ class MembershipService:
         await asyncio.gather(*map(self._exchange, addresses))
         self._driver.flush()
 
-    async def search(self, addresses: Sequence[Address]) -> None:
+    async def meet_peers(self, addresses: Sequence[Address]) -> None:
         """Exchange member lists with the discovery's current peers, and with the nodes at `addresses`."""
         own, known = self.local().address, dict.fromkeys((*self.peers(), *addresses))
         async with (
@@ -458,10 +459,11 @@ class MembershipService:
                 last_round,
                 self._refused,
                 awaits_contact=must_be_found and not (waiting and waiting.done()),
-                is_late=now() >= deadline,
+                now=self._clock.monotonic(),
+                overdue=now() - deadline,
             )
-            if must_be_found and self._finder.host_member is None:
-                search.take_priority()  # A worker leaves that to its host member, which others dial.
+            if must_be_found:
+                search.take_priority()
             match step:
                 case Step.AWAIT_CONTACT if waiting is None:
                     waiting = self._scope.spawn(self._sleep_for_redials(), name="redials")
@@ -473,7 +475,12 @@ class MembershipService:
                         "member.first peers=%s: none has a cluster, so this one forms it", targets
                     )
                     return []
-                case Step.GIVE_UP:
+                case Step.FAIL:
+                    self._check_no_cluster_runs(last_round)
+                    raise UnavailableError(
+                        f"no cluster was joined within join_timeout: {search.failure}"
+                    )
+                case Step.TIME_OUT:
                     self._check_no_cluster_runs(last_round)
                     return await self._await_turn(last_round)
                 case Step.REPEAT if now() >= warn_at and any(
@@ -485,7 +492,8 @@ class MembershipService:
 
     def _must_be_found(self) -> bool:
         """Return whether this node may have a cluster, but knows no peer through which to find it."""
-        if self._finder.is_only_host or not (self._config.peers or self._config.discovery):
+        is_sibling = self._finder.stream_paths is not None  # Others dial only its host member.
+        if is_sibling or not (self._config.peers or self._config.discovery):
             return False
         # A lookup may also return addresses of this host at which the node does not listen.
         useless = self._search.own_addresses | (self._refused.keys() - self._config.peers)
@@ -544,12 +552,6 @@ class MembershipService:
                 f"members are running, but none admitted this one within {self._config.join_timeout:g} s "
                 f"(join_timeout): {'; '.join(map(str, signs))}. Check that they are not paused or "
                 "overloaded, and that no other program listens on their ports."
-            )
-        if callers := self._search.unreachable_callers(self._clock.monotonic()):
-            raise UnavailableError(
-                f"the member at {callers[0]} contacts this one, but was not reached within "
-                f"{self._config.join_timeout:g} s (join_timeout): {last_round[callers[0]]}. Check this "
-                "host's DNS, both firewalls, and that member's `advertise`."
             )
 
     async def _warn_if_still_alone(self, peers: Sequence[Address]) -> None:
@@ -721,15 +723,18 @@ class MembershipService:
             raise RemoteProtocolError(f"{message.target} does not listen here")
         return Done()
 
+    def _may_exchange(self, peer: Peer) -> bool:
+        return self.gate is None or (peer.member is not None and self.gate.has_passed(peer.member))
+
     def _on_compare(self, message: CompareMembers, peer: Peer) -> Reply:
         if not self._joined:
-            if peer.address and not self._finder.is_only_host:
+            if peer.address and self._may_exchange(peer) and not self._finder.is_only_host:
                 self._search.note_caller(peer.address, self._clock.monotonic())
             raise UnavailableError("this member has not joined yet")
         return MembersCompared(equal=self._swim.view.agrees(message.digest))
 
     def _on_push_pull(self, message: PushPull, peer: Peer) -> Reply:
-        if self.gate is not None and not (peer.member and self.gate.has_passed(peer.member)):
+        if not self._may_exchange(peer):
             self._metrics.counter("member.not_admitted").add()
             return JoinVerdict("foreign")
         if message.join and peer.member is not None:

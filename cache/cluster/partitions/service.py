@@ -597,7 +597,7 @@ class PartitionService:
         while known and not self._membership.other_addresses():
             with suppress(TimeoutError):
                 async with time_limit(search_until - now()):
-                    await self._membership.search(known)
+                    await self._membership.meet_peers(known)
                     if awaits_network:
                         await asyncio.sleep(RETRY_INTERVAL)
             uptime = await self._check_with_members(uptime_min, note_response)

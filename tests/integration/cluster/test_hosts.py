@@ -25,7 +25,7 @@ import cache
 from cache.cluster import ClusterConfig, Node, Siblings, siblings_config
 from cache.cluster.client.client import member_at
 from cache.cluster.ids import PROCESS_TAG
-from cache.errors import CacheError
+from cache.errors import CacheError, UnavailableError
 from cache.testing import TestCluster, cluster_test
 from cache.testing.worlds.lan import Lan, why_unavailable
 from tests.docs.documented import ROOT
@@ -243,12 +243,17 @@ async def test_a_host_whose_own_member_was_drained_gets_another_one(folder: Path
 async def test_a_port_that_another_program_has_is_a_warning(
     folder: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Other hosts cannot find this one. Workers serve all the same, and take the port once it is free."""
+    """Other hosts cannot find this one. Workers join them all the same, and take the port once it is free."""
     # The program hangs up. A silent one looks like a busy member, and fails the start.
     program = await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0)
     async with program:
         port = program.sockets[0].getsockname()[1]
-        async with lone_worker(folder, port) as node, lone_worker(folder, port):
+        with pytest.raises(UnavailableError, match="no other program has that port"):
+            await lone_worker(folder, port).start()
+        other = lone_worker(folder, port).config.with_changes(
+            bind=f"127.0.0.2:{port}", discovery=None, peers=()
+        )
+        async with Node(other), lone_worker(folder, port) as node, lone_worker(folder, port):
 
             def warnings() -> list[str]:
                 return [one.getMessage() for one in caplog.records if "takeover.failed" in one.msg]
@@ -260,7 +265,7 @@ async def test_a_port_that_another_program_has_is_a_warning(
             program.close()
 
             async def is_there() -> bool:
-                return len(node.members()) == 3
+                return len(node.members()) == 4
 
             await eventually(is_there, within=20, what="the host member")
 

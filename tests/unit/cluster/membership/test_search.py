@@ -6,10 +6,17 @@ import pytest
 
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.membership.messages import Looking
-from cache.cluster.membership.search import CALLERS_MAX, CONTACT_SECONDS, Search, Step
+from cache.cluster.membership.search import (
+    CALLERS_MAX,
+    CONTACT_SECONDS,
+    HOST_MEMBER_GRACE,
+    Search,
+    Step,
+)
 from cache.errors import UnavailableError
 
 PEER = Address("10.0.0.2:1")
+TIMEOUT = 10.0
 ERROR = UnavailableError("no response")
 
 
@@ -18,57 +25,81 @@ def search() -> Search:
     return Search(MemberId("m"), Address("10.0.0.1:1"))
 
 
-def run_round(
-    search: Search, peer: str, *, awaits_contact: bool = False, is_late: bool = False
-) -> Step:
+def run_round(search: Search, peer: str, *, awaits_contact: bool = False, now: float = 0.0) -> Step:
     """`peer` is "refuses", "silent", or the rank of a searching peer."""
     response = ERROR if peer in ("refuses", "silent") else Looking(member=peer)
     responses = dict.fromkeys(search.begin_round([PEER]), response)
     refused = [PEER] if peer == "refuses" else []
-    return search.end_round(responses, refused, awaits_contact=awaits_contact, is_late=is_late)
+    return search.end_round(
+        responses, refused, awaits_contact=awaits_contact, now=now, overdue=now - TIMEOUT
+    )
 
 
 @pytest.mark.parametrize(
     ("peer", "first", "late"),
     [
         ("refuses", Step.FORM_ALONE, Step.FORM_ALONE),
-        ("silent", Step.REPEAT, Step.GIVE_UP),
+        ("silent", Step.REPEAT, Step.TIME_OUT),
         ("z", Step.REPEAT, Step.FORM_FIRST),
-        ("a", Step.REPEAT, Step.GIVE_UP),
+        ("a", Step.REPEAT, Step.TIME_OUT),
         (" z", Step.REPEAT, Step.REPEAT),
     ],
 )
 def test_the_steps_of_two_rounds(search: Search, peer: str, first: Step, late: Step) -> None:
-    assert (first, late) == (run_round(search, peer), run_round(search, peer, is_late=True))
+    assert (first, late) == (run_round(search, peer), run_round(search, peer, now=TIMEOUT))
 
 
 @pytest.mark.parametrize("peer", ["refuses", "a", " z"])
 def test_the_wait_for_a_contact_outlasts_the_timeout(search: Search, peer: str) -> None:
     search.take_priority()
 
-    assert Step.AWAIT_CONTACT is run_round(search, peer, awaits_contact=True, is_late=True)
+    assert Step.AWAIT_CONTACT is run_round(search, peer, awaits_contact=True, now=TIMEOUT)
 
 
 def test_a_contact_during_the_last_round_adds_a_round(search: Search) -> None:
     search.begin_round([])
     search.note_caller(PEER, 0.0)
 
-    assert Step.REPEAT is search.end_round({}, [], awaits_contact=False, is_late=True)
+    assert Step.REPEAT is search.end_round({}, [], awaits_contact=False, now=TIMEOUT, overdue=0.0)
     assert [PEER] == search.begin_round([])
 
 
-def test_a_caller_is_unreachable_while_it_calls_after_a_failed_round(search: Search) -> None:
-    search.note_caller(PEER, 0.0)
-    run_round(search, "silent")
-    assert [] == search.unreachable_callers(1.0)
+@pytest.mark.parametrize("peer", ["refuses", "silent"])
+@pytest.mark.parametrize("first_contact", [0.0, TIMEOUT])
+def test_a_caller_that_cannot_be_reached_fails_the_start(
+    search: Search, peer: str, first_contact: float
+) -> None:
+    search.note_caller(PEER, first_contact)
+    assert Step.REPEAT is run_round(search, peer, now=first_contact)
 
-    search.note_caller(PEER, 1.0)
-    run_round(search, "silent")
-    assert [PEER] == search.unreachable_callers(2.0)
-    assert [] == search.unreachable_callers(1.0 + CONTACT_SECONDS)
+    search.note_caller(PEER, TIMEOUT + 1)
 
-    run_round(search, "refuses")
-    assert [] == search.unreachable_callers(2.0)
+    assert Step.FAIL is run_round(search, peer, now=TIMEOUT + 1)
+
+
+@pytest.mark.parametrize(
+    ("peer", "step"), [("refuses", Step.FORM_ALONE), ("silent", Step.TIME_OUT)]
+)
+def test_a_caller_that_has_stopped_only_delays_the_start(
+    search: Search, peer: str, step: Step
+) -> None:
+    search.note_caller(PEER, TIMEOUT)
+
+    steps = [run_round(search, peer, now=TIMEOUT + later) for later in (0, 1, CONTACT_SECONDS)]
+
+    assert [Step.REPEAT, Step.REPEAT, step] == steps
+
+
+@pytest.mark.parametrize(
+    ("host", "grace"), [("silent", 0.0), ("refuses", HOST_MEMBER_GRACE), ("z", HOST_MEMBER_GRACE)]
+)
+def test_a_worker_never_forms_a_cluster(host: str, grace: float) -> None:
+    search = Search(MemberId("a"), Address("10.0.0.2:2"), PEER)
+
+    steps = [run_round(search, host, now=now) for now in (0, TIMEOUT + grace - 1, TIMEOUT + grace)]
+
+    assert [Step.REPEAT, Step.REPEAT, Step.FAIL] == steps
+    assert search.rank > "z"
 
 
 def test_callers_are_bounded(search: Search) -> None:
