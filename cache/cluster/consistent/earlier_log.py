@@ -16,6 +16,7 @@ from typing import Final
 
 from cache.cluster.discovery.hosts import host_link, name_of
 from cache.cluster.raft.founding import group_count
+from cache.cluster.transport.names import is_name
 from cache.errors import UnavailableError
 from cache.file_owners import make_folders
 
@@ -58,10 +59,18 @@ def reject_earlier_log(folder: Path, peers: Sequence[str], name: str) -> None:
             if earlier and set(earlier).isdisjoint(peers):
                 raise _changed_peers(f"with peers={','.join(earlier)}", mark)
             former, _, writer = (words[-1] if words else "").partition("@")
+            if len(peers) > 1 and name not in map(name_of, peers) and any(map(is_name, peers)):
+                name = former  # DNS may not list this host yet, so its entry is unknown.
             is_passed_on = former in map(name_of, peers) or name in map(name_of, earlier)
             # Containers that share a volume have other entries too, but each finds its log there.
-            if writer == socket.gethostname() and former != name and is_passed_on:
-                raise _changed_peers(f"as another entry of `peers` ({former})", mark)
+            if writer == socket.gethostname() and former not in ("", name):
+                if is_passed_on:
+                    raise _changed_peers(f"as another entry of `peers` ({former})", mark)
+                logger.warning(
+                    "consistent.new_voter name=%s before=%s: this host begins an empty log. If all hosts"
+                    " have done so at once, counters and ids restart",
+                    *(name, former),
+                )
             if words != (current := [*peers, f"{name}@{socket.gethostname()}"]):
                 mark.write_text("\n".join(current))
 

@@ -131,15 +131,30 @@ async def place_of(config: ClusterConfig) -> Place | None:
         return None
     peers = await _resolve_all(config.peers)
     if stated is None:
-        return find_place(peers, bind_host=bind_host, is_own=is_own, source_for=source_for)
+        place = find_place(peers, bind_host=bind_host, is_own=is_own, source_for=source_for)
+    else:
+        place = await _stated_place(stated, peers, bind_host)
+    if majority_of(config.peers) is None and config.consistent.expected_size > 1:
+        # The one entry is shared, even while DNS lists only this host.
+        return replace(place, name=name_of(place.address))
+    return place
+
+
+async def _stated_place(
+    stated: Address, peers: Mapping[Address, Sequence[str]], bind_host: str
+) -> Place:
+    """Return the place at a configured address. Its name follows its entry, which outlasts an IP address."""
     host, port = parse_address(stated)
-    meant = [format_address(one, port) for one in await _resolve(host)]
-    listed = [format_address(one, parse_address(peer)[1]) for peer in peers for one in peers[peer]]
+    meant = set(await _resolve(host))
+    entries = [
+        peer for peer, hosts in peers.items() if parse_address(peer)[1] == port and meant & {*hosts}
+    ]
+    entry = next((peer for peer in entries if len(peers[peer]) == 1), stated)
     return Place(
         address=stated,
         bind_host=_bind_host(bind_host, host),
-        name=name_of(stated),
-        is_listed=stated in peers or any(one in listed for one in meant),
+        name=name_of(stated if stated in peers else entry),
+        is_listed=stated in peers or bool(entries),
     )
 
 

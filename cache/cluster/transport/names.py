@@ -112,7 +112,7 @@ class Resolver:
         return parse_address(next(names, address))[0]
 
 
-def is_name(peer: Address) -> bool:
+def is_name(peer: str) -> bool:
     """Return whether `peer` is a valid address whose host is not an IP address."""
     with suppress(ValueError):
         return not is_ip_address(parse_address(peer)[0])

@@ -22,6 +22,7 @@ from cache.cluster.discovery.hosts import (
 )
 from cache.cluster.ids import VISITOR_TAG, Address
 from cache.errors import ConfigError
+from tests.fake_dns import fake_dns
 
 A, B, C = (Address(f"10.0.0.{number}:7400") for number in (1, 2, 3))
 LOOPBACK = "127.0.0.1"
@@ -222,6 +223,26 @@ async def test_a_host_on_loopback_listens_where_it_is_reached() -> None:
 
     assert place is not None
     assert ("127.0.0.2:7400", "127.0.0.2") == (place.address, place.bind_host)
+
+
+@pytest.mark.parametrize("advertise", [None, "127.0.0.1:7400"])
+@pytest.mark.parametrize(
+    ("names", "size", "expected"),
+    [("a b", 3, "a.test"), ("a", 1, "a.test"), ("a", 3, LOOPBACK), ("both", 3, LOOPBACK)],
+)
+async def test_a_host_is_named_after_its_entry_unless_others_may_share_it(
+    advertise: str | None, names: str, size: int, expected: str
+) -> None:
+    peers = tuple(f"{name}.test:7400" for name in names.split())
+    settings = config(
+        peers=peers, advertise=advertise, consistent=ConsistentConfig(expected_size=size)
+    )
+
+    with fake_dns(a=[LOOPBACK], b=["127.0.0.2"], both=[LOOPBACK, "127.0.0.2"]):
+        place = await place_of(settings)
+
+    assert place is not None
+    assert (f"host-{expected}-7400", True) == (place.name, place.is_listed)
 
 
 async def test_a_malformed_name_in_peers_counts_as_unknown(
