@@ -14,7 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from cache.cluster.discovery.hosts import host_link, name_of
+from cache.cluster.discovery.hosts import host_link, majority_of, name_of
 from cache.cluster.raft.founding import group_count
 from cache.cluster.transport.names import is_name
 from cache.errors import UnavailableError
@@ -63,9 +63,10 @@ def reject_earlier_log(folder: Path, peers: Sequence[str], name: str) -> None:
                 name = former  # DNS may not list this host yet, so its entry is unknown.
             is_passed_on = former in map(name_of, peers) or name in map(name_of, earlier)
             # Containers that share a volume have other entries too, but each finds its log there.
-            if writer == socket.gethostname() and former not in ("", name):
-                if is_passed_on:
-                    raise _changed_peers(f"as another entry of `peers` ({former})", mark)
+            is_renamed = writer == socket.gethostname() and former not in ("", name)
+            if is_renamed and is_passed_on:
+                raise _changed_peers(f"as another entry of `peers` ({former})", mark)
+            if is_renamed and majority_of(peers) is None:
                 logger.warning(
                     "consistent.new_voter name=%s before=%s: this host begins an empty log. If all hosts"
                     " have done so at once, counters and ids restart",

@@ -111,7 +111,7 @@ def name_of(address: str) -> str:
     return HOST + re.sub(r"[^A-Za-z0-9.]+", "-", address).strip("-")
 
 
-def majority_of(peers: Sequence[Address]) -> int | None:
+def majority_of(peers: Sequence[str]) -> int | None:
     """Return the size of a majority of `peers`, or None for a single name, which may be many hosts."""
     hosts = dict.fromkeys(peers)
     if len(hosts) == 1 and is_name(peers[0]):
