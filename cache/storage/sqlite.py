@@ -142,8 +142,8 @@ class SqliteStorage(RecordedStorage):
             target=self._run, args=(loop, opened, self._ended), name="cache.storage", daemon=True
         )
         watch(self, SqliteStorage._in_child)
-        self._thread = thread
         thread.start()
+        self._thread = thread
         await shielded(opened)
 
     def _take_lock(self) -> None:
@@ -152,9 +152,9 @@ class SqliteStorage(RecordedStorage):
         make_folders(self.directory)
         _check_owners(self.directory)
         descriptor = os.open(self.directory / LOCK, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
+        self._lock_descriptor = descriptor  # `_end` closes it after any error.
         if not lock_file(descriptor):
             owner = os.pread(descriptor, 32, 0).decode("ascii", "replace").strip()
-            os.close(descriptor)
             raise StorageInUseError(
                 f"{self.directory} is open in process {owner or '(unknown)'}; give each node a "
                 "directory of its own, or end that process. Workers that share a URL need "
@@ -162,7 +162,6 @@ class SqliteStorage(RecordedStorage):
             )
         os.ftruncate(descriptor, 0)
         os.pwrite(descriptor, f"{os.getpid()}\n".encode(), 0)
-        self._lock_descriptor = descriptor
         (self.directory / DATABASE).touch(mode=0o600)  # SQLite gives its journals the same mode.
 
     async def _end(self) -> None:

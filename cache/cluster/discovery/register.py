@@ -200,7 +200,11 @@ class Register:
         descriptor = write_private(draft, json.dumps(self._fields) + "\n")
         locked = lock_file(descriptor)
         assert locked, "nobody else knows this name"
-        draft.rename(self._entry_path())
+        try:
+            draft.rename(self._entry_path())
+        except OSError:
+            os.close(descriptor)
+            raise
         self.release()
         self._entry = descriptor
 

@@ -14,6 +14,7 @@ from collections.abc import Callable
 from pathlib import Path
 from random import Random
 from typing import Any, Final
+from unittest.mock import patch
 
 import pytest
 
@@ -122,6 +123,21 @@ async def test_a_second_store_is_refused_until_the_first_is_closed(tmp_path: Pat
         await second.open()
 
     await first.close()
+    await second.open()
+    await second.close()
+
+
+@pytest.mark.parametrize(
+    ("call", "error"),
+    [("os.ftruncate", OSError), ("os.pwrite", OSError), ("threading.Thread.start", RuntimeError)],
+)
+async def test_a_failed_open_releases_the_lock(
+    tmp_path: Path, call: str, error: type[Exception]
+) -> None:
+    first, second = SqliteStorage(tmp_path, IDENTITY), SqliteStorage(tmp_path, IDENTITY)
+    with patch(call, side_effect=error("exhausted")), pytest.raises(Exception, match="exhausted"):
+        await first.open()
+
     await second.open()
     await second.close()
 
