@@ -65,7 +65,7 @@ class Finder:
         self.contacts: tuple[Address, ...] = ()
         """Further peers, which this node learnt of while it waited for approval."""
         self.resolver = Resolver()
-        """The node's transport must use it, too, so that it knows the names of expanded addresses."""
+        """Resolves the names of peers, for this node and its transport."""
 
     @property
     def is_constant(self) -> bool:

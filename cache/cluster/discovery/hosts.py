@@ -33,7 +33,7 @@ HOST: Final = "host-"
 
 WILDCARDS: Final = ("0.0.0.0", "::")  # noqa: S104  (compared, not bound)
 DEFAULT_HOST: Final = parse_address(ClusterConfig().bind)[0]
-RESOLVE_TIMEOUT: Final = 5.0
+RESOLVE_TIMEOUT: Final = 7.0  # glibc tries its second name server after 5 s.
 """Seconds for resolving all host names in `peers`."""
 
 

@@ -427,13 +427,17 @@ class Dumps:
         """Return the peers whose workers have joined, of `absent` and of those that a start has missed."""
         awaited = self.folder.awaited
         peers = list(dict.fromkeys((*absent, *awaited.peers(self._clock.monotonic()))))
+        expand = self._finder.resolver.last_expansion
+        hosts = list(dict.fromkeys(host for peer in peers for host in expand(peer)))
         # A peer's address may be a name that no member advertises.
-        responses = await asyncio.gather(*(self._fetch_from(one, anybody=True) for one in peers))
-        joined = {
-            peer
-            for peer, one in zip(peers, responses, strict=True)
+        responses = await asyncio.gather(*(self._fetch_from(one, anybody=True) for one in hosts))
+        present = {
+            host
+            for host, one in zip(hosts, responses, strict=True)
             if one and one.worker and self._membership.member(one.worker)
         }
+        # A slow lookup may only now have shown that a name stands for several hosts.
+        joined = {peer for peer in peers if present.issuperset(expand(peer))}
         awaited.mark_found(names_of_peers(sorted(joined.intersection(awaited.peers(-math.inf)))))
         return joined
 

@@ -140,7 +140,7 @@ class Search:
         if running := [
             one for one in failed if now < self._callers.get(one, -math.inf) + CONTACT_SECONDS
         ]:
-            return self._await_callers({one: responses[one] for one in running}, now, overdue)
+            return self._step_for_unreached({one: responses[one] for one in running}, now, overdue)
         ranks = [one.member for one in responses.values() if isinstance(one, Looking)]
         lowest = min(ranks, default=self.rank)
         is_first = not silent and self.rank <= lowest
@@ -154,7 +154,7 @@ class Search:
         must_yield = lowest < self.rank and lowest.startswith(PRIORITY_PREFIX)
         return Step.TIME_OUT if overdue >= 0 and not must_yield else Step.REPEAT
 
-    def _await_callers(self, errors: Round, now: float, overdue: float) -> Step:
+    def _step_for_unreached(self, errors: Round, now: float, overdue: float) -> Step:
         """Fail only for a caller that has called again since its error. Another one may just have stopped."""
         for caller, error in errors.items():
             if self._unreached_at.setdefault(caller, now) < self._callers[caller] and overdue >= 0:

@@ -40,7 +40,7 @@ class _Name:
 
     def __init__(self, host: str) -> None:
         self._host = host
-        self._hosts: list[str] = []
+        self.hosts: list[str] = []
         self._lookup: asyncio.Future[list[str]] | None = None
         self._started_at = self._answered_at = -math.inf
         self._is_failing = False
@@ -52,17 +52,18 @@ class _Name:
             self._lookup, self._started_at = start_lookup(self._host), now
             self._lookup.add_done_callback(self._record)
         lookup, age = self._lookup, now - self._answered_at
-        has_answer = age < STALE_SECONDS_MAX
+        if not (has_answer := age < STALE_SECONDS_MAX):
+            self.hosts = []
         timeout = None if awaits_first and not has_answer else self._started_at + patience - now
         await asyncio.wait([lookup], timeout=timeout)
         if has_answer and (not lookup.done() or lookup.exception()):
-            return Answer(self._hosts, is_stale=age >= FRESH_SECONDS)
+            return Answer(self.hosts, is_stale=age >= FRESH_SECONDS)
         return Answer(lookup.result() if lookup.done() else [])
 
     def _record(self, lookup: asyncio.Future[list[str]]) -> None:
         error = lookup.exception()
         if error is None:
-            self._hosts, self._answered_at = lookup.result(), lookup.get_loop().time()
+            self.hosts, self._answered_at = lookup.result(), lookup.get_loop().time()
         elif not self._is_failing:
             logger.info("transport.lookup_failed host=%s error=%s", self._host, error)
         self._lookup, self._is_failing = None, error is not None
@@ -98,10 +99,16 @@ class Resolver:
         return list(dict.fromkeys(one for peer in peers for one in found.get(peer, [peer])))
 
     async def _expand(self, peer: Address) -> list[Address]:
-        name, port = parse_address(peer)
         with suppress(OSError):  # The connection to the name reports the error.
-            answer = await self._name(name).resolve(EXPANSION_PATIENCE, awaits_first=False)
-            if len(hosts := of_first_family(answer.hosts)) > 1:
+            await self._name(parse_address(peer)[0]).resolve(EXPANSION_PATIENCE, awaits_first=False)
+            return self.last_expansion(peer)
+        return [peer]
+
+    def last_expansion(self, peer: Address) -> list[Address]:
+        """Return what `expand` makes of one peer according to the last answer, without a lookup."""
+        if is_name(peer):
+            name, port = parse_address(peer)
+            if len(hosts := of_first_family(self._name(name).hosts)) > 1:
                 self._expanded[peer] = [format_address(host, port) for host in hosts]
                 return self._expanded[peer]
         return [peer]

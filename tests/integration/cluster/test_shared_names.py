@@ -10,6 +10,7 @@ import pytest
 import trustme
 
 from cache.cluster import ClusterClient, ClusterConfig, Node, TlsConfig
+from cache.cluster.ids import Address
 from tests.fake_dns import fake_dns
 from tests.integration.waiting import eventually
 from tests.ports import free_port
@@ -72,3 +73,20 @@ async def test_certificates_need_only_the_names(tmp_path: Path) -> None:
             assert [1, 2, 3] == [
                 await one.map("shop").incr("n") for one in (founder, joiner, client)
             ]
+
+
+async def test_a_name_that_was_resolved_late_is_awaited_until_all_its_hosts_have_joined() -> None:
+    port = free_port()
+    own, other = (ClusterConfig.local(bind=f"{host}:{port}") for host in HOSTS)
+    name = Address(f"web.test:{port}")
+
+    with fake_dns(web=HOSTS):
+        async with Node(own) as node:
+            find_peers = node._services.dumps._find_peers
+            assert set() == await find_peers([name])
+
+            async def is_found() -> bool:
+                return {name} == await find_peers([name])
+
+            async with Node(other.with_changes(peers=(own.bind,))):
+                await eventually(is_found, within=60.0, what="both hosts")
