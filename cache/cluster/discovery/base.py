@@ -35,6 +35,10 @@ class Presence(ABC):
         """Unix sockets on which the members of this host also accept streams, or None."""
         return None
 
+    def route(self, address: Address) -> Address:
+        """Return the address at which this node reaches an advertised one. Never raises."""
+        return address
+
     @property
     def dump_folders(self) -> Sequence[Path]:
         """Folders with the dumps of all processes of this application on this host, if it has any.

@@ -64,7 +64,7 @@ class Finder:
         self._is_failing = False
         self.contacts: tuple[Address, ...] = ()
         """Further peers, which this node learnt of while it waited for approval."""
-        self.resolver = Resolver()
+        self.resolver = Resolver(self._presence.route)
         """Resolves the names of peers, for this node and its transport."""
 
     @property

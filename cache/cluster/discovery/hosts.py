@@ -257,6 +257,12 @@ def is_own(host: str) -> bool:
     return True
 
 
+def local_host_of(bind: Address) -> str:
+    """Return the host at which a local process reaches a listener. It is loopback for a wildcard."""
+    host = parse_address(bind)[0]
+    return ("::1" if ":" in host else DEFAULT_HOST) if host in WILDCARDS else host
+
+
 def source_for(host: str) -> str | None:
     """Return the address from which this host sends to another one, or None. Nothing is sent."""
     try:

@@ -23,7 +23,13 @@ from typing import Any, Final
 from cache.clock import SystemClock
 from cache.cluster.config import ClusterConfig
 from cache.cluster.discovery.base import Discovery, Presence
-from cache.cluster.discovery.hosts import host_link, place_of, settings_of_host, settings_of_process
+from cache.cluster.discovery.hosts import (
+    host_link,
+    local_host_of,
+    place_of,
+    settings_of_host,
+    settings_of_process,
+)
 from cache.cluster.discovery.private import network_namespace, runtime_folder
 from cache.cluster.discovery.register import UNFINISHED, Register, Registration, is_socket
 from cache.cluster.dumps.file import (
@@ -37,7 +43,7 @@ from cache.cluster.dumps.file import (
     open_locked,
     records,
 )
-from cache.cluster.ids import Address
+from cache.cluster.ids import Address, format_address
 from cache.cluster.transport.base import StreamPaths
 from cache.cluster.wire.messages import PROTOCOL_VERSION
 from cache.descriptors import is_descriptor_limit
@@ -205,6 +211,8 @@ class SiblingsPresence(Presence, StreamPaths):
         self._register: Register | None = None
         self._config: ClusterConfig | None = None
         self._host_member: ClusterConfig | None = None
+        self._seen: set[Address] = set()
+        """The siblings' addresses. Those of dead ones stay, so that `route` leads to their closed ports."""
         self._paths: dict[Address, Path] = {}
         self._entries: list[Registration] = []
         """The result of the last scan that succeeded."""
@@ -287,6 +295,7 @@ class SiblingsPresence(Presence, StreamPaths):
             )
         config = settings_of_process(config, place)
         self._host_member = settings_of_host(config, place, self._log_folder)
+        self._seen.add(place.address)
         with _starting(register):  # The host member starts before `listening` repeats this check.
             _reject_other_apps(register.folder, place.address, _cluster_digest(config))
         return config
@@ -361,6 +370,7 @@ class SiblingsPresence(Presence, StreamPaths):
         assert self._config is not None, "enter comes first"
         host = None if self._host_member is None else self._host_member.advertise
         digest = _cluster_digest(self._config)
+        self._seen.add(address)
         with _starting(self._register):
             # Enrol first, so that one of two applications that start together sees the other.
             self._register.enrol(address, host, cluster_digest=digest)
@@ -506,7 +516,27 @@ class SiblingsPresence(Presence, StreamPaths):
         """Return the live processes. Without a free file descriptor, return those of the last scan."""
         self.rescan()
         self._paths = {entry.address: register.socket_path_of(entry) for entry in self._entries}
+        self._seen.update(self._paths)
         return self._entries
+
+    def route(self, address: Address) -> Address:
+        """Return the local address of a sibling or the host member, and any other address unchanged.
+
+        Behind NAT, or without DNS, a host may not reach the address that it advertises.
+        """
+        host, (name, _, port) = self._host_member, address.rpartition(":")
+        if host is None or host.advertise is None or host.advertise == host.bind:
+            return address
+        if name != host.advertise.rpartition(":")[0]:
+            return address
+        if address not in self._seen and self._register is not None:
+            with suppress(OSError, ConfigError):
+                self._scan(self._register)
+        return (
+            format_address(local_host_of(host.bind), int(port))
+            if address in self._seen
+            else address
+        )
 
 
 def _cluster_digest(config: ClusterConfig) -> str:

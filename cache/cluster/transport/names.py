@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
@@ -72,7 +72,9 @@ class _Name:
 class Resolver:
     """Shares lookups between callers, and serves stale answers while DNS fails (as in RFC 8767)."""
 
-    def __init__(self) -> None:
+    def __init__(self, route: Callable[[Address], Address] = lambda address: address) -> None:
+        self.route = route
+        """Returns the address at which this node reaches an advertised one."""
         self._names: dict[str, _Name] = {}
         self._expanded: dict[Address, list[Address]] = {}
 

@@ -257,7 +257,7 @@ class SocketTransport:
     def send_packet(self, to: Address, payload: bytes) -> None:
         """Send one packet, best effort: never blocks, never raises for an unreachable peer."""
         if self._packets is not None:
-            self._packets.send(to, payload)
+            self._packets.send(self._resolver.route(to), payload)
 
     async def connect(self, to: Address, protocol_factory: ProtocolFactory) -> asyncio.Transport:
         """Open a stream to `to`: to its Unix socket, or else to each address of its host in turn.
@@ -269,7 +269,7 @@ class SocketTransport:
         """
         if self._closed:
             raise ConnectionAbortedError("this transport is closed")
-        host, port = parse_address(to)
+        host, port = parse_address(self._resolver.route(to))
         loop = asyncio.get_running_loop()
         tls = self.load_tls()
         name = self._resolver.certificate_name(to)

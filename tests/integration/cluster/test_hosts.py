@@ -24,11 +24,12 @@ import pytest
 import cache
 from cache.cluster import ClusterConfig, Node, Siblings, siblings_config
 from cache.cluster.client.client import member_at
-from cache.cluster.ids import PROCESS_TAG
+from cache.cluster.ids import PROCESS_TAG, Address
 from cache.errors import CacheError, UnavailableError
 from cache.testing import TestCluster, cluster_test
 from cache.testing.worlds.lan import Lan, why_unavailable
 from tests.docs.documented import ROOT
+from tests.fake_dns import fake_dns
 from tests.integration.cluster.test_siblings import Worker, all_do, workers
 from tests.integration.waiting import eventually
 from tests.ports import free_port, free_ports
@@ -238,6 +239,20 @@ async def test_a_host_whose_own_member_was_drained_gets_another_one(folder: Path
             return bool(found) and found[0].id != before.id
 
         await eventually(is_back, within=20, what="the return of the host member")
+
+
+async def test_siblings_need_not_reach_their_advertised_address(folder: Path) -> None:
+    port = free_port()
+    address = f"nat.test:{port}"
+    config = lone_worker(folder, port).config.with_changes(peers=(address,), advertise=address)
+
+    with fake_dns():
+        async with Node(config) as first, Node(config) as second:
+            assert [1, 2] == [await one.map("shop").incr("n") for one in (first, second)]
+
+            route, stranger = first._finder.resolver.route, Address("nat.test:1")
+            assert second.address.replace("nat.test", "127.0.0.1") == route(second.address)
+            assert stranger == route(stranger)
 
 
 async def test_a_port_that_another_program_has_is_a_warning(
