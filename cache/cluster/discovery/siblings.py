@@ -270,7 +270,8 @@ class SiblingsPresence(Presence, StreamPaths):
                 # A stalled process holds the lock. If two clusters form now, they will find each other.
                 logger.warning(
                     "siblings.lock_busy folder=%s: starting without the lock, which another worker still"
-                    " holds. Check whether a worker is paused, or too many workers share a core",
+                    " holds. Check whether a worker is paused, a peer is silent, or too many workers"
+                    " share a core",
                     register.folder,
                 )
             self._entries = register.entries()
