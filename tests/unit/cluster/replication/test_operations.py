@@ -84,6 +84,7 @@ def test_a_result_without_effect_outlasts_its_owner_only_if_it_was_replicated() 
     operations.remember(done(3, result=b"ran again"))
 
     assert [1, 3] == [one.id for one in operations.to_pass_on(0.0)]
+    assert [1, 3] == [one.id for one in operations.without_unsent([1, 2, 3, 4])]
     operations.discard_unsent()
     assert [1, 3] == [one.id for one in operations.all()]
 
