@@ -475,13 +475,10 @@ class MembershipService:
                         "member.first peers=%s: none has a cluster, so this one forms it", targets
                     )
                     return []
-                case Step.FAIL:
+                case Step.FAIL | Step.TIME_OUT:
                     self._check_no_cluster_runs(last_round)
-                    raise UnavailableError(
-                        f"no cluster was joined within join_timeout: {search.failure}"
-                    )
-                case Step.TIME_OUT:
-                    self._check_no_cluster_runs(last_round)
+                    if step is Step.FAIL:
+                        raise UnavailableError(f"join_timeout has passed, and {search.failure}")
                     return await self._await_turn(last_round)
                 case Step.REPEAT if now() >= warn_at and any(
                     isinstance(one, CacheError) for one in responses

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import logging
+import socket
 from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
 from random import Random
 from typing import Any, NoReturn
+from unittest.mock import patch
 
 import pytest
 
@@ -16,7 +18,7 @@ from cache.cluster.ids import Address
 from cache.cluster.membership.members import Member
 from cache.cluster.membership.messages import CompareMembers, PushPull
 from cache.cluster.membership.outputs import Exchanged, LoopStalled, Noted
-from cache.cluster.membership.service import MembershipService
+from cache.cluster.membership.service import EXCHANGES_MAX, MembershipService
 from cache.cluster.scope import Scope
 from cache.cluster.wire.packets import Ack, Packet, PacketCodec, Ping
 from cache.errors import CacheError, OperationTimeoutError, OverloadedError, UnavailableError
@@ -98,14 +100,15 @@ class Net:
 @pytest.fixture
 async def net() -> AsyncIterator[Net]:
     net = Net()
-    yield net
+    with patch("socket.getaddrinfo", side_effect=socket.gaierror):  # The addresses are made up.
+        yield net
     await net.close()
 
 
 async def exchange(service: MembershipService, other: Member) -> None:
     """Let a service exchange with another one."""
     service._exchanging[other.address] = None
-    await service._exchange(other.address)
+    await service._run_exchanges(other.address)
     service._driver.flush()
 
 
@@ -174,6 +177,26 @@ async def test_about_a_suspect_equal_views_are_exchanged_too(net: Net) -> None:
     view.suspect(C, A.id, 1.0)
 
     assert (True, False) == (before, view.agrees(view.members.digest()))
+
+
+async def test_a_member_is_queued_before_an_absent_peer(net: Net) -> None:
+    a, _ = await net.start(A, C, peers=(E.address,))
+    a._exchanging = {Address(f"busy:{port}"): None for port in range(EXCHANGES_MAX)}
+
+    a._start_exchange(E.address)
+    a._start_exchange(C.address)
+
+    assert [C.address, E.address] == list(a._queued)
+
+
+async def test_the_last_known_peers_are_met_although_the_lookup_finds_nobody(net: Net) -> None:
+    a, _ = await net.start(A, peers=(B.address,))
+    await net.start(B)
+
+    with patch.object(a._finder, "find", return_value=[]):
+        await a.meet_peers([])
+
+    assert [B.address] == a.other_addresses()
 
 
 async def test_an_exchange_that_fails_is_over(net: Net) -> None:
