@@ -24,11 +24,6 @@ def names_of_peers(peers: Iterable[Address]) -> list[str]:
     return [_PEER + peer for peer in peers]
 
 
-def has_met_its_peers(report: Mapping[str, float]) -> bool:
-    """Return whether a report shows that peers were awaited, and that nothing is awaited any more."""
-    return any(name.startswith(_PEER) for name in report) and not any(report.values())
-
-
 class AwaitedDumps:
     """A deadline for each dump, by name. A report only moves a known deadline earlier."""
 

@@ -13,7 +13,6 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from msgspec.structs import replace
 
-from cache.cluster.dumps.awaited import has_met_its_peers
 from cache.cluster.dumps.messages import UNSETTLED, Stage, StartProgress
 from cache.cluster.dumps.patience import Patience
 from cache.cluster.dumps.rules import BOOT_TOLERANCE, DeleteHistory, Stop, history_at_start
@@ -274,9 +273,7 @@ def knows_last_run(members: Sequence[StartProgress]) -> bool:
     found = [one for one in members if one.is_loading or one.expects_dumps]
     names = {name for one in members for name in one.dumps}
     is_complete = all(names.issuperset(one.successors) for one in members)
-    # A peer that the last run has missed may have joined without a dump.
-    has_met_others = len(found) > 1 or any(has_met_its_peers(one.awaited) for one in found)
-    return not found or any(one.was_last for one in found) or (has_met_others and is_complete)
+    return not found or any(one.was_last for one in found) or (len(found) > 1 and is_complete)
 
 
 def history_of(member: StartProgress, now: float) -> DeleteHistory:

@@ -279,24 +279,3 @@ async def test_a_start_fails_if_it_cannot_reach_a_member_that_contacts_it() -> N
         ):
             with pytest.raises(UnavailableError, match=f"the member at {name} contacts this one"):
                 await Node(ClusterConfig.local(bind=second, peers=(name,), secret=secret)).start()
-
-
-@pytest.mark.sim
-def test_a_missed_peer_without_a_dump_ends_the_wait_when_it_joins(tmp_path: Path) -> None:
-    async def scenario(cluster: TestCluster) -> None:
-        peers = tuple(
-            [(await cluster.add_member(dump_dir=str(tmp_path / one))).address for one in "ab"]
-        )
-        await asyncio.gather(*map(cluster.kill, (0, 1)))
-        await (await cluster.restart(0, peers=peers)).map("shop").set("n", 100)
-        await cluster.remove_member(0)
-        began_at = cluster.now()
-
-        await asyncio.gather(
-            *(cluster.restart(one, peers=peers, join_timeout=60.0) for one in (0, 1))
-        )
-
-        assert cluster.now() - began_at < 60.0
-        assert 101 == await cluster.member(1).map("shop").incr("n")
-
-    run_with_preset(scenario, "lan", size=0)
