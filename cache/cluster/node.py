@@ -366,6 +366,7 @@ class Node:
         bound = await transport.listen(self._on_packet, self._rpc.accept)
         self._address = reachable(bound, self.config.advertise)
         self._rpc.address = self._address
+        self._finder.resolver.prefers_ipv6 = ":" in parse_address(bound)[0]
         return transport
 
     async def _open_host_member(self) -> None:

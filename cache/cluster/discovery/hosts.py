@@ -22,7 +22,7 @@ from cache.asyncio_cleanup import time_limit
 from cache.cluster.config import ClusterConfig, ConsistentConfig
 from cache.cluster.config.checks import is_loopback, port_choices
 from cache.cluster.ids import PROCESS_TAG, VISITOR_TAG, Address, format_address, parse_address
-from cache.cluster.transport.names import is_name, of_first_family
+from cache.cluster.transport.names import is_name, of_one_family
 from cache.errors import ConfigError
 from cache.lookups import is_ip_address, resolve
 
@@ -129,42 +129,42 @@ async def place_of(config: ClusterConfig) -> Place | None:
     stated = config.advertise or (config.bind if bind_port else None)
     if stated is None and not config.peers:
         return None
-    peers = await _resolve_all(config.peers)
     if stated is None:
+        peers = await _resolve_all(config.peers)
         place = find_place(peers, bind_host=bind_host, is_own=is_own, source_for=source_for)
     else:
-        place = await _stated_place(stated, peers, bind_host)
+        place = await _stated_place(stated, config.peers, bind_host)
     if majority_of(config.peers) is None and config.consistent.expected_size > 1:
         # The one entry is shared, even while DNS lists only this host.
         return replace(place, name=name_of(place.address))
     return place
 
 
-async def _stated_place(
-    stated: Address, peers: Mapping[Address, Sequence[str]], bind_host: str
-) -> Place:
+async def _stated_place(stated: Address, listed: Sequence[Address], bind_host: str) -> Place:
     """Return the place at a configured address. Its name follows its entry, which outlasts an IP address."""
     host, port = parse_address(stated)
     meant = set(await _resolve(host))
+    is_ipv6 = any(":" in one for one in meant)
+    peers = await _resolve_all(listed, prefers_ipv6=is_ipv6)
     entries = [
         peer for peer, hosts in peers.items() if parse_address(peer)[1] == port and meant & {*hosts}
     ]
     entry = next((peer for peer in entries if len(peers[peer]) == 1), stated)
     return Place(
         address=stated,
-        bind_host=_bind_host(bind_host, host),
+        bind_host=_bind_host(bind_host, host, is_ipv6=is_ipv6),
         name=name_of(stated if stated in peers else entry),
         is_listed=stated in peers or bool(entries),
     )
 
 
-def _bind_host(configured: str, advertised: str) -> str:
+def _bind_host(configured: str, advertised: str, *, is_ipv6: bool) -> str:
     """Return the address to listen on: the configured one, the advertised one if local, or a wildcard."""
     if not is_loopback(configured):
         return configured
     if is_ip_address(advertised) and is_own(advertised):
         return advertised
-    return configured if is_loopback(advertised) else WILDCARDS[":" in advertised]
+    return configured if is_loopback(advertised) else WILDCARDS[is_ipv6]
 
 
 def with_process_tag(config: ClusterConfig) -> ClusterConfig:
@@ -278,11 +278,13 @@ def _family(host: str) -> socket.AddressFamily:
     return socket.AF_INET6 if ":" in host else socket.AF_INET
 
 
-async def _resolve_all(peers: Sequence[Address]) -> dict[Address, list[str]]:
+async def _resolve_all(
+    peers: Sequence[Address], *, prefers_ipv6: bool = False
+) -> dict[Address, list[str]]:
     found: dict[Address, list[str]] = {peer: [] for peer in peers}
 
     async def look_up(peer: Address) -> None:
-        found[peer] = await _resolve(parse_address(peer)[0])
+        found[peer] = await _resolve(parse_address(peer)[0], prefers_ipv6=prefers_ipv6)
 
     with suppress(TimeoutError):  # Continue with the names resolved so far.
         async with time_limit(RESOLVE_TIMEOUT), asyncio.TaskGroup() as tasks:
@@ -291,10 +293,10 @@ async def _resolve_all(peers: Sequence[Address]) -> dict[Address, list[str]]:
     return found
 
 
-async def _resolve(host: str) -> list[str]:
-    """Return a name's addresses of one family, preferring IPv4. Empty if the name does not resolve."""
+async def _resolve(host: str, *, prefers_ipv6: bool = False) -> list[str]:
+    """Return a name's addresses of one family. Empty if the name does not resolve."""
     try:
-        return of_first_family(await resolve(host))
+        return of_one_family(await resolve(host), prefers_ipv6=prefers_ipv6)
     except OSError as error:
         logger.warning("siblings.unknown_peer host=%s error=%s", host, error)
         return []

@@ -70,7 +70,10 @@ class _Name:
 
 
 class Resolver:
-    """Shares lookups between callers, and serves stale answers while DNS fails (as in RFC 8767)."""
+    """Shares lookups between callers, and serves stale answers while DNS fails."""
+
+    prefers_ipv6: bool | None = None
+    """The family on which this node listens. None for a client, which tries both."""
 
     def __init__(self, route: Callable[[Address], Address] = lambda address: address) -> None:
         self.route = route
@@ -110,7 +113,10 @@ class Resolver:
         """Return what `expand` makes of one peer according to the last answer, without a lookup."""
         if is_name(peer):
             name, port = parse_address(peer)
-            if len(hosts := of_first_family(self._name(name).hosts)) > 1:
+            found = self._name(name).hosts
+            hosts = of_one_family(found, prefers_ipv6=bool(self.prefers_ipv6))
+            if len(hosts) > 1:
+                hosts = found if self.prefers_ipv6 is None else hosts
                 self._expanded[peer] = [format_address(host, port) for host in hosts]
                 return self._expanded[peer]
         return [peer]
@@ -128,6 +134,6 @@ def is_name(peer: str) -> bool:
     return False
 
 
-def of_first_family(hosts: Sequence[str]) -> list[str]:
-    """Return the distinct addresses of the first one's family. A dual-stack host then counts once."""
-    return list(dict.fromkeys(one for one in hosts if (":" in one) == (":" in hosts[0])))
+def of_one_family(hosts: Sequence[str], *, prefers_ipv6: bool) -> list[str]:
+    """Return the distinct addresses of one family, so that a dual-stack host counts once."""
+    return list(dict.fromkeys([one for one in hosts if (":" in one) == prefers_ipv6] or hosts))

@@ -245,6 +245,20 @@ async def test_a_host_is_named_after_its_entry_unless_others_may_share_it(
     assert (f"host-{expected}-7400", True) == (place.name, place.is_listed)
 
 
+@pytest.mark.parametrize(
+    ("advertise", "addresses"),
+    [("a.test:7400", ["2001:db8::1"]), ("[2001:db8::1]:7400", ["192.0.2.1", "2001:db8::1"])],
+)
+async def test_a_host_listens_and_is_listed_in_the_family_that_it_advertises(
+    advertise: str, addresses: list[str]
+) -> None:
+    with fake_dns(a=addresses):
+        place = await place_of(config(peers=("a.test:7400", B), advertise=advertise))
+
+    assert place is not None
+    assert ("::", True) == (place.bind_host, place.is_listed)
+
+
 async def test_a_malformed_name_in_peers_counts_as_unknown(
     caplog: pytest.LogCaptureFixture,
 ) -> None:

@@ -81,3 +81,16 @@ async def test_patience_counts_from_the_start_of_a_shared_lookup() -> None:
         await resolver.expand([WEB])
 
     assert wait.call_args.kwargs["timeout"] < 0.005
+
+
+@pytest.mark.parametrize(
+    ("prefers_ipv6", "part"), [(False, slice(2)), (True, slice(2, 4)), (None, slice(4))]
+)
+async def test_a_dual_stack_name_expands_to_the_family_of_the_node(
+    prefers_ipv6: bool | None, part: slice
+) -> None:
+    resolver = Resolver()
+    resolver.prefers_ipv6 = prefers_ipv6
+
+    with fake_dns(web=[*HOSTS, "fd00::1", "fd00::2"]):
+        assert [*EXPANDED, "[fd00::1]:1", "[fd00::2]:1"][part] == await resolver.expand([WEB])
