@@ -35,6 +35,7 @@ from cache.cluster.ids import (
     VISITOR_TAG,
     Address,
     MemberId,
+    format_address,
     new_member_id,
     parse_address,
     reachable,
@@ -426,12 +427,14 @@ class Node:
             return True
         return worker._services.replication.awaits_dumps
 
+    def _address_of_port(self, config: ClusterConfig) -> Address:
+        """Return the address of the member at the shared port. `config.bind` may have a host name."""
+        bound = format_address(parse_address(self._address)[0], parse_address(config.bind)[1])
+        return reachable(bound, config.advertise)
+
     def _is_host_missing(self, config: ClusterConfig) -> bool:
         """Return whether the host member has not been in view for longer than a start takes."""
-        now, address = (
-            self._environment.clock.monotonic(),
-            reachable(config.bind, config.advertise),
-        )
+        now, address = self._environment.clock.monotonic(), self._address_of_port(config)
         if self._state is not _State.SERVING or any(
             one.address == address for one in self.members()
         ):

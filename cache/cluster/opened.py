@@ -565,8 +565,8 @@ class ClusterCache(OpenedCache[V, Node]):
         Raises:
             OSError: that process is not a member of this cluster.
         """
-        taken = config.advertise or config.bind
         node = await self._start_in_range(settings_beside(config), settings_of_entry_point(config))
+        taken = node._address_of_port(config)
         try:
             async with time_limit(config.join_timeout):
                 while all(member.address != taken for member in node.members()):  # noqa: ASYNC110

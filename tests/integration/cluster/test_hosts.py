@@ -750,3 +750,10 @@ async def test_a_lite_member_with_the_name_of_a_host_becomes_ready() -> None:
     config = ClusterConfig.local(bind="127.0.0.1:0")
     async with Node(config) as node, cache.open(url + node.address):
         await eventually(is_ready, within=10, what="a lite member that is ready")
+
+
+async def test_workers_share_a_port_whose_host_is_a_name() -> None:
+    url = f"cluster://localhost:{free_port()}/shop?preset=local"
+
+    async with cache.open(url) as holder, cache.open(url) as other:
+        assert [1, 2] == [await one.incr("visits") for one in (holder, other)]
