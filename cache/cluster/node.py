@@ -28,6 +28,7 @@ from cache.cluster.discovery.finder import Finder
 from cache.cluster.discovery.hosts import is_only_listed
 from cache.cluster.discovery.siblings import Siblings
 from cache.cluster.discovery.standbys import Standbys
+from cache.cluster.dumps.folder import dump_folders
 from cache.cluster.environment import Environment, member_name, store_of
 from cache.cluster.feed import COUNT_MAX
 from cache.cluster.ids import (
@@ -315,9 +316,7 @@ class Node:
             await services.gate.open()
         services.dumps.prepare()
         services.leaving.start()  # Before the join, because partitions can move here during it.
-        services.membership.may_form_cluster = not self._is_beside_port
-        host = (self._worker or self)._finder.host_member
-        services.membership.is_on_only_listed_host = is_only_listed(host)
+        self._prepare_search()
         self._is_founder = await services.dumps.join()
         services.consensus.start()
         self._scope.spawn(services.dumps.learn_history(), name="dumps")
@@ -343,6 +342,16 @@ class Node:
             self._state = _State.SERVING  # Redis clients may connect immediately.
             await self._open_resp_port()
             services.dumps.discard_copied()
+
+    def _prepare_search(self) -> None:
+        """Set the conditions under which this node forms a cluster."""
+        membership, worker = self._services.membership, self._worker or self
+        membership.may_form_cluster = not self._is_beside_port
+        membership.is_on_only_listed_host = is_only_listed(worker._finder.host_member)
+        # A worker with a folder for dumps waits for its peers after the join.
+        has_folder = dump_folders(worker.config, self._environment, worker._finder)
+        has_fixed_port = self._standbys is not None and not self._is_beside_port
+        membership.doubts_refusals = bool(has_fixed_port and worker.config.peers and not has_folder)
 
     async def _stand_by(self) -> None:
         """List this worker as a successor at the configured port, and meet the others that have joined.

@@ -32,7 +32,7 @@ WORKER_PREFIX: Final = "~"
 """Precedes the id of a worker with a host member, so that no other node waits for it."""
 
 CALLERS_MAX: Final = 16
-"""Callers that become targets. One that responds is enough."""
+"""Maximum number of contacting members through which a node tries to join."""
 
 CONTACT_SECONDS: Final = 6.0
 """Seconds for which a contact shows that the caller runs. A slow member redials within that time."""
@@ -120,7 +120,7 @@ class Search:
             refused: the addresses that have refused the connection.
             now: the instant, on the clock of `note_caller`.
             overdue: seconds since the timeout, or a negative number before it.
-            awaits_contact: whether this node knows no other peer, and has not finished its wait.
+            awaits_contact: whether this node must still wait for a member to contact it.
         """
         if self._has_new_caller:
             return Step.REPEAT

@@ -140,6 +140,8 @@ class MembershipService:
 
     may_form_cluster = True
     """Whether `join` may form a cluster, or join one whose members are all leaving."""
+    doubts_refusals = False
+    """Whether this node waits for a contact if a peer refuses, because workers may be passing its port on."""
     is_on_only_listed_host = False
     """Whether `config.peers` of the siblings has a single entry, which includes their own host."""
 
@@ -451,14 +453,13 @@ class MembershipService:
             if found := _member_lists(responses):
                 return found
             _check_not_rejected(responses)
-            last_round, must_be_found = (
-                dict(zip(targets, responses, strict=True)),
-                self._must_be_found(),
-            )
+            last_round = dict(zip(targets, responses, strict=True))
+            must_be_found = self._must_be_found()
+            is_in_doubt = self.doubts_refusals and any(one in self._refused for one in targets)
             step = search.end_round(
                 last_round,
                 self._refused,
-                awaits_contact=must_be_found and not (waiting and waiting.done()),
+                awaits_contact=(must_be_found or is_in_doubt) and not (waiting and waiting.done()),
                 now=self._clock.monotonic(),
                 overdue=now() - deadline,
             )
@@ -500,7 +501,7 @@ class MembershipService:
         """Sleep until running members have had time to redial this node. A stall uses up only one step."""
         config = self._config
         seconds = min(2 * REDIAL_INTERVAL + config.gossip.probe_timeout, config.join_timeout / 2)
-        logger.info("member.awaits_contact seconds=%g: it has found no peer but itself", seconds)
+        logger.info("member.awaits_contact seconds=%g: it has found no running member", seconds)
         for _ in range(int(seconds / JOIN_RETRY_INTERVAL)):
             await asyncio.sleep(JOIN_RETRY_INTERVAL)
 

@@ -279,3 +279,15 @@ async def test_a_start_fails_if_it_cannot_reach_a_member_that_contacts_it() -> N
         ):
             with pytest.raises(UnavailableError, match=f"the member at {name} contacts this one"):
                 await Node(ClusterConfig.local(bind=second, peers=(name,), secret=secret)).start()
+
+
+@pytest.mark.sockets
+@pytest.mark.slow
+async def test_a_member_without_dumps_joins_a_host_whose_port_is_closed() -> None:
+    """The other host's worker has not taken over its port yet."""
+    peers = tuple(f"127.0.0.1:{port}" for port in free_ports(2))
+    async with Node(ClusterConfig.lan(peers=peers)) as worker:
+        await worker.map("shop").set("n", 100)
+
+        async with Node(ClusterConfig.lan(bind=peers[0], peers=peers)) as node:
+            assert 101 == await node.map("shop").incr("n")
