@@ -1,7 +1,7 @@
 """Runs blocking calls beside the event loop, also after a fork and while the interpreter exits.
 
-The library does not use the loop's default executor, because the application may fill it. Disk work and name
-resolution have separate pools, so that a stalled name server cannot delay a flush. Each cached sync
+The library does not use the loop's default executor, because the application may fill it. Disk work has its
+own pool, and `lookups.py` resolves names, so a stalled name server cannot delay a flush. Each cached sync
 function has its own, too, because the threads of any other pool may be waiting for its load.
 """
 
