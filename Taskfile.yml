@@ -43,7 +43,7 @@ tasks:
     internal: true
     env: {CACHEGRID_PURE: "1"}
     # One worker more than cores, because the tests wait for sockets and processes a quarter of the time.
-    cmds: ["{{.PYTHON}} -m pytest -q -m 'not slow' --ignore tests/others -n {{add .JOBS 1}} --dist worksteal"]
+    cmds: ["{{.PYTHON}} -m pytest -q -m 'not slow' --ignore tests/others -n {{add .JOBS 1}} --dist worksteal --durations 10"]
 
   checks-and-campaigns:
     internal: true

@@ -15,7 +15,6 @@ from pathlib import Path
 import pytest
 from hypothesis import settings
 
-from tests.budget import pytest_runtest_call  # noqa: F401  # a hook for all tests
 from tests.redis_servers import redis_servers  # noqa: F401  # a fixture for all tests
 from tests.twins import side  # noqa: F401  # a fixture for all tests
 

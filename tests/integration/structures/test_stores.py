@@ -838,6 +838,7 @@ async def test_who_leaves_flushes_first_and_says_so(cluster: TestCluster) -> Non
     assert {f"key{n}": n for n in range(40)} == rows.rows
 
 
+@pytest.mark.slow
 @cluster_test("simulated", partition_count=8, leave_timeout=5.0, **behind(delay=60.0))
 async def test_the_last_one_to_leave_says_what_the_store_did_not_get(cluster: TestCluster) -> None:
     """Its receipt is not complete."""
