@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from cache.cluster.config import ClusterConfig
 from cache.cluster.consistent.caller import GroupCaller
 from cache.cluster.consistent.earlier_log import (
     reject_earlier_log,
@@ -38,9 +39,11 @@ class ConsensusService:
         log_folder: Path | None,
         log_link: Path | None,
         peers: Sequence[str],
-        host_name: str,
+        host_member: ClusterConfig | None,
     ) -> None:
-        self._peers, self._host_name = peers, host_name
+        self._peers = peers
+        self._host_name = (host_member and host_member.name) or ""
+        self._has_vote = bool(host_member and host_member.consistent.votes)
         self._log_link = log_link
         self._unchecked_folder = log_folder
         self.host = host
@@ -79,7 +82,9 @@ class ConsensusService:
                 if self._peers:
                     reject_other_host_folder(self._unchecked_folder, self._log_link)
                 reject_other_folder(self._unchecked_folder, self._log_link)
-            reject_earlier_log(self._unchecked_folder, self._peers, self._host_name)
+            reject_earlier_log(
+                self._unchecked_folder, self._peers, self._host_name, has_vote=self._has_vote
+            )
             self._unchecked_folder = None
         return self._callers[group_of(name, list(self.host.groups))]
 

@@ -549,7 +549,6 @@ def _consensus(
             guard=rpc.guard,
         )
 
-    host_member = context.finder.host_member
     return ConsensusService(
         host=host,
         giving_up=GivingUp(host, rpc, len(set(config.peers)) if lists_hosts else None),
@@ -557,7 +556,7 @@ def _consensus(
         log_folder=context.finder.log_folder,
         log_link=config.discovery.log_link() if isinstance(config.discovery, Siblings) else None,
         peers=config.peers,
-        host_name=(host_member and host_member.name) or "",
+        host_member=context.finder.host_member,
         membership=membership,
     )
 

@@ -14,7 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from cache.cluster.discovery.hosts import host_link, majority_of, name_of
+from cache.cluster.discovery.hosts import host_link, name_of
 from cache.cluster.raft.founding import group_count
 from cache.cluster.transport.names import is_name
 from cache.errors import UnavailableError
@@ -41,11 +41,11 @@ def reject_other_groups(folder: Path, name: str) -> None:
             )
 
 
-def reject_earlier_log(folder: Path, peers: Sequence[str], name: str) -> None:
+def reject_earlier_log(folder: Path, peers: Sequence[str], name: str, *, has_vote: bool) -> None:
     """Raise `UnavailableError` if this host has used another log. Record the use of Raft.
 
     A host's Raft log is named after its entry in `peers`. If all entries change, no host remembers the group.
-    The same holds if hosts pass their entries on, which changes the `name` of each host member.
+    The same holds if the `name` of each host member changes, although the entries stay.
     """
     pattern = "main*.[0-9]*" if peers else RAFT_USED
     if any(folder.glob(pattern)):
@@ -59,21 +59,28 @@ def reject_earlier_log(folder: Path, peers: Sequence[str], name: str) -> None:
             if earlier and set(earlier).isdisjoint(peers):
                 raise _changed_peers(f"with peers={','.join(earlier)}", mark)
             former, _, writer = (words[-1] if words else "").partition("@")
-            if len(peers) > 1 and name not in map(name_of, peers) and any(map(is_name, peers)):
+            if not has_vote and any(map(is_name, peers)):
                 name = former  # DNS may not list this host yet, so its entry is unknown.
-            is_passed_on = former in map(name_of, peers) or name in map(name_of, earlier)
             # Containers that share a volume have other entries too, but each finds its log there.
-            is_renamed = writer == socket.gethostname() and former not in ("", name)
-            if is_renamed and is_passed_on:
-                raise _changed_peers(f"as another entry of `peers` ({former})", mark)
-            if is_renamed and majority_of(peers) is None:
-                logger.warning(
-                    "consistent.new_voter name=%s before=%s: this host begins an empty log. If all hosts"
-                    " have done so at once, counters and ids restart",
-                    *(name, former),
-                )
+            if writer == socket.gethostname() and former not in ("", name):
+                if former in map(name_of, peers) or name in map(name_of, earlier):
+                    raise _renamed(former, name, mark)
+                if has_vote and name not in map(name_of, peers):
+                    logger.warning(
+                        "consistent.new_voter name=%s before=%s: this host begins an empty log. If all"
+                        " hosts have done so at once, counters and ids restart",
+                        *(name, former),
+                    )
             if words != (current := [*peers, f"{name}@{socket.gethostname()}"]):
                 mark.write_text("\n".join(current))
+
+
+def _renamed(former: str, name: str, mark: Path) -> UnavailableError:
+    return UnavailableError(
+        f"this host has used consistent structures as {former}, and is now {name}. Their state is not"
+        " carried over: counters and ids would restart. Give this host its former entry of `peers`, with"
+        f" the same number of addresses in DNS, or remove {mark} to accept that"
+    )
 
 
 def _changed_peers(setting: str, files: Path) -> UnavailableError:
