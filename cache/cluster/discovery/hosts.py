@@ -119,8 +119,14 @@ def majority_of(peers: Sequence[str]) -> int | None:
     return len(hosts) // 2 + 1
 
 
-async def place_of(config: ClusterConfig) -> Place | None:
+async def place_of(
+    config: ClusterConfig, has_store: Callable[[str], bool] = lambda _: False
+) -> Place | None:
     """Return this host's place according to `config`, or None if other hosts are not meant to reach it.
+
+    Args:
+        config: the settings of a process.
+        has_store: returns whether a host member with the given name has run on this host.
 
     Raises:
         ConfigError: several `peers` are this host, or it reaches none of them.
@@ -134,8 +140,10 @@ async def place_of(config: ClusterConfig) -> Place | None:
         place = find_place(peers, bind_host=bind_host, is_own=is_own, source_for=source_for)
     else:
         place = await _stated_place(stated, config.peers, bind_host)
-    if majority_of(config.peers) is None and config.consistent.expected_size > 1:
-        # The one entry is shared, even while DNS lists only this host.
+    # A single name counts as shared, even while DNS lists only this host. But a host that has a store
+    # under that name keeps it, because the other hosts may have been removed from `peers`.
+    may_be_shared = majority_of(config.peers) is None and config.consistent.expected_size > 1
+    if may_be_shared and not has_store(place.name):
         return replace(place, name=name_of(place.address))
     return place
 

@@ -253,7 +253,8 @@ class SiblingsPresence(Presence, StreamPaths):
                 "secret: hosts that share a cache (`peers`) need the same one; in a URL secret_env= names an"
                 " environment variable that has it"
             )
-        place = await place_of(config)
+        logs = self._siblings.log_folder(config.data_dir)
+        place = await place_of(config, lambda name: os.path.exists(logs / name))  # noqa: PTH110  # It never raises.
         # The default directory depends on environment variables, which may change before the dump.
         self._siblings = replace(self._siblings, directory=self._siblings.folder().parent)
         register = Register(self._siblings.folder())
@@ -278,7 +279,7 @@ class SiblingsPresence(Presence, StreamPaths):
             self._joined_earlier = {one.id for one in self._entries if one.has_joined}
             provided = {"secret": register.secret(), "host": host_label()}
         self._register = register
-        self._log_folder = self._siblings.log_folder(config.data_dir)
+        self._log_folder = logs
         watch(self, SiblingsPresence._forked)
         missing = {key: value for key, value in provided.items() if getattr(config, key) is None}
         config = config.with_changes(**missing)

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import trustme
 
-from cache.cluster import ClusterClient, ClusterConfig, Node, TlsConfig
+from cache.cluster import ClusterClient, ClusterConfig, ConsistentConfig, Node, Siblings, TlsConfig
 from cache.cluster.ids import Address
 from tests.fake_dns import fake_dns
 from tests.integration.waiting import eventually
@@ -90,3 +90,16 @@ async def test_a_name_that_was_resolved_late_is_awaited_until_all_its_hosts_have
 
             async with Node(other.with_changes(peers=(own.bind,))):
                 await eventually(is_found, within=60.0, what="both hosts")
+
+
+async def test_a_host_keeps_its_log_when_the_other_names_are_removed(tmp_path: Path) -> None:
+    port, one_voter = free_port(), ConsistentConfig(expected_size=1)
+    own, other = f"a.test:{port}", f"b.test:{port}"
+    config = ClusterConfig.local(discovery=Siblings("shop", tmp_path), secret="s" * 32)
+
+    with fake_dns(a=HOSTS[:1]):
+        async with Node(config.with_changes(peers=(own, other), consistent=one_voter)) as node:
+            await node.consistent.counter("invoice").add(1)
+
+        async with Node(config.with_changes(peers=(own,))) as node:
+            assert 2 == await node.consistent.counter("invoice").add(1)
