@@ -137,7 +137,8 @@ class Node:
         self.config = config if config is not None else ClusterConfig.local()
         self._metrics = Metrics()
         port = (host_member or self.config).bind
-        is_shared = environment is None and HAS_FILE_LOCKS and parse_address(port)[1] != 0
+        self._has_fixed_port = environment is None and parse_address(port)[1] != 0
+        is_shared = self._has_fixed_port and HAS_FILE_LOCKS
         self._standbys: Standbys | None = None
         with suppress(OSError):  # A read-only container has no temporary folder.
             self._standbys = Standbys(port) if is_shared else None
@@ -350,8 +351,8 @@ class Node:
         membership.is_on_only_listed_host = is_only_listed(worker._finder.host_member)
         # A worker with a folder for dumps waits for its peers after the join.
         has_folder = dump_folders(worker.config, self._environment, worker._finder)
-        has_fixed_port = self._standbys is not None and not self._is_beside_port
-        membership.doubts_refusals = bool(has_fixed_port and worker.config.peers and not has_folder)
+        may_miss_peers = self._has_fixed_port and not self._is_beside_port and not has_folder
+        membership.awaits_contact_after_refusal = may_miss_peers and bool(worker.config.peers)
 
     async def _stand_by(self) -> None:
         """List this worker as a successor at the configured port, and meet the others that have joined.

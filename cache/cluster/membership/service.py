@@ -140,7 +140,7 @@ class MembershipService:
 
     may_form_cluster = True
     """Whether `join` may form a cluster, or join one whose members are all leaving."""
-    doubts_refusals = False
+    awaits_contact_after_refusal = False
     """Whether this node waits for a contact if a peer refuses, because workers may be passing its port on."""
     is_on_only_listed_host = False
     """Whether `config.peers` of the siblings has a single entry, which includes their own host."""
@@ -455,11 +455,12 @@ class MembershipService:
             _check_not_rejected(responses)
             last_round = dict(zip(targets, responses, strict=True))
             must_be_found = self._must_be_found()
-            is_in_doubt = self.doubts_refusals and any(one in self._refused for one in targets)
+            is_refused = any(one in self._refused for one in targets)
+            needs_contact = must_be_found or (is_refused and self.awaits_contact_after_refusal)
             step = search.end_round(
                 last_round,
                 self._refused,
-                awaits_contact=(must_be_found or is_in_doubt) and not (waiting and waiting.done()),
+                awaits_contact=needs_contact and not (waiting and waiting.done()),
                 now=self._clock.monotonic(),
                 overdue=now() - deadline,
             )

@@ -12,6 +12,7 @@ from unittest.mock import patch
 import pytest
 
 from cache.cluster import ClusterConfig, Node, PeersFunction, Siblings, StaticPeers
+from cache.cluster.discovery.standbys import Standbys
 from cache.cluster.membership.search import PRIORITY_PREFIX
 from cache.cluster.membership.service import (
     EXCHANGES_MAX,
@@ -283,11 +284,19 @@ async def test_a_start_fails_if_it_cannot_reach_a_member_that_contacts_it() -> N
 
 @pytest.mark.sockets
 @pytest.mark.slow
-async def test_a_member_without_dumps_joins_a_host_whose_port_is_closed() -> None:
+@pytest.mark.parametrize("is_read_only", [False, True])
+async def test_a_member_without_dumps_joins_a_host_whose_port_is_closed(
+    *, is_read_only: bool
+) -> None:
     """The other host's worker has not taken over its port yet."""
     peers = tuple(f"127.0.0.1:{port}" for port in free_ports(2))
     async with Node(ClusterConfig.lan(peers=peers)) as worker:
         await worker.map("shop").set("n", 100)
 
-        async with Node(ClusterConfig.lan(bind=peers[0], peers=peers)) as node:
+        with patch(
+            "cache.cluster.node.Standbys", side_effect=OSError if is_read_only else Standbys
+        ):
+            node = Node(ClusterConfig.lan(bind=peers[0], peers=peers))
+
+        async with node:
             assert 101 == await node.map("shop").incr("n")
