@@ -41,7 +41,7 @@ class Looking(WireMessage, frozen=True, tag=120):
     """Reply to a joining node's `PushPull`: the responder has not found a cluster either."""
 
     member: str
-    """The responder's id, after a space if it waits to be found. The lowest value forms the cluster."""
+    """The responder's rank, which is its id with an optional prefix; see `Search.rank`."""
 
 
 class CompareMembers(WireMessage, frozen=True, tag=21):

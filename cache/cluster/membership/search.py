@@ -55,7 +55,7 @@ class Step(Enum):
     TIME_OUT = auto()
     """Form a cluster, unless a response shows a running member."""
     FAIL = auto()
-    """Raise an error that has `Search.failure`."""
+    """Fail the start. `Search.failure` gives the reason."""
 
 
 class Search:
@@ -86,7 +86,11 @@ class Search:
         """Record a running member's contact. This node may not list it, or may fail to resolve its name."""
         is_new = address not in self._callers
         if is_new and len(self._callers) >= CALLERS_MAX:
-            return
+            oldest = min(self._callers, key=self._callers.__getitem__)
+            if now < self._callers[oldest] + CONTACT_SECONDS:
+                return
+            del self._callers[oldest]
+            self._unreached_at.pop(oldest, None)
         self._callers[address] = now
         self._has_new_caller |= is_new
 
@@ -122,6 +126,7 @@ class Search:
             overdue: seconds since the timeout, or a negative number before it.
             awaits_contact: whether this node must still wait for a member to contact it.
         """
+        was_first, self._was_first = self._was_first, False
         if self._has_new_caller:
             return Step.REPEAT
         failed = [target for target, one in responses.items() if not isinstance(one, Looking)]
@@ -146,11 +151,11 @@ class Search:
         is_first = not silent and self.rank <= lowest
         if is_first and awaits_contact:
             return Step.AWAIT_CONTACT
+        self._was_first = is_first
         if not silent and not ranks:
             return Step.FORM_ALONE
-        if is_first and self._was_first:
+        if is_first and was_first:
             return Step.FORM_FIRST
-        self._was_first = is_first
         must_yield = lowest < self.rank and lowest.startswith(PRIORITY_PREFIX)
         return Step.TIME_OUT if overdue >= 0 and not must_yield else Step.REPEAT
 

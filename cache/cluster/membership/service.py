@@ -499,7 +499,7 @@ class MembershipService:
         return self.is_on_only_listed_host or useless.issuperset(self._swim.peers)
 
     async def _sleep_for_redials(self) -> None:
-        """Sleep until running members have had time to redial this node. A stall uses up only one step."""
+        """Give running members time to redial this node. Short steps keep a stall from using up the wait."""
         config = self._config
         seconds = min(2 * REDIAL_INTERVAL + config.gossip.probe_timeout, config.join_timeout / 2)
         logger.info("member.awaits_contact seconds=%g: it has found no running member", seconds)

@@ -107,3 +107,22 @@ def test_callers_are_bounded(search: Search) -> None:
         search.note_caller(Address(f"10.0.0.2:{port}"), 0.0)
 
     assert CALLERS_MAX == len(search.begin_round([]))
+
+
+def test_a_new_caller_replaces_one_that_has_stopped(search: Search) -> None:
+    for port in range(CALLERS_MAX):
+        search.note_caller(Address(f"10.0.0.3:{port}"), 0.0)
+
+    search.note_caller(PEER, CONTACT_SECONDS)
+
+    targets = search.begin_round([])
+    assert (CALLERS_MAX, PEER) == (len(targets), targets[-1])
+
+
+def test_the_two_rounds_with_the_lowest_rank_must_be_consecutive(search: Search) -> None:
+    run_round(search, "z")
+    search.begin_round([PEER])
+    search.note_caller(PEER, 0.0)
+    search.end_round({PEER: Looking(member="a")}, [], awaits_contact=False, now=0.0, overdue=-1.0)
+
+    assert [Step.REPEAT, Step.FORM_FIRST] == [run_round(search, "z"), run_round(search, "z")]
