@@ -183,9 +183,18 @@ class PendingWrite:
                 return not self.merging
         return False
 
-    def replace_before(self, index: int, entry: Entry) -> None:
+    def replace_before(self, index: int, entry: Entry | None) -> None:
         """Let a rollback restore `entry` for the change at `index`."""
         self.before = [*self.before[:index], entry, *self.before[index + 1 :]]
+
+    def rebase(self, undone: Sequence[PendingWrite]) -> None:
+        """Keep this write's rollback from restoring the writes in `undone`, which lists the newest first."""
+        indices = {(name, key): index for index, (name, key, _) in enumerate(self.changes)}
+        for write in undone:
+            for (name, key, entry), before in zip(write.changes, write.before, strict=False):
+                index = indices.get((name, key))
+                if index is not None and _has_version_of(self.before[index], entry):
+                    self.replace_before(index, before)
 
     def discards(self, map_name: str, key: bytes | None, now: float) -> bool:
         """Return whether this write has evicted or expired `key` by `now`. None stands for any key."""
@@ -728,7 +737,7 @@ class Ownership:
         Acknowledged and imported writes stay pending, so that lagging backups still receive them.
         The records of imported entries stay, even if a rolled back write has the same operation id.
         """
-        imported = self._imported_records()
+        imported, operations = self._imported_records(), self.replica.operations
         writes = [
             one
             for one, is_revocable in self._newest_first()
@@ -737,8 +746,11 @@ class Ownership:
         for pending in writes:
             self._undo(pending)
             del self.pending[pending]
+        for merge in (one for one in self.writes() if one.is_imported):
+            merge.rebase(writes)
+            merge.records_before = [one for one in merge.records_before if operations.get(one.id)]
         for record in imported:
-            self.replica.operations.remember(record)
+            operations.remember(record)
         return writes
 
     def _imported_records(self) -> list[OperationRecord]:
@@ -785,6 +797,9 @@ class Ownership:
         for record in pending.records_before:
             self.replica.operations.remember(record)
         for (map_name, key, entry), before in pairs:
-            held = self.replica.entry(map_name, key)
-            if held is not None and held.version == entry.version:  # Even if it has expired.
+            if _has_version_of(self.replica.entry(map_name, key), entry):  # Even if it has expired.
                 self.replica.restore(map_name, key, before)
+
+
+def _has_version_of(held: Entry | None, entry: Entry) -> bool:
+    return held is not None and held.version == entry.version

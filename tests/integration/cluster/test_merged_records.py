@@ -23,6 +23,12 @@ def _abandon(ownership: Ownership) -> None:
     ownership.abandon(IndeterminateError("the epoch is over"))
 
 
+def _roll_back_and_abandon(ownership: Ownership) -> None:
+    """A new table arrives during the dump."""
+    ownership.roll_back()
+    _abandon(ownership)
+
+
 @pytest.mark.parametrize(
     ("is_confirmed", "is_later", "roll_back", "expected"),
     [
@@ -34,6 +40,9 @@ def _abandon(ownership: Ownership) -> None:
         (True, False, Ownership.roll_back, ["increment"]),
         (False, True, Ownership.roll_back, ["increment", "merged"]),
         (False, False, Ownership.roll_back, []),
+        (True, True, _roll_back_and_abandon, ["increment"]),
+        (False, True, _roll_back_and_abandon, []),
+        (False, False, _roll_back_and_abandon, []),
     ],
 )
 def test_a_record_stays_exactly_if_its_effect_does(
@@ -62,6 +71,7 @@ def test_a_record_stays_exactly_if_its_effect_does(
             entries, records = ([later], [first, second]) if is_later else (same, [first])
             services.repair.merger.merge(ownership, entries, records, cluster.now(), is_offer=True)
             roll_back(ownership)
+            assert bool(expected) == (ownership.replica.entry(first.map, first.key) is not None)
             names = {first.id: "increment", second.id: "merged"}
             return sorted(names[one.id] for one in operations.all())
 
