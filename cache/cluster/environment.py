@@ -47,6 +47,9 @@ class Environment:
     has_folders: bool = False
     """Whether a `data_dir` is a real folder that can hold other files."""
 
+    has_dns: bool = False
+    """Whether host names may be looked up. A lookup takes real time, so a seed could not replay it."""
+
     shared_memory: SharedMemory | None = None
     """The memory that this process can share with its siblings, if it has any."""
 

@@ -152,6 +152,7 @@ class Node:
             resolver=self._finder.resolver,
             ports=port_choices(self.config.port_range),
         )
+        self._finder.has_dns = environment.has_dns
         self._has_siblings = self._finder.stream_paths is not None
         own = self.config
         if own.admit == "ask" and (self._has_siblings or host_member is not None):

@@ -46,6 +46,7 @@ def system_environment(
         storage=_storage,
         kept_name=_kept_name,
         has_folders=True,
+        has_dns=True,
         shared_memory=None if paths is None else _shared_memory(),
         pid=os.getpid,
     )

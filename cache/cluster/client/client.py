@@ -96,6 +96,7 @@ class ClusterClient:
                 tls=self.config.tls, metrics=self._metrics, resolver=self._finder.resolver
             )
         self._environment = environment
+        self._finder.has_dns = environment.has_dns
         self._transport = environment.transport(NOWHERE)
         if isinstance(self._transport, SocketTransport):
             self._transport.load_tls()  # Reports a bad file now instead of in the first call.

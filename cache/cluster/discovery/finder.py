@@ -51,6 +51,9 @@ class StaticPeers(Discovery, Presence):
 class Finder:
     """The peers of one node: `config.peers`, what `config.discovery` finds, and `standbys`."""
 
+    has_dns = False
+    """Whether `find` looks up host names; see `Environment.has_dns`."""
+
     def __init__(
         self, config: ClusterConfig, metrics: Metrics, standbys: Standbys | None = None
     ) -> None:
@@ -138,7 +141,8 @@ class Finder:
 
     async def find(self) -> list[Address]:
         """Return the peers known now, without repeats and with one address for each host; never raises."""
-        return await self.resolver.expand(await self.find_unexpanded())
+        peers = await self.find_unexpanded()
+        return await self.resolver.expand(peers) if self.has_dns else peers
 
     async def find_unexpanded(self) -> list[Address]:
         """Return the peers as they are listed. One name may stand for several hosts."""

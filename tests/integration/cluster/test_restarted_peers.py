@@ -300,3 +300,16 @@ async def test_a_member_without_dumps_joins_a_host_whose_port_is_closed(
 
         async with node:
             assert 101 == await node.map("shop").incr("n")
+
+
+@pytest.mark.sim
+def test_a_simulated_member_looks_up_no_name() -> None:
+    """A lookup takes real time, so the seed would not replay."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await cluster.add_member(peers=(cluster.member(0).address, "web.test:1"))
+
+    with patch("socket.getaddrinfo", side_effect=OSError) as look_up:
+        run_with_preset(scenario, "lan", size=1)
+
+    look_up.assert_not_called()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import socket
 from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
 from random import Random
@@ -100,8 +99,7 @@ class Net:
 @pytest.fixture
 async def net() -> AsyncIterator[Net]:
     net = Net()
-    with patch("socket.getaddrinfo", side_effect=socket.gaierror):  # The addresses are made up.
-        yield net
+    yield net
     await net.close()
 
 
