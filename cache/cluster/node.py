@@ -138,10 +138,9 @@ class Node:
         self._metrics = Metrics()
         port = (host_member or self.config).bind
         self._has_fixed_port = environment is None and parse_address(port)[1] != 0
-        is_shared = self._has_fixed_port and HAS_FILE_LOCKS
         self._standbys: Standbys | None = None
         with suppress(OSError):  # A read-only container has no temporary folder.
-            self._standbys = Standbys(port) if is_shared else None
+            self._standbys = Standbys(port) if self._has_fixed_port and HAS_FILE_LOCKS else None
         self._finder = Finder(self.config, self._metrics, self._standbys)
         self._processors = build_processors(self.config)
         self._given_environment = environment
@@ -241,6 +240,7 @@ class Node:
         Raises:
             JoinRefusedError: a peer rejected this node; both sides log the reason.
             UnavailableError: members are running, but none accepted this node within `join_timeout`.
+                Or none could connect to it within `join_timeout` plus `leave_timeout`.
             OSError: the address cannot be bound.
             ConfigError: a file of `config.tls`, `config.discovery` or `config.setup` cannot be used, or
                 `config.dump_dir` is not writable. The message names the field.
@@ -346,10 +346,11 @@ class Node:
             services.dumps.discard_copied()
 
     def _prepare_search(self) -> None:
-        """Set the conditions under which this node forms a cluster."""
+        """Set the conditions under which this node forms or joins a cluster."""
         membership, worker = self._services.membership, self._worker or self
         membership.may_form_cluster = not self._is_beside_port
         membership.is_on_only_listed_host = is_only_listed(worker._finder.host_member)
+        membership.needs_callback = worker.config.data and not self._finder.is_only_host
         # A worker with a folder for dumps waits for its peers after the join.
         has_folder = dump_folders(worker.config, self._environment, worker._finder)
         may_miss_peers = self._has_fixed_port and not self._is_beside_port and not has_folder

@@ -44,6 +44,23 @@ class Looking(WireMessage, frozen=True, tag=120):
     """The responder's rank, which is its id with an optional prefix; see `Search.rank`."""
 
 
+class CallBack(WireMessage, frozen=True, tag=23):
+    """Tests whether the members can connect to a joining node.
+
+    That node sends it to a member, which sends it back over a connection of its own.
+    """
+
+    target: str
+    """The id of the joining node."""
+
+
+class CalledBack(WireMessage, frozen=True, tag=24):
+    """Reply to `CallBack`."""
+
+    error: str | None
+    """The reason why the member has not reached the joining node, or None if it has."""
+
+
 class CompareMembers(WireMessage, frozen=True, tag=21):
     """Precedes a `PushPull`, which is skipped if both sides have the same view of the live members."""
 

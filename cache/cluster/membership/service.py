@@ -20,6 +20,7 @@ from cache.cluster.config import ClusterConfig
 from cache.cluster.discovery.finder import Finder
 from cache.cluster.driver import Driver
 from cache.cluster.ids import Address, MemberId
+from cache.cluster.membership.callbacks import Callbacks
 from cache.cluster.membership.gossip import LEAVE_DIRECT_MAX
 from cache.cluster.membership.lag import to_tenths
 from cache.cluster.membership.members import Member, MemberState, member_from_record, quorum_count
@@ -142,6 +143,8 @@ class MembershipService:
     """Whether `join` may form a cluster, or join one whose members are all leaving."""
     awaits_contact_after_refusal = False
     """Whether this node waits for a contact if a peer refuses, because workers may be passing its port on."""
+    needs_callback = False
+    """Whether this node joins only if a member can connect to it; see `callbacks.py`."""
     is_on_only_listed_host = False
     """Whether `config.peers` of the siblings has a single entry, which includes their own host."""
 
@@ -196,6 +199,9 @@ class MembershipService:
         """The peers whose links have broken since they last reported an equal member list."""
         host = self._finder.host_member
         self._search = Search(member, address, None if host is None else host.advertise)
+        self._responders: list[Address] = []
+        """The peers that have sent their member lists in the last search."""
+        self._callbacks = Callbacks(member, address, rpc)
         self._register_gauges()
         rpc.register(StreamPing, self._on_stream_ping)
         rpc.register(PushPull, self._on_push_pull)
@@ -338,12 +344,12 @@ class MembershipService:
 
         Raises:
             JoinRefusedError: a peer rejected this node, and none admitted it.
-            UnavailableError: members are running, but none admitted this node.
+            UnavailableError: members are running, but none admitted this node or can connect to it.
             StorageMismatchError: another member runs with a copy of this one's Raft logs.
         """
         timeout = self._config.join_timeout if timeout is None else timeout
         now = now or self._clock.monotonic
-        responses = await self._find_healed_cluster(timeout, now)
+        responses = await self._find_reaching_cluster(timeout, now)
         if not self.may_form_cluster:
             deadline = self._clock.monotonic() + self._config.leave_timeout
             while _are_all_leaving(responses) and self._clock.monotonic() < deadline:
@@ -419,6 +425,27 @@ class MembershipService:
                 if self._joined and peer not in present:
                     self._start_exchange(peer)
 
+    async def _find_reaching_cluster(
+        self, timeout: float, now: Callable[[], float]
+    ) -> list[PushPull]:
+        """Return the peers' member lists, unless the members report that they cannot connect to this node.
+
+        The wait includes `leave_timeout`, because DNS may keep a replaced host's address for that long.
+        """
+        seconds, deadline = self._config.join_timeout + self._config.leave_timeout, math.inf
+        while (responses := await self._find_healed_cluster(timeout, now)) and self.needs_callback:
+            own = self.local().address
+            others = [one.address for one in _live_members(responses) if one.address != own]
+            if members := [*self._responders, *others]:
+                await self._callbacks.request(members)
+            if self._callbacks.failure is None:
+                break
+            deadline = min(deadline, now() + seconds)
+            if now() >= deadline:
+                raise UnavailableError(f"for {seconds:g} s, {self._callbacks.failure}")
+            await asyncio.sleep(JOIN_RETRY_INTERVAL)
+        return responses
+
     async def _find_healed_cluster(
         self, timeout: float, now: Callable[[], float]
     ) -> list[PushPull]:
@@ -450,10 +477,11 @@ class MembershipService:
                 deadline = now() + timeout
                 search.restart()
                 continue  # The responses are from before this node was admitted.
-            if found := _member_lists(responses):
-                return found
-            _check_not_rejected(responses)
             last_round = dict(zip(targets, responses, strict=True))
+            self._responders = [one for one in targets if isinstance(last_round[one], PushPull)]
+            if self._responders:
+                return _member_lists(responses)
+            _check_not_rejected(responses)
             must_be_found = self._must_be_found()
             is_refused = any(one in self._refused for one in targets)
             needs_contact = must_be_found or (is_refused and self.awaits_contact_after_refusal)

@@ -52,6 +52,9 @@ SWEEP_LATENESS_MAX: Final = 0.1
 KEEPALIVE_INTERVAL: Final = 10.0
 """Seconds between two pings of a link. They let the peer prove that the stream is not stale."""
 
+UNREACHABLE_SECONDS: Final = 15.0
+"""Seconds after which failing connections to a live member cause a warning. A hung one is dead by then."""
+
 CLOSE_TIME: Final = 0.25
 """Seconds that `close` gives to bytes still to be written."""
 
@@ -116,6 +119,8 @@ class RpcEndpoint:
         self._handshaking: dict[InboundConnection, None] = {}
         """Inbound streams whose handshake is not complete, in the order of their arrival."""
         self._clients: dict[InboundConnection, None] = {}
+        self._failing_since: dict[Address, float] = {}
+        """The live members to which no link has opened since that instant."""
         self._closed = False
         self._keepalive_timer: asyncio.TimerHandle | None = None
         self._sweep_timer: asyncio.TimerHandle | None = None
@@ -402,6 +407,22 @@ class RpcEndpoint:
             self.on_refused(link.address)
         if link.has_failed_to_open:
             self.detours.search(link)
+            self._warn_if_unreachable(link.address)
+        else:
+            self._failing_since.pop(link.address, None)
+
+    def _warn_if_unreachable(self, to: Address) -> None:
+        """Report a member that responds to probes but accepts no connection, because nothing replaces it."""
+        now, members = self._clock.monotonic(), self.detours.members()
+        failing = {to: now, **self._failing_since}
+        self._failing_since = {one: since for one, since in failing.items() if one in members}
+        if now - self._failing_since.get(to, now) >= UNREACHABLE_SECONDS:
+            self._failing_since[to] = now
+            self._context.warn(
+                "rpc.unreachable member=%s: it counts as alive, but accepts no connection, so calls for its"
+                " keys fail. Check its firewall and its file descriptors, or stop it",
+                to,
+            )
 
     # -- deadlines ---------------------------------------------------------------------------------
 

@@ -45,6 +45,8 @@ from cache.cluster.maps.messages import (
     Value,
 )
 from cache.cluster.membership.messages import (
+    CallBack,
+    CalledBack,
     ClocksCompared,
     CompareClocks,
     CompareMembers,
@@ -137,6 +139,7 @@ Write = (
 Internal = (
     StreamPing
     | PushPull
+    | CallBack
     | CompareMembers
     | CompareClocks
     | PushTable
@@ -218,6 +221,7 @@ Reply = (
     | Done
     | PushPull
     | Looking
+    | CalledBack
     | MembersCompared
     | ClocksCompared
     | TableReply

@@ -51,7 +51,7 @@ TRAITS: Final = {
     "Replicate ReplicateEach ReplicateBundle CopyEntries Offer RetireBackup": Trait.NONE,
     "FetchDigests FetchBuckets FetchVersions FetchKeyVersions FetchEntries": Trait.NONE,
     # Membership, placement, administration and Raft do not operate on keys.
-    "StreamPing PushPull CompareMembers CompareClocks": Trait.NONE,
+    "StreamPing PushPull CallBack CompareMembers CompareClocks": Trait.NONE,
     "PushTable TableChanges FetchTable CheckTable": Trait.NONE,
     "CaughtUp ReleasePartitions Unreachable Fenced": Trait.NONE,
     "ShareMemory": Trait.NONE,

@@ -1,0 +1,130 @@
+"""A member responds to pings and opens connections, but accepts none, as behind a stateful firewall."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from unittest.mock import patch
+
+import pytest
+
+from cache.cluster import ClusterConfig, Node
+from cache.cluster.ids import Address
+from cache.cluster.transport.base import ProtocolFactory
+from cache.errors import UnavailableError
+from cache.testing import TestCluster, run_cluster
+from cache.testing.sim.network import SimStream, SimTransport
+from tests.integration.inside import node_of, run_on
+
+
+class Firewall:
+    """Drops the connections to every address that is not open, unless their source is trusted."""
+
+    def __init__(self) -> None:
+        self.open: set[Address] | None = None
+        """None if all addresses are open."""
+        self.trusted: set[Address] = set()
+        self.dropped_count = 0
+
+    def open_only(self, cluster: TestCluster, *indices: int) -> None:
+        self.open = {cluster.member(index).address for index in indices}
+
+
+@pytest.fixture
+def firewall() -> Iterator[Firewall]:
+    firewall, connect = Firewall(), SimTransport.connect
+
+    async def filtered(source: SimTransport, to: Address, factory: ProtocolFactory) -> SimStream:
+        if not (
+            firewall.open is None or to in firewall.open or source._address in firewall.trusted
+        ):
+            firewall.dropped_count += 1
+            await asyncio.Event().wait()
+        return await connect(source, to, factory)
+
+    with patch.object(SimTransport, "connect", filtered):
+        yield firewall
+
+
+@pytest.mark.sim
+def test_a_node_to_which_no_member_can_connect_does_not_join(
+    firewall: Firewall, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        firewall.open_only(cluster, 0, 1)
+
+        with pytest.raises(UnavailableError, match=r"cannot connect to this node.*firewall"):
+            await cluster.add_member()
+
+        assert [2, 2] == [len(node_of(cluster, one)._services.membership.names()) for one in (0, 1)]
+
+    run_cluster(scenario, size=2, partition_count=4)
+
+    assert 1 == caplog.text.count("member.unreachable")
+
+
+@pytest.mark.sim
+def test_the_start_continues_when_the_firewall_opens(firewall: Firewall) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        firewall.open_only(cluster, 0)
+        start = asyncio.ensure_future(cluster.add_member())
+        await cluster.sleep(15.0)
+        assert not start.done()
+
+        firewall.open = None
+
+        await start
+        await cluster.wait_for_convergence(2)
+
+    run_cluster(scenario, size=1, partition_count=4)
+
+
+@pytest.mark.sim
+def test_one_member_that_can_connect_suffices(firewall: Firewall) -> None:
+    """That member is not among the node's peers. It relays the connections of the other one."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        firewall.open_only(cluster, 0, 1)
+        firewall.trusted = {cluster.member(1).address}
+
+        await cluster.add_member(peers=(cluster.member(0).address,))
+
+        await cluster.wait_for_convergence(3)
+        assert firewall.dropped_count
+
+    run_cluster(scenario, size=2, partition_count=4)
+
+
+@pytest.mark.sim
+def test_a_running_member_that_stops_accepting_connections_is_named(
+    firewall: Firewall, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        owner = await cluster.owner_of(0)
+        caller, address = cluster.member(1 - owner), cluster.member(owner).address
+        firewall.open_only(cluster, 1 - owner)
+        rpc = node_of(cluster, 1 - owner)._rpc
+        await run_on(cluster, 1 - owner, lambda: rpc.disconnect(address))
+
+        for _ in range(4):
+            with pytest.raises(UnavailableError):
+                await caller.map("shop").incr("n")
+
+        assert 1 == caplog.text.count(f"rpc.unreachable member={address}")
+        firewall.open = None
+
+    run_cluster(scenario, size=2, partition_count=1)
+
+
+@pytest.mark.sockets
+async def test_a_node_that_advertises_the_address_of_a_member_does_not_join() -> None:
+    config = ClusterConfig.local(join_timeout=0.5, leave_timeout=0.5, partition_count=4)
+
+    async with (
+        Node(config) as first,
+        Node(config.with_changes(peers=(first.address,), join_timeout=30.0)) as second,
+    ):
+        copy = config.with_changes(peers=(first.address,), advertise=second.address)
+
+        with pytest.raises(UnavailableError, match=f"{second.id} listens there"):
+            await Node(copy).start()
