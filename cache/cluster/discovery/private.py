@@ -7,8 +7,11 @@ be sticky or not writable by others, so that nobody can replace it later. Its co
 
 from __future__ import annotations
 
+import functools
 import os
+import socket
 import stat
+import sys
 import tempfile
 from contextlib import suppress
 from pathlib import Path
@@ -20,6 +23,7 @@ from cache.file_owners import check_owners
 FOLDER: Final = "cachegrid"
 OTHERS: Final = stat.S_IRWXG | stat.S_IRWXO
 TEXT_BYTES_MAX: Final = 4096
+SO_NETNS_COOKIE: Final = 71
 
 SESSION_FOLDERS: Final = Path("/run/user")
 """The parent of the runtime directories that a login creates, and that the last logout removes."""
@@ -155,8 +159,26 @@ def read_private(path: Path) -> str:
 
 
 def network_namespace() -> str:
-    """Return a suffix for this network namespace, because containers may share a folder but not loopback."""
+    """Return a suffix for this network namespace, because containers may share a folder but not loopback.
+
+    Linux reuses the inodes of namespaces, so a restarted container could find the dump of an earlier run
+    than its last one. A namespace's cookie is unique until a reboot.
+
+    Raises:
+        OSError: no file descriptor is free at the first call.
+    """
     try:
-        return f".{Path('/proc/self/ns/net').stat().st_ino}"
+        inode = Path("/proc/self/ns/net").stat().st_ino
     except OSError:
         return ""
+    return f".{(_cookie_of(inode) - 1) << 32 | inode}"
+
+
+@functools.cache
+def _cookie_of(_inode: int) -> int:
+    """Return the cookie of this network namespace, or 1 before Linux 5.14."""
+    with socket.socket(socket.AF_UNIX) as probe, suppress(OSError):
+        return int.from_bytes(
+            probe.getsockopt(socket.SOL_SOCKET, SO_NETNS_COOKIE, 8), sys.byteorder
+        )
+    return 1

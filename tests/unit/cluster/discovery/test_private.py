@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import subprocess
+import sys
 import tempfile
 from collections.abc import Callable
 from pathlib import Path
@@ -205,3 +207,25 @@ def test_a_file_without_text_is_refused(place: Path) -> None:
 def test_the_folder_name_is_ours_in_both_places() -> None:
     """Another library's folder is never taken for ours."""
     assert private.FOLDER == "cachegrid"
+
+
+@pytest.mark.slow
+def test_a_new_network_namespace_gets_a_new_suffix_although_its_inode_is_reused() -> None:
+    script = """
+import types
+from cache.cluster.discovery import private
+private.Path.stat = lambda _: types.SimpleNamespace(st_ino=7)
+print(private.network_namespace())
+"""
+    check = "import socket; socket.socket().getsockopt(socket.SOL_SOCKET, 71, 8)"
+
+    def run(code: str) -> str:
+        command = ["unshare", "--net", sys.executable, "-c", code]
+        return subprocess.check_output(command, text=True)
+
+    try:
+        run(check)
+    except (OSError, subprocess.CalledProcessError):
+        pytest.skip("needs root, unshare and Linux 5.14")
+
+    assert run(script) != run(script)

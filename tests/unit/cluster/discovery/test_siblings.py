@@ -177,7 +177,7 @@ def test_versions_that_cannot_speak_and_other_networks_do_not_meet(place: Path) 
 
     assert name.startswith("app.v")
     if Path("/proc/self/ns/net").exists():
-        assert name.endswith(f".{Path('/proc/self/ns/net').stat().st_ino}")
+        assert Path("/proc/self/ns/net").stat().st_ino == int(name.rpartition(".")[2]) % 2**32
 
 
 async def test_hosts_that_share_a_cache_need_a_secret_of_their_own(place: Path) -> None:
