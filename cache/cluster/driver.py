@@ -50,6 +50,7 @@ class Driver(Generic[EventT, OutputT]):
     Args:
         perform: carries out one output; must not raise.
         stalled: called with the seconds by which the loop was late, when above `stall_threshold`.
+        interrupted: called if a signal handler raises during a run, which may lose events and outputs.
     """
 
     def __init__(
@@ -59,6 +60,7 @@ class Driver(Generic[EventT, OutputT]):
         clock: Clock,
         perform: Callable[[OutputT], None],
         stalled: Callable[[float], None] | None = None,
+        interrupted: Callable[[], None] = lambda: None,
         stall_threshold: float = 0.5,
         inbox_max: int = 4096,
     ) -> None:
@@ -66,6 +68,7 @@ class Driver(Generic[EventT, OutputT]):
         self._clock = clock
         self._perform = perform
         self._stalled = stalled
+        self._interrupted = interrupted
         self._stall_threshold = stall_threshold
         self._inbox: deque[EventT] = deque()
         self._inbox_max = inbox_max
@@ -118,13 +121,17 @@ class Driver(Generic[EventT, OutputT]):
         if self._closed:
             return
         now = self._clock.monotonic()
-        while self._inbox:
-            self._machine.handle(self._inbox.popleft(), now)
-        if self._catching_up == 0:
-            self._machine.tick(now)
-        outputs = deque(self._machine.take_outputs())
-        while outputs and not self.closed:  # An output may close this driver.
-            self._perform(outputs.popleft())
+        try:
+            while self._inbox:
+                self._machine.handle(self._inbox.popleft(), now)
+            if self._catching_up == 0:
+                self._machine.tick(now)
+            outputs = deque(self._machine.take_outputs())
+            while outputs and not self.closed:  # An output may close this driver.
+                self._perform(outputs.popleft())
+        except (SystemExit, KeyboardInterrupt):
+            self._interrupted()
+            raise
         if self._catching_up == 0:
             self._arm()
 

@@ -262,7 +262,7 @@ class SharedReplica:
             return UnavailableError(self._halt)
         return ClosedError(f"group {self._name}: this node is closed")
 
-    def _halt_on(self, step: str, error: Exception) -> CacheError:
+    def _halt_on(self, step: str, error: BaseException) -> CacheError:
         """Close the replica, whose state may be half changed; return the error for its callers."""
         self._halt = self.damage = f"group {self._name}: halted: {step} raised {error!r}"
         self.close()
@@ -277,6 +277,19 @@ class SharedReplica:
             raise
         except Exception as error:
             raise self._halt_on("loading or saving the state", error) from error
+
+    @contextmanager
+    def _halting_on_exit(self) -> Iterator[None]:
+        """Halt the replica if a signal handler raises, which can happen between any two steps.
+
+        The replica may have read records that it has not applied. It would take the file for damaged, and
+        replace it with a state that lacks the other processes' writes.
+        """
+        try:
+            yield
+        except (SystemExit, KeyboardInterrupt) as error:
+            self._halt_on("a signal handler", error)
+            raise
 
     async def give_up(self, uuid: str) -> None:
         """Continue without the unreadable part of a damaged file.
@@ -328,9 +341,11 @@ class SharedReplica:
         if self._closed or self._moving is not None:
             return
         try:
-            if self._queue and self._phase is _Phase.OPEN and self._is_read and not self._is_old:
-                self._write()
-            is_done = self._advance()
+            with self._halting_on_exit():
+                is_writable = self._phase is _Phase.OPEN and self._is_read and not self._is_old
+                if self._queue and is_writable:
+                    self._write()
+                is_done = self._advance()
         except (OSError, CacheError) as error:
             self._fail(self._error_of(error))
             return
@@ -394,8 +409,9 @@ class SharedReplica:
             if self._last_slice is not earlier and self._last_slice.is_at_end:
                 return
             try:
-                if self._advance():
-                    return
+                with self._halting_on_exit():
+                    if self._advance():
+                        return
             except OSError as error:
                 raise self._error_of(error) from error
             if self._moving is None:
@@ -703,7 +719,7 @@ class SharedReplica:
     ) -> None:
         failure = None
         try:
-            with self._halting_on_bug():
+            with self._halting_on_exit(), self._halting_on_bug():
                 await work
         except (OSError, CacheError) as error:
             failure = self._error_of(error)

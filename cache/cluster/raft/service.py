@@ -127,7 +127,11 @@ class ReplicaRunner:
         self._piece_bytes = config.snapshot_chunk_bytes
         self._machine = Consensus(group, me, config, persisted, rng=rng, now=clock.monotonic())
         self._driver: Driver[Event, Output] = Driver(
-            self._machine, clock=clock, perform=self._enqueue, inbox_max=INBOX_MAX
+            self._machine,
+            clock=clock,
+            perform=self._enqueue,
+            interrupted=self._halt_on_exit,
+            inbox_max=INBOX_MAX,
         )
 
     def start(self) -> None:
@@ -280,8 +284,16 @@ class ReplicaRunner:
         except Exception as error:  # noqa: BLE001  # `_halt` logs it.
             self._halt(error)
             return
-        self._writing = False
-        self._perform_all()
+        try:
+            self._writing = False
+            self._perform_all()
+        except (SystemExit, KeyboardInterrupt):
+            self._halt_on_exit()
+            raise
+
+    def _halt_on_exit(self) -> None:
+        """Stop, because the replica may have dropped a write to its disk, or skipped an entry."""
+        self._stop("a signal handler has interrupted it")
 
     def _halt(self, error: Exception) -> None:
         logger.error("raft.halted group=%s", self.group, exc_info=error)

@@ -8,6 +8,7 @@ The owner then gives its value a still later timestamp, because the write that i
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
+from contextlib import suppress
 
 from xxhash import xxh3_64_intdigest
 
@@ -107,11 +108,16 @@ class Commits:
         unsent = (
             self._take_unsent(ownership, changes, operations) if replica.operations.unsent else ()
         )
-        before = _apply(replica, changes)
-        if plain:
-            replica.operations.recent[plain] = changes[0][1]
-        if operations:
-            replication.remember(replica, operations)
+        try:
+            before = _apply(replica, changes, plain)
+            if operations:
+                replication.remember(replica, operations)
+        except (SystemExit, KeyboardInterrupt):
+            # A signal handler has raised. A dump with the effect but no record would let a retry repeat it.
+            with suppress(Exception):  # The replica may be half changed, and the exit must go on.
+                _apply(replica, changes, plain)
+                replication.remember(replica, operations)
+            raise
         if unsent:
             operations = (*operations, *unsent)
         may_evict = dropping or self._has_limit or replica.bookkeeping
@@ -279,10 +285,30 @@ class Commits:
                     batch = batches[held_by] = PendingBatch(map_name, held_by, *rest)
                     written.batches.append(batch)
                 batch.add(place, ownership, key, entry, before)
+        except (SystemExit, KeyboardInterrupt):  # See `commit`.
+            self._record_applied(map_name, partitions, keys, timestamps, first)
+            raise
         finally:  # Applied writes must be sent even if a later one raises.
             self._send_batches(batches)
         self._writes.value += len(keys) - len(unbatched)
         return written
+
+    def _record_applied(
+        self,
+        map_name: str,
+        partitions: Sequence[int],
+        keys: Sequence[bytes],
+        timestamps: Sequence[int],
+        first: int,
+    ) -> None:
+        """Record the writes that an interrupted `put_each` has applied."""
+        for number, (partition, key, hlc) in enumerate(
+            zip(partitions, keys, timestamps, strict=True), first
+        ):
+            if (replica := self._replication.replicas.get(partition)) is not None:
+                held = replica.entry(map_name, key)
+                if held is not None and held.hlc == hlc:
+                    replica.operations.recent[number] = key
 
     def _try_put(
         self,
@@ -352,8 +378,8 @@ class Commits:
         return due_at
 
 
-def _apply(replica: PartitionReplica, changes: Sequence[Change]) -> list[Entry | None]:
-    """Apply `changes`, and return the entries that their keys had before."""
+def _apply(replica: PartitionReplica, changes: Sequence[Change], plain: int) -> list[Entry | None]:
+    """Apply `changes`, and record a `plain` write. Return the entries that their keys had before."""
     before = []
     for name, key, _ in changes:  # A comprehension costs a call before Python 3.12.
         before.append(replica.entry(name, key))
@@ -362,4 +388,6 @@ def _apply(replica: PartitionReplica, changes: Sequence[Change]) -> list[Entry |
             apply_plain(replica, name, key, entry, seed_of(name), xxh3_64_intdigest) is False
         ):
             replica.apply(name, key, entry)
+    if plain:
+        replica.operations.recent[plain] = changes[0][1]
     return before

@@ -265,8 +265,8 @@ class PartitionReplica:
             self._remember_expiry(map_name, keys[place], entries[place].expires_at)
 
     def _open(self, map_name: str) -> dict[bytes, Entry]:
-        entries = self._maps[map_name] = {}
         self._tombstones[map_name] = 0
+        entries = self._maps[map_name] = {}
         rules = self._usage.policies.of(map_name)
         if not rules.is_plain:
             self.bookkeeping[map_name] = MapBookkeeping(rules)

@@ -205,3 +205,27 @@ def test_a_command_survives_the_end_of_its_scope(tmp_path: Path, turns: int) -> 
             assert await call == 2
 
     play(tmp_path, scene)
+
+
+@pytest.mark.parametrize("exit_type", [SystemExit, KeyboardInterrupt])
+def test_an_interrupted_replica_never_replaces_the_log(
+    tmp_path: Path, exit_type: type[BaseException]
+) -> None:
+    """A signal handler raises after the replica has read the others' records, and before it applies them."""
+
+    async def scene(machine: Machine) -> None:
+        healthy, interrupted = (machine.process().counter("n") for _ in range(2))
+        await interrupted.add()
+        for _ in range(3):
+            await healthy.add()
+        replica = machine.groups[1]._replica
+
+        with patch.object(replica, "_apply", side_effect=exit_type), pytest.raises(exit_type):
+            await replica.catch_up()
+
+        with pytest.raises(UnavailableError, match="halted"):
+            await interrupted.add()
+        await machine.groups[1].close(5.0)
+        assert 5 == await healthy.add()
+
+    play(tmp_path, scene)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from random import Random
+from unittest.mock import patch
 
 import pytest
 
@@ -200,6 +201,25 @@ def test_a_failed_write_halts_the_replica() -> None:
         other = await trio.leader()
         assert other is not leader
         assert Effect.APPLIED is (await other.propose(b"x=3", timeout=1.0)).effect
+
+    play(scene)
+
+
+def test_a_replica_that_a_signal_handler_interrupts_halts() -> None:
+    """It may have dropped a write to its disk, or skipped an entry."""
+
+    async def scene(trio: Trio) -> None:
+        leader = await trio.leader()
+
+        with (
+            patch.object(leader._machine, "take_outputs", side_effect=SystemExit),
+            pytest.raises(SystemExit),
+        ):
+            leader._driver.flush()
+
+        with pytest.raises(ClosedError, match="signal handler"):
+            await leader.propose(b"x=1", timeout=1.0)
+        assert leader is not await trio.leader()
 
     play(scene)
 
