@@ -245,11 +245,8 @@ class Commits:
         timestamps = replication.hlc.next_timestamps(wall, len(keys))
         origin, serving, owned = replication.origin, replication.serving, replication.owned
         written, count, seed = Written(len(keys)), len(serving), seed_of(map_name)
-        unbatched = written.unbatched
         batches: dict[tuple[MemberId, ...], PendingBatch] = {}
-        replication.callers.advance(finished_below)
-        replication.unsorted.sort_from(first, len(keys))
-        is_unbatched = not self._may_batch or first < replication.callers.lowest(first)
+        unbatched, may_batch = written.unbatched, self._begin(first, len(keys), finished_below)
         columns = enumerate(zip(partitions, keys, values, timestamps, strict=True))
         try:
             for place, (partition, key, value, timestamp) in columns:
@@ -262,7 +259,7 @@ class Commits:
                     (done.recent and first + place in done.recent)
                     or (done.before and first + place in done.before)
                     or (done.unsent and (map_name, key) in done.unsent)
-                    or is_unbatched
+                    or not may_batch
                     or ownership.overdue_count
                     or replica.bookkeeping
                     or len(value) >= BATCH_BYTES_MAX
@@ -292,6 +289,13 @@ class Commits:
             self._send_batches(batches)
         self._writes.value += len(keys) - len(unbatched)
         return written
+
+    def _begin(self, first: int, count: int, finished_below: int) -> bool:
+        """Prepare the records for the operations of one `put_each`; return whether they may form batches."""
+        replication = self._replication
+        replication.callers.advance(finished_below)
+        replication.unsorted.sort_from(first, count)
+        return self._may_batch and first >= replication.callers.lowest(first)
 
     def _record_applied(
         self,

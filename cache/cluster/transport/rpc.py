@@ -121,11 +121,10 @@ class RpcEndpoint:
         self._clients: dict[InboundConnection, None] = {}
         self._failing_since: dict[Address, float] = {}
         """The live members to which no link has opened since that instant."""
-        self._closed = False
+        self._closed = self._sweep_was_late = False
         self._keepalive_timer: asyncio.TimerHandle | None = None
         self._sweep_timer: asyncio.TimerHandle | None = None
         self._sweep_at = math.inf
-        self._sweep_was_late = False
         metrics.gauge("rpc.client_bytes", lambda: self.backlog.size_bytes)
         metrics.gauge("rpc.links", lambda: len(self._links))
         metrics.gauge("rpc.tunnels", lambda: sum(bool(one.relay) for one in self._links.values()))
