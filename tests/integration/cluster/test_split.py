@@ -2,11 +2,16 @@
 
 import asyncio
 import itertools
+from typing import Any
+from unittest.mock import patch
 
 import pytest
 
 from cache.cluster import LimitsConfig
+from cache.cluster.ids import MemberId
 from cache.cluster.partitions.table import Table
+from cache.cluster.replication.ahead import members_ahead
+from cache.cluster.replication.ownership import Ownership
 from cache.testing import TestCluster, cluster_test, run_cluster
 from tests.integration.inside import node_of, run_on
 
@@ -205,7 +210,18 @@ def test_the_larger_side_accepts_writes_while_it_merges(write_quorum: int | None
 
 @pytest.mark.sim
 def test_the_larger_side_keeps_serving_if_a_third_side_returns_during_the_merge() -> None:
-    """The second merge finds the first side listed as joining, with most of its entries still to come."""
+    """The second merge finds the first side listed as joining, with most of its entries still to come.
+
+    An owner that is not serving when the merged table arrives must compare, for example because a holder
+    that got the table first has rejected its epoch.
+    """
+    was_serving: dict[Ownership, bool] = {}
+
+    def record(
+        ownership: Ownership, *tables: Table, **more: Any
+    ) -> list[MemberId]:  # Any: passed on
+        was_serving[ownership] = ownership.serving
+        return members_ahead(ownership, *tables, **more)
 
     async def scenario(cluster: TestCluster) -> None:
         larger = [2, 3, 4]
@@ -228,9 +244,12 @@ def test_the_larger_side_keeps_serving_if_a_third_side_returns_during_the_merge(
                 await cluster.sleep(0.1)
             await cluster.sleep(1.0)
 
-        assert [] == [one.partition for each in owned for one in each.values() if not one.settled]
+        serving = [one for each in owned for one in each.values() if was_serving[one]]
+        assert any(cluster.member(0).id in one.row.joining for one in serving)
+        assert [] == [one.partition for one in serving if not one.settled]
 
-    run_cluster(scenario, size=5, seed=1, partition_count=16)
+    with patch("cache.cluster.replication.service.members_ahead", record):
+        run_cluster(scenario, size=5, seed=1, partition_count=16)
 
 
 @pytest.mark.sim
