@@ -11,12 +11,11 @@ import functools
 import ipaddress
 import os
 import socket
-import threading
 from concurrent.futures import Future
 from contextlib import suppress
 from typing import Final
 
-from cache.threads import is_python_exiting
+from cache.threads import DaemonThreads, is_python_exiting
 
 NAMES_MAX: Final = 4096
 """Names whose lookups are kept. Membership updates can bring any names."""
@@ -51,16 +50,16 @@ def start_lookup(host: str) -> asyncio.Future[list[str]]:
     previous = latest.get(host)
     if previous is not None and not previous.done():
         return asyncio.wrap_future(previous)
-    lookup: Future[list[str]] = Future()
-    lookup.set_running_or_notify_cancel()  # No caller can cancel it from now on.
     try:
-        threading.Thread(
-            target=_look_up, args=(host, lookup), name="cache.names", daemon=True
-        ).start()
+        lookup = DaemonThreads("names").submit(_look_up, host)
     except RuntimeError:
         if previous is not None and is_python_exiting():
             return asyncio.wrap_future(previous)
-        _look_up(host, lookup)
+        lookup = Future()
+        try:
+            lookup.set_result(_look_up(host))
+        except Exception as error:  # noqa: BLE001  # The future raises it.
+            lookup.set_exception(error)
     if len(latest) >= NAMES_MAX:
         latest.clear()
     latest[host] = lookup
@@ -73,15 +72,10 @@ def _latest_lookups(_process: int) -> dict[str, Future[list[str]]]:
     return {}
 
 
-def _look_up(host: str, lookup: Future[list[str]]) -> None:
+def _look_up(host: str) -> list[str]:
     try:
         found = socket.getaddrinfo(host, None, 0, socket.SOCK_STREAM)
     except UnicodeError:
-        lookup.set_exception(
-            socket.gaierror(socket.EAI_NONAME, f"{host!r} is not a valid host name")
-        )
-    except Exception as error:  # noqa: BLE001  # The future raises it.
-        lookup.set_exception(error)
-    else:
-        found.sort(key=lambda entry: entry[0] != socket.AF_INET)
-        lookup.set_result([str(entry[4][0]) for entry in found])
+        raise socket.gaierror(socket.EAI_NONAME, f"{host!r} is not a valid host name") from None
+    found.sort(key=lambda entry: entry[0] != socket.AF_INET)
+    return [str(entry[4][0]) for entry in found]

@@ -68,6 +68,27 @@ def in_thread(
     return future
 
 
+class DaemonThreads(Executor):
+    """Runs each call in a daemon thread of its own. Python would wait for a pool's threads at its exit."""
+
+    def __init__(self, name: str) -> None:
+        self._name = f"cache.{name}"
+
+    def submit(self, function: Callable[..., R], /, *args: Any, **kwargs: Any) -> Future[R]:
+        """Start the call; raise `RuntimeError` if no thread can start."""
+        outcome: Future[R] = Future()
+        outcome.set_running_or_notify_cancel()
+
+        def run() -> None:
+            try:
+                outcome.set_result(function(*args, **kwargs))
+            except BaseException as error:  # noqa: BLE001  # The future raises it.
+                outcome.set_exception(error)
+
+        threading.Thread(target=run, name=self._name, daemon=True).start()
+        return outcome
+
+
 def thread_pool(name: str) -> ThreadPoolExecutor:
     """Return a pool of `in_thread`. Holding it keeps its threads alive between calls."""
     pools = busy_pools(ThreadPoolExecutor)

@@ -56,11 +56,11 @@ async def test_a_full_default_executor_delays_nothing() -> None:
         await busy
 
 
-async def test_hanging_lookups_do_not_delay_disk_work() -> None:
+async def test_another_full_pool_does_not_delay_disk_work() -> None:
     done = threading.Event()
-    lookups = [in_thread(done.wait, 10, pool="names") for _ in range(THREADS_MAX)]
+    reports = [in_thread(done.wait, 10, pool="reports") for _ in range(THREADS_MAX)]
     await in_thread(done.set)
-    assert all(await asyncio.gather(*lookups))
+    assert all(await asyncio.gather(*reports))
 
 
 async def test_an_idle_pool_keeps_no_thread() -> None:

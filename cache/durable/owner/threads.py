@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import sys
-import threading
 from collections.abc import Callable
-from concurrent.futures import Executor, Future
 from contextlib import suppress
 from contextvars import Context
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from cache.durable.owner.gates import Gate
+from cache.threads import DaemonThreads
 
 R = TypeVar("R")
 
@@ -57,7 +56,7 @@ class Threads:
                     loop.call_soon_threadsafe(self._free_threads.release)
 
         try:
-            result = loop.run_in_executor(_OwnThread(), run)
+            result = loop.run_in_executor(DaemonThreads("task"), run)
         except RuntimeError:
             self._free_threads.release()
             raise
@@ -76,18 +75,3 @@ def _close_connections() -> None:
     if (database := sys.modules.get("django.db")) is not None:
         with suppress(Exception):  # The task has had its effects, so its outcome must stand.
             database.connections.close_all()
-
-
-class _OwnThread(Executor):
-    def submit(self, function: Callable[..., R], /, *args: Any, **kwargs: Any) -> Future[R]:
-        outcome: Future[R] = Future()
-        outcome.set_running_or_notify_cancel()
-
-        def run() -> None:
-            try:
-                outcome.set_result(function(*args, **kwargs))
-            except BaseException as error:  # noqa: BLE001  # The future raises it.
-                outcome.set_exception(error)
-
-        threading.Thread(target=run, name="cache.task", daemon=True).start()
-        return outcome

@@ -24,7 +24,7 @@ from cache.asyncio_cleanup import time_limit
 from cache.cluster.transport.inherited import let_go
 from cache.errors import ConfigError, StorageFailedError, StorageFullError
 from cache.forks import watch
-from cache.threads import in_thread
+from cache.threads import DaemonThreads, in_thread
 
 Row = tuple[Any, ...]  # Any: the columns of a statement
 
@@ -137,8 +137,9 @@ class Database:
         # A standby can return old records, and then catch up before the token is checked.
         parts = {"target_session_attrs": "read-write", **conninfo_to_dict(self._url)}
         # psycopg would resolve the names in the default executor, which the application may fill.
+        # A silent name server would also delay the exit, and with it the dump of a cache.
         async with time_limit(self._timeout):
-            attempts = await in_thread(conninfo_attempts, parts, pool="names")
+            attempts = await in_thread(conninfo_attempts, parts, pool=DaemonThreads("names"))
         # Otherwise a dead host would use up the whole timeout, and the next one would never be tried.
         if spare_count := len(attempts) - 1:
             attempts = [{"connect_timeout": HOST_TIMEOUT, **attempt} for attempt in attempts]
