@@ -12,8 +12,9 @@ On a single host, a stalled backup of a partition with three or more replicas re
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
-from typing import Final
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from typing import Final, TypeVar
 
 from xxhash import xxh3_64_intdigest
 
@@ -62,6 +63,8 @@ from cache.errors import (
 )
 from cache.metrics import Metrics
 
+M = TypeVar("M")
+
 OUTDATED_TTL: Final = "{} was stalled, so the times to live in this request may be out of date"
 OUTDATED_EPOCH: Final = "{} was stalled, so another backup may have replaced the owner"
 OUT_OF_ORDER: Final = "{} waits for an earlier write that it rejected"
@@ -95,9 +98,9 @@ class Holder:
         """The instant at which `_awaited` ends, because the owner may have rolled the write back."""
         self._fenced = metrics.counter("replication.fenced")
         rpc = replication.rpc
-        rpc.register(Replicate, self._on_replicate)
-        rpc.register(ReplicateEach, self._on_replicate_each)
-        rpc.register(ReplicateBundle, self._on_replicate_bundle)
+        rpc.register(Replicate, _completing(self._on_replicate))
+        rpc.register(ReplicateEach, _completing(self._on_replicate_each))
+        rpc.register(ReplicateBundle, _completing(self._on_replicate_bundle))
         rpc.register(CopyEntries, self._on_copy_entries)
         rpc.register(FetchDigests, self._on_fetch_digests)
         rpc.register(FetchBuckets, self._on_fetch_buckets)
@@ -405,3 +408,20 @@ def _without(message: ReplicateEach, rejected: Mapping[int, Failure]) -> Numbers
     """Return the operation numbers of the writes, with 0 for each rejected one."""
     numbers = [first + place for first, places in message.operations for place in places]
     return [(0 if at in rejected else number, (0,)) for at, number in enumerate(numbers)]
+
+
+def _completing(store: Callable[[M, Peer], Reply]) -> Callable[[M, Peer], Reply]:
+    """Return a handler that repeats `store` if a signal handler raises in it. `store` must be idempotent.
+
+    A dump could otherwise get a write's effect without its record, and a retry would repeat the write.
+    """
+
+    def handle(message: M, peer: Peer) -> Reply:
+        try:
+            return store(message, peer)
+        except (SystemExit, KeyboardInterrupt):
+            with suppress(Exception):  # The replica may be half changed, and the exit must go on.
+                store(message, peer)
+            raise
+
+    return handle

@@ -2,18 +2,26 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
 import sys
 from collections.abc import Callable
+from functools import partial
 from itertools import count
 from types import FrameType
 from typing import Any
 
 import pytest
 
-from cache.cluster.replication.commits import Commits
+from cache.cluster import Node
 from cache.cluster.replication.entries import Entry
-from cache.cluster.replication.messages import OperationRecord
+from cache.cluster.replication.messages import (
+    EntryRecord,
+    OperationRecord,
+    Replicate,
+    ReplicateEach,
+)
+from cache.cluster.transport.rpc import Peer
 from cache.testing import TestCluster, run_cluster
 from tests.integration.inside import node_of, run_on
 
@@ -39,12 +47,32 @@ def is_interrupted(write: Callable[[], object], line_count: int) -> bool:
     return False
 
 
+def outcomes(
+    write: Callable[[bytes, int], object], has_both: Callable[[bytes, int], tuple[bool, bool]]
+) -> set[tuple[bool, bool]]:
+    """Interrupt a write at each of its lines; return whether it has left an entry and a record."""
+    found = set()
+    for line in count():
+        key, number = b"%d" % line, 1 + line
+        if not is_interrupted(partial(write, key, number), line):
+            break
+        found.add(has_both(key, number))
+    return found
+
+
+def entry_and_record(node: Node, key: bytes, number: int) -> tuple[bool, bool]:
+    replication = node._services.replication
+    replication.unsorted.sort()
+    replica = replication.replica_of(0)
+    return replica.entry("shop", key) is not None, replica.operations.get(number) is not None
+
+
 @pytest.mark.parametrize("kind", ["record", "plain", "batch"])
-def test_an_entry_and_its_record_stay_together_at_every_line(kind: str) -> None:
+def test_an_owner_keeps_an_entry_and_its_record_together_at_every_line(kind: str) -> None:
     async def scenario(cluster: TestCluster) -> None:
-        services = node_of(cluster, 0)._services
-        replication, ownership = services.replication, services.replication.owned[0]
-        commits: Commits = services.repair.merger._commits
+        node = node_of(cluster, 0)
+        replication, commits = node._services.replication, node._services.repair.merger._commits
+        ownership = replication.owned[0]
 
         def write(key: bytes, number: int) -> object:
             if kind == "batch":
@@ -54,17 +82,55 @@ def test_an_entry_and_its_record_stay_together_at_every_line(kind: str) -> None:
                 return commits.commit(ownership, changes, plain=number)
             return commits.commit(ownership, changes, [OperationRecord(number, "shop", key, b"1")])
 
-        def interrupt_everywhere() -> set[tuple[bool, bool]]:
-            outcomes = set()
-            for line in count():
-                key, number = b"%d" % line, 1 + line
-                if not is_interrupted(lambda: write(key, number), line):  # noqa: B023  # It runs at once.
-                    break
-                has_entry = ownership.replica.entry("shop", key) is not None
-                outcomes.add((has_entry, ownership.replica.operations.get(number) is not None))
-            return outcomes
+        found = await run_on(cluster, 0, lambda: outcomes(write, partial(entry_and_record, node)))
 
-        assert {(False, False), (True, True)} == await run_on(cluster, 0, interrupt_everywhere)
+        assert {(False, False), (True, True)} == found
         await cluster.kill(0)
 
     run_cluster(scenario, size=1, partition_count=1)
+
+
+@pytest.mark.parametrize("kind", ["record", "plain", "batch"])
+def test_a_backup_keeps_an_entry_and_its_record_together_at_every_line(kind: str) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        index = await cluster.owner_of(0)
+        owner, node = node_of(cluster, index), node_of(cluster, 1 - index)
+        epoch, peer = node.partition_table().rows[0].epoch, Peer(owner.id, owner.address)
+
+        def write(key: bytes, number: int) -> object:
+            hlc = node._services.replication.next_timestamp()
+            entries = [EntryRecord("shop", key, b"1", hlc, 1, math.inf)]
+            records = [OperationRecord(number, "shop", key, b"1")]
+            messages = {
+                "record": Replicate(
+                    partition=0, epoch=epoch, entries=entries, evicted=[], operations=records
+                ),
+                "plain": Replicate(
+                    partition=0,
+                    epoch=epoch,
+                    entries=entries,
+                    evicted=[],
+                    operations=[],
+                    plain=number,
+                ),
+                "batch": ReplicateEach(
+                    map="shop",
+                    partitions=[0],
+                    epochs=[epoch],
+                    keys=[key],
+                    values=[b"1"],
+                    hlcs=[hlc],
+                    origin=1,
+                    ttls=[math.inf],
+                    operations=[(number, [0])],
+                ),
+            }
+            return node._rpc._handlers[type(messages[kind])](messages[kind], peer)
+
+        check = partial(entry_and_record, node)
+        found = await run_on(cluster, 1 - index, lambda: outcomes(write, check))
+
+        assert {(False, False), (True, True)} == found
+        await asyncio.gather(cluster.kill(0), cluster.kill(1))
+
+    run_cluster(scenario, size=2, partition_count=1)
