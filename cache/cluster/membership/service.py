@@ -20,7 +20,6 @@ from cache.cluster.config import ClusterConfig
 from cache.cluster.discovery.finder import Finder
 from cache.cluster.driver import Driver
 from cache.cluster.ids import Address, MemberId
-from cache.cluster.membership.callbacks import Callbacks
 from cache.cluster.membership.gossip import LEAVE_DIRECT_MAX
 from cache.cluster.membership.lag import to_tenths
 from cache.cluster.membership.members import Member, MemberState, member_from_record, quorum_count
@@ -46,6 +45,7 @@ from cache.cluster.membership.outputs import (
     StreamProbe,
     StreamProbed,
 )
+from cache.cluster.membership.reachability import ReachabilityCheck
 from cache.cluster.membership.search import Round, Search, Step
 from cache.cluster.membership.standing import Standing
 from cache.cluster.membership.swim import Swim
@@ -144,7 +144,7 @@ class MembershipService:
     awaits_contact_after_refusal = False
     """Whether this node waits for a contact if a peer refuses, because workers may be passing its port on."""
     needs_callback = False
-    """Whether this node joins only if a member can connect to it; see `callbacks.py`."""
+    """Whether this node joins only if a member can connect to it; see `reachability.py`."""
     is_on_only_listed_host = False
     """Whether `config.peers` of the siblings has a single entry, which includes their own host."""
 
@@ -201,7 +201,7 @@ class MembershipService:
         self._search = Search(member, address, None if host is None else host.advertise)
         self._responders: list[Address] = []
         """The peers that have sent their member lists in the last search."""
-        self._callbacks = Callbacks(member, address, rpc)
+        self._reachability = ReachabilityCheck(config, member, address, rpc)
         self._register_gauges()
         rpc.register(StreamPing, self._on_stream_ping)
         rpc.register(PushPull, self._on_push_pull)
@@ -349,7 +349,7 @@ class MembershipService:
         """
         timeout = self._config.join_timeout if timeout is None else timeout
         now = now or self._clock.monotonic
-        responses = await self._find_reaching_cluster(timeout, now)
+        responses = await self._find_cluster_that_can_connect(timeout, now)
         if not self.may_form_cluster:
             deadline = self._clock.monotonic() + self._config.leave_timeout
             while _are_all_leaving(responses) and self._clock.monotonic() < deadline:
@@ -377,9 +377,8 @@ class MembershipService:
     async def meet_peers(self, addresses: Sequence[Address]) -> None:
         """Exchange member lists with the discovery's current peers, and with the nodes at `addresses`."""
         own, known = self.local().address, dict.fromkeys((*self.peers(), *addresses))
-        async with (
-            asyncio.TaskGroup() as tasks
-        ):  # A slow lookup must not delay the known addresses.
+        # A slow lookup must not delay the known addresses.
+        async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self.meet([one for one in known if one != own]))
             found = await self._finder.find()
             await self.meet([one for one in found if one != own and one not in known])
@@ -425,26 +424,21 @@ class MembershipService:
                 if self._joined and peer not in present:
                     self._start_exchange(peer)
 
-    async def _find_reaching_cluster(
+    async def _find_cluster_that_can_connect(
         self, timeout: float, now: Callable[[], float]
     ) -> list[PushPull]:
-        """Return the peers' member lists, unless the members report that they cannot connect to this node.
-
-        The wait includes `leave_timeout`, because DNS may keep a replaced host's address for that long.
-        """
-        seconds, deadline = self._config.join_timeout + self._config.leave_timeout, math.inf
-        while (responses := await self._find_healed_cluster(timeout, now)) and self.needs_callback:
-            own = self.local().address
-            others = [one.address for one in _live_members(responses) if one.address != own]
-            if members := [*self._responders, *others]:
-                await self._callbacks.request(members)
-            if self._callbacks.failure is None:
-                break
-            deadline = min(deadline, now() + seconds)
-            if now() >= deadline:
-                raise UnavailableError(f"for {seconds:g} s, {self._callbacks.failure}")
-            await asyncio.sleep(JOIN_RETRY_INTERVAL)
-        return responses
+        """Return the peers' member lists once a member has connected to this node; see `reachability.py`."""
+        while True:
+            responses = await self._find_healed_cluster(timeout, now)
+            if not self.needs_callback:
+                return responses
+            if responses:
+                own = self.local().address
+                others = [one.address for one in _live_members(responses) if one.address != own]
+                await self._reachability.request(self._responders, others)
+            if self._reachability.conclude_round(now(), has_cluster=bool(responses)):
+                return responses
+            await asyncio.sleep(JOIN_RETRY_INTERVAL if responses else REDIAL_INTERVAL)
 
     async def _find_healed_cluster(
         self, timeout: float, now: Callable[[], float]

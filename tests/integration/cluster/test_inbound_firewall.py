@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Awaitable, Iterator
+from itertools import count
 from unittest.mock import patch
 
 import pytest
 
 from cache.cluster import ClusterConfig, Node
 from cache.cluster.ids import Address
+from cache.cluster.membership.messages import CallBack
+from cache.cluster.membership.reachability import UNANSWERED_MAX
 from cache.cluster.transport.base import ProtocolFactory
+from cache.cluster.transport.rpc import Peer
+from cache.cluster.wire.registry import Reply
 from cache.errors import UnavailableError
 from cache.testing import TestCluster, run_cluster
 from cache.testing.sim.network import SimStream, SimTransport
@@ -60,7 +65,57 @@ def test_a_node_to_which_no_member_can_connect_does_not_join(
 
     run_cluster(scenario, size=2, partition_count=4)
 
-    assert 1 == caplog.text.count("member.unreachable")
+    assert 1 == caplog.text.count("member.awaits_callback")
+
+
+@pytest.mark.sim
+@pytest.mark.parametrize("unanswered_count", range(1, UNANSWERED_MAX + 1))
+def test_a_node_joins_unchecked_only_if_no_member_reports(
+    firewall: Firewall, unanswered_count: int
+) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        firewall.open_only(cluster, 0)
+        rpc, requests = node_of(cluster, 0)._rpc, count(1)
+        call_back = rpc._handlers[CallBack]
+
+        def fail_at_first(message: CallBack, peer: Peer) -> Reply | Awaitable[Reply]:
+            if next(requests) <= unanswered_count:
+                raise UnavailableError("no report")
+            firewall.open = None
+            return call_back(message, peer)
+
+        rpc.replace_handler(CallBack, fail_at_first)
+
+        await cluster.add_member()
+
+        assert (unanswered_count < UNANSWERED_MAX) == (firewall.open is None)
+        firewall.open = None
+
+    run_cluster(scenario, size=1, partition_count=4)
+
+
+@pytest.mark.sim
+@pytest.mark.parametrize("returns", [True, False])
+def test_a_node_that_has_failed_the_check_forms_a_cluster_only_if_the_members_stay_away(
+    firewall: Firewall, *, returns: bool
+) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        firewall.open_only(cluster, 0, 1)
+        start = asyncio.ensure_future(cluster.add_member(peers=(cluster.member(0).address,)))
+        await cluster.sleep(5.0)
+
+        await cluster.kill(0)
+        await cluster.sleep(3.0)
+
+        if returns:
+            await cluster.restart(0)
+            with pytest.raises(UnavailableError, match="cannot connect"):
+                await start
+        else:
+            await cluster.kill(1)
+            assert 1 == len(await (await start).members())
+
+    run_cluster(scenario, size=2, partition_count=4)
 
 
 @pytest.mark.sim
