@@ -352,8 +352,8 @@ class Node:
         membership.is_on_only_listed_host = is_only_listed(worker._finder.host_member)
         membership.needs_callback = worker.config.data and not self._finder.is_only_host
         # A worker with a folder for dumps waits for its peers after the join.
-        has_folder = dump_folders(worker.config, self._environment, worker._finder)
-        may_miss_peers = self._has_fixed_port and not self._is_beside_port and not has_folder
+        folders = dump_folders(worker.config, self._environment, worker._finder)
+        may_miss_peers = self._has_fixed_port and not self._is_beside_port and not folders
         membership.awaits_contact_after_refusal = may_miss_peers and bool(worker.config.peers)
 
     async def _stand_by(self) -> None:

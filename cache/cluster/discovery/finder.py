@@ -140,7 +140,7 @@ class Finder:
         await self._presence.listening(address)
 
     async def find(self) -> list[Address]:
-        """Return the peers known now, without repeats and with one address for each host; never raises."""
+        """Return the peers known now, without repeats; never raises. A name of several hosts is expanded."""
         peers = await self.find_unexpanded()
         return await self.resolver.expand(peers) if self.has_dns else peers
 

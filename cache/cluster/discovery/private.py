@@ -161,8 +161,8 @@ def read_private(path: Path) -> str:
 def network_namespace() -> str:
     """Return a suffix for this network namespace, because containers may share a folder but not loopback.
 
-    Linux reuses the inodes of namespaces, so a restarted container could find the dump of an earlier run
-    than its last one. A namespace's cookie is unique until a reboot.
+    Linux reuses the inodes of namespaces, so a restarted container could find an outdated dump.
+    A namespace's cookie is unique until a reboot. With the cookie 1, the suffix is the inode alone.
 
     Raises:
         OSError: no file descriptor is free at the first call.

@@ -95,7 +95,8 @@ class Search:
         self._has_new_caller |= is_new
 
     def note_response(self, target: Address, response: Reply) -> None:
-        """Record `target` as an own address if this node has sent the response."""
+        """Record that `target` has responded. It is an own address if this node has sent the response."""
+        self._unreached_at.pop(target, None)
         if response == Looking(member=self.rank):
             self.own_addresses.add(target)
 

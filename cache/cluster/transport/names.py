@@ -110,7 +110,7 @@ class Resolver:
         return [peer]
 
     def last_expansion(self, peer: Address) -> list[Address]:
-        """Return what `expand` makes of one peer according to the last answer, without a lookup."""
+        """Return the addresses of `peer` from the last lookup, or `peer` itself if it is a single host."""
         if is_name(peer):
             name, port = parse_address(peer)
             found = self._name(name).hosts

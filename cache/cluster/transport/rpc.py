@@ -413,9 +413,12 @@ class RpcEndpoint:
     def _warn_if_unreachable(self, to: Address) -> None:
         """Report a member that responds to probes but accepts no connection, because nothing replaces it."""
         now, members = self._clock.monotonic(), self.detours.members()
-        failing = {to: now, **self._failing_since}
-        self._failing_since = {one: since for one, since in failing.items() if one in members}
-        if now - self._failing_since.get(to, now) >= UNREACHABLE_SECONDS:
+        self._failing_since = {
+            one: since
+            for one, since in self._failing_since.items()
+            if now < since + 2 * UNREACHABLE_SECONDS  # An older failure was not followed by others.
+        }
+        if to in members and now >= self._failing_since.setdefault(to, now) + UNREACHABLE_SECONDS:
             self._failing_since[to] = now
             self._context.warn(
                 "rpc.unreachable member=%s: it counts as alive, but accepts no connection, so calls for its"

@@ -91,9 +91,8 @@ async def test_patterns_hear_what_fits(cluster: TestCluster) -> None:
 @cluster_test("simulated", size=3)
 async def test_only_members_with_subscribers_are_sent_to(cluster: TestCluster) -> None:
     """Silence costs nothing."""
-    await cluster.sleep(
-        1.0
-    )  # A member is sent everything until it has announced its subscriptions.
+    # A member is sent everything until it has announced its subscriptions.
+    await cluster.sleep(1.0)
     await listen(cluster, 0, news)
 
     await publish(cluster, 1, 1, 2, 3)
