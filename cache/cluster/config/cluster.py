@@ -181,7 +181,8 @@ class ClusterConfig:
 
     host: str | None = None
     """Name of the machine that this node runs on. Two replicas share a machine only if that is unavoidable.
-    If None, the member counts as a host of its own, unless `discovery` provides a name (`Siblings`).
+    If None, `Siblings` provides a name, and the members of `cache.open` are grouped by hostname, or by
+    address if all hostnames are equal. Any other member then counts as a host of its own.
     If all members have the same value, siblings and the members of `cache.open` spread their replicas over
     hostnames, which tell containers apart.
     """

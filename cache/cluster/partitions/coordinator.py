@@ -18,7 +18,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import cache, partial
 
-from cache.cluster.ids import PROCESS_TAG, Address, MemberId, tagged_hostname
+from cache.cluster.ids import PROCESS_TAG, Address, MemberId, parse_address, tagged_hostname
 from cache.cluster.membership.members import Member
 from cache.cluster.partitions.assignment import Candidate, assign
 from cache.cluster.partitions.table import (
@@ -346,13 +346,28 @@ def _failure_domains(members: Sequence[Member]) -> list[str | None]:
     """Return the failure domain of each member: the largest unit that the members do not all share.
 
     The units are the machine, the container and the process. A container has a hostname of its own.
+    The container also stands for the machine of a member without a `host`.
     """
+    containers = _containers(members)
     if len({member.host for member in members}) > 1:
-        return [member.host for member in members]
-    containers = [tagged_hostname(member.tags) for member in members]
+        return [member.host or one for one, member in zip(containers, members, strict=True)]
     if len(set(containers) - {None}) > 1:
         return [one or member.host for one, member in zip(containers, members, strict=True)]
     return [member.tags.get(PROCESS_TAG, member.host) for member in members]
+
+
+def _containers(members: Sequence[Member]) -> list[str | None]:
+    """Return the container of each member, or None if that is unknown.
+
+    Cloned machines can have equal hostnames. Their addresses tell them apart then, unless `host` does.
+    """
+    names = [tagged_hostname(member.tags) for member in members]
+    if len(set(names) - {None}) > 1:
+        return names
+    return [
+        f"{name}@{parse_address(member.address)[0]}" if name and member.host is None else name
+        for name, member in zip(names, members, strict=True)
+    ]
 
 
 def _newest_per_coordinator(versions: Iterable[TableVersion]) -> tuple[TableVersion, ...]:

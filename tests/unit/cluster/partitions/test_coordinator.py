@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from cache.cluster.ids import Address, MemberId
+from cache.cluster.ids import PROCESS_TAG, Address, MemberId
 from cache.cluster.membership.members import Member
-from cache.cluster.partitions.coordinator import Coordinator, Plan
+from cache.cluster.partitions.coordinator import Coordinator, Plan, _failure_domains
 from cache.cluster.partitions.table import Row, Table, TableVersion, epoch_of
 
 A, B, C, D = (MemberId(f"{name}#1") for name in "abcd")
@@ -454,3 +454,25 @@ def test_after_a_split_copies_catch_up_anew_in_a_new_epoch() -> None:
     assert [((A,), (B,))] == rows_of(plan)
     assert [epoch_of(TableVersion(7, A))] == epochs_of(plan)
     assert coordinator.advance(alive(A, B)).table is None
+
+
+@pytest.mark.parametrize("label", [None, "web3"])
+@pytest.mark.parametrize("hostnames", ["abc", "aaa", "aab", "abb"])
+def test_the_workers_of_a_host_share_a_failure_domain(hostnames: str, label: str | None) -> None:
+    """Three hosts have two workers each. Only the last one may have a `host`."""
+    members = [
+        Member(
+            id=MemberId(f"m{host}{pid}#1"),
+            address=Address(f"10.0.0.{host}:{pid}"),
+            host=label if host == 2 else None,
+            tags={PROCESS_TAG: f"{pid}@{hostname}"},
+        )
+        for host, hostname in enumerate(hostnames)
+        for pid in (10 * host + 1, 10 * host + 2)
+    ]
+
+    domains = _failure_domains(members)
+
+    assert domains[::2] == domains[1::2]
+    assert None not in domains
+    assert len(set(domains)) > 1
