@@ -202,7 +202,7 @@ class Leaving:
         await self._until_capacity((clock.monotonic() + deadline) / 2)
         self._announce()
         relied_on = await self._until_taken(deadline)
-        is_last = not self._has_successor()
+        is_last = not self.has_successor()
         dumped = await self._dump()
         self._has_dumped = True
         # Stop serving: no dump would keep a later write, and successors write without notifying this member.
@@ -256,7 +256,7 @@ class Leaving:
         timeout = deadline - replication.clock.monotonic()
         if is_last and timeout > 0 and not self._finder.is_only_host:
             await replication.partitions.deliver_table(replication.dropped_backups(), timeout)
-        if replication.config.stores and not self._has_successor():
+        if replication.config.stores and not self.has_successor():
             await replication.partitions.share_table()
 
     def _reserve_time(self) -> float:
@@ -341,7 +341,7 @@ class Leaving:
                 may_leave = await self._may_leave()
                 if may_leave and await self._retire_backups(deadline):
                     return 0
-            elif not (self._has_successor() or self._is_any_expected(joiners)):
+            elif not (self.has_successor() or self._is_any_expected(joiners)):
                 # A process that is starting may take the data. Once starts are held, no other can appear.
                 is_held = self._finder.hold_starts(self._membership.addresses())
                 if is_held or clock.monotonic() >= starter_deadline:
@@ -532,7 +532,8 @@ class Leaving:
             if row.owner not in staying or sum(one in staying for one in row.replicas) < wanted
         )
 
-    def _has_successor(self) -> bool:
+    def has_successor(self) -> bool:
+        """Return whether another member stays that can take this member's data."""
         return bool(self._staying())
 
     def _staying(self) -> dict[MemberId, Address]:

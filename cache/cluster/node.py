@@ -586,7 +586,7 @@ class Node:
 
         Takes at most slightly longer than `config.leave_timeout`. Operations continue during the migration.
         A second call returns the same result. Cancelling the call that migrates stops the node like `abort`.
-        If all tasks of the event loop are cancelled, the node first writes its dump.
+        The node first writes its dump if no other member stays, or if all tasks of the loop are cancelled.
 
         Raises:
             ClosedError: the node is not running.
@@ -765,9 +765,9 @@ class Node:
                 try:
                     self._drain_result = await leaving.hand_over()
                 except (asyncio.CancelledError, SystemExit, KeyboardInterrupt) as error:
-                    # A cancellation of this call alone acts like `abort`, see `drain`.
-                    is_exit = not isinstance(error, asyncio.CancelledError)
-                    if (is_exit or not leaving.has_tasks) and self._state is _State.SERVING:
+                    # If another member stays, a cancellation of this call alone acts like `abort`.
+                    is_exit = not (isinstance(error, asyncio.CancelledError) and leaving.has_tasks)
+                    if (is_exit or not leaving.has_successor()) and self._state is _State.SERVING:
                         leaving.dump_at_once()
                     raise
                 logger.info("node.drained name=%s receipt=%s", self._name, self._drain_result)

@@ -1993,6 +1993,23 @@ async def test_a_member_leaves_inside_a_cancelled_scope_of_anyio(
         assert KEYS == await after.map("shop").get_many(KEYS)
 
 
+@pytest.mark.parametrize("turns", [1, 2, 4, 8, 16, 32])
+async def test_the_last_member_dumps_although_its_close_is_cancelled(
+    folder: Path, turns: int
+) -> None:
+    """`asyncio.run` turns the first Ctrl-C into such a cancellation."""
+    [last] = await filled([worker(folder)])
+    closing = asyncio.ensure_future(last.close())
+    for _ in range(turns):
+        await asyncio.sleep(0)
+
+    assert closing.cancel()
+    await asyncio.wait([closing])
+
+    async with worker(folder) as after:
+        assert KEYS == await after.map("shop").get_many(KEYS)
+
+
 @pytest.mark.parametrize("cancel_count", [1, 2])
 @pytest.mark.parametrize("kind", ["node", "cache", "app"])
 async def test_a_cancelled_start_keeps_what_it_took_over_unless_it_is_cancelled_again(
