@@ -101,7 +101,12 @@ UNKNOWN_SENDERS_MAX: Final = 4
 RUNNING_PEER_ERRORS: Final = (IndeterminateError, OverloadedError, UnresponsivePeerError)
 """Errors that show that a member is running: it accepted the connection or the call, or was at a limit."""
 
-WARNINGS: Final = ("member.cannot_refute", "member.name_conflict", "member.no_room")
+WARNINGS: Final = (
+    "member.cannot_refute",
+    "member.name_conflict",
+    "member.no_room",
+    "member.no_udp",
+)
 """Events that need an operator's attention."""
 
 FAILURES: Final = ("member.suspect", "member.dead", "member.refuting")

@@ -49,6 +49,9 @@ SECOND_EXCHANGE_DELAY: Final = 1.0
 NACK_SHARE: Final = 0.8
 """Fraction of the probe timeout after which a relay sends a `Nack`."""
 
+NO_UDP_PROBES: Final = 5
+"""Consecutive probes of one member that succeed only by stream, after which a warning is logged."""
+
 RELAYS_MAX: Final = 1024
 """Probes relayed for others at once; further requests are ignored."""
 
@@ -129,6 +132,8 @@ class Swim:
         self._streams: dict[int, _Verification] = {}
         self._undecided: dict[Address, MemberUpdate] = {}
         """Withheld updates whose probe got no response. Each probe interval checks them again."""
+        self._stream_only_counts: dict[MemberId, int] = {}
+        """The number of each member's consecutive probes that have succeeded only by stream."""
         self._timers = _Timers()
         self._lag = Lag()
 
@@ -362,6 +367,7 @@ class Swim:
             if sender == probe.target.id or sender in probe.relays:
                 probe.acked = True
                 self.view.awareness.add(-1)
+                self._stream_only_counts.pop(probe.target.id, None)
 
     def _on_nack(self, nack: Nack, sender: MemberId) -> None:
         probe = self._probe
@@ -474,6 +480,18 @@ class Swim:
             if suspicion is not None and self.view.confirm(suspicion, self.view.local.id, now):
                 self.view.broadcast(member, self.view.local.id, now)
 
+    def _on_stream_only(self, probed: _Verification) -> None:
+        """Exchange lists with a member that has responded only by stream, because gossip may be lost, too.
+
+        A coordinator without UDP would otherwise miss a leave, and move no partition before it ends.
+        """
+        view, counts = self.view, self._stream_only_counts
+        view.outputs += [Noted("member.stream_only", probed.member), StartExchange(probed.address)]
+        counts[probed.member] = counts.get(probed.member, 0) + 1
+        if counts[probed.member] == NO_UDP_PROBES:
+            view.outputs.append(Noted("member.no_udp", probed.member))
+        self._stream_only_counts = {one: n for one, n in counts.items() if view.members.get(one)}
+
     def _on_stream(self, token: int, *, alive: bool, gone: bool, now: float) -> None:
         verification = self._streams.pop(token, None)
         if verification is None:
@@ -482,7 +500,7 @@ class Swim:
             probe = self._probe
             if probe is not None and probe.sequence == token and not probe.acked:
                 probe.acked = True
-                self.view.outputs.append(Noted("member.stream_only", verification.member))
+                self._on_stream_only(verification)
             elif probe is not None:
                 probe.note_response(verification.member)
             return

@@ -97,6 +97,8 @@ COUNTERS: Final[Mapping[str, tuple[str, str]]] = {
     "member.name_conflict": ("Members that joined under the name of a live one.",
         "Outside deploys, give each member its own name."),
     "member.no_room": ("Members that did not fit into the member list.", "Raise `limits.members_max`."),
+    "member.no_udp": ("Times that five probes in a row succeeded only over TCP.",
+        "Open the cluster's port for UDP on both hosts, and check their NAT."),
     "member.not_admitted": ("Exchanges of member lists denied to nodes without approval.",
         "See `cache pending`."),
     "member.not_listening": ("Members whose port refused connections.",

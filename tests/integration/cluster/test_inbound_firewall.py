@@ -1,9 +1,10 @@
-"""A member responds to pings and opens connections, but accepts none, as behind a stateful firewall."""
+"""A stateful firewall drops a member's inbound connections or packets, but lets its own traffic pass."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Iterator
+from dataclasses import replace
 from itertools import count
 from unittest.mock import patch
 
@@ -52,14 +53,15 @@ def firewall() -> Iterator[Firewall]:
 
 
 @pytest.mark.sim
+@pytest.mark.parametrize("has_data", [True, False])
 def test_a_node_to_which_no_member_can_connect_does_not_join(
-    firewall: Firewall, caplog: pytest.LogCaptureFixture
+    firewall: Firewall, caplog: pytest.LogCaptureFixture, *, has_data: bool
 ) -> None:
     async def scenario(cluster: TestCluster) -> None:
         firewall.open_only(cluster, 0, 1)
 
         with pytest.raises(UnavailableError, match=r"cannot connect to this node.*firewall"):
-            await cluster.add_member()
+            await cluster.add_member(data=has_data)
 
         assert [2, 2] == [len(node_of(cluster, one)._services.membership.names()) for one in (0, 1)]
 
@@ -183,3 +185,31 @@ async def test_a_node_that_advertises_the_address_of_a_member_does_not_join() ->
 
         with pytest.raises(UnavailableError, match=f"{second.id} listens there"):
             await Node(copy).start()
+
+
+@pytest.mark.sim
+@pytest.mark.parametrize("deaf", [0, 1])
+def test_members_hand_over_their_entries_to_one_that_receives_no_packet(
+    deaf: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Member 0 is the coordinator. Only streams can tell it that the others are leaving."""
+    receive, keys = SimTransport.receive_packet, dict.fromkeys(range(100), 1)
+
+    async def scenario(cluster: TestCluster) -> None:
+        stays = cluster.member(deaf)
+        await stays.map("shop").set_many(keys)
+
+        def filtered(transport: SimTransport, source: Address, payload: bytes) -> None:
+            if transport._address != stays.address:
+                receive(transport, source, payload)
+
+        with patch.object(SimTransport, "receive_packet", filtered):
+            await cluster.sleep(20.0)
+            receipts = await asyncio.gather(*map(cluster.remove_member, (1 - deaf, 2)))
+
+        assert [True, True] == [receipt["complete"] for receipt in receipts]
+        assert keys == await stays.map("shop").get_many(keys)
+        assert 1 == caplog.text.count(f"member.no_udp member={stays.id} by=m2")
+
+    gossip = replace(ClusterConfig.lan().gossip, push_pull_interval=600.0)
+    run_cluster(scenario, size=3, partition_count=16, gossip=gossip)
