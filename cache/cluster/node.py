@@ -350,7 +350,8 @@ class Node:
         membership, worker = self._services.membership, self._worker or self
         membership.may_form_cluster = not self._is_beside_port
         membership.is_on_only_listed_host = is_only_listed(worker._finder.host_member)
-        membership.needs_callback = worker.config.data and not self._finder.is_only_host
+        is_visitor = VISITOR_TAG in worker.config.tags  # It may have come to examine the fault.
+        membership.needs_callback = not (is_visitor or self._finder.is_only_host)
         # A worker with a folder for dumps waits for its peers after the join.
         folders = dump_folders(worker.config, self._environment, worker._finder)
         may_miss_peers = self._has_fixed_port and not self._is_beside_port and not folders

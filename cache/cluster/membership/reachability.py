@@ -29,7 +29,8 @@ UNANSWERED_MAX: Final = 3
 """Requests without any report after which a node joins unchecked. The members may have an older version."""
 
 REMEDY: Final = (
-    "Check this host's firewall or network policy, its `advertise`, and the members' DNS"
+    "Check this host's firewall or network policy, its `advertise`, and the members' DNS. A process without"
+    " ports of its own can use a client:// URL"
 )
 
 
