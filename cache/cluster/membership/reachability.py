@@ -7,26 +7,26 @@ all entries. So the node first has a member call it back. One member suffices, b
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import math
-from collections import Counter
 from collections.abc import Sequence
 from typing import Final
 
+from cache.asyncio_cleanup import mark_retrieved
 from cache.cluster.config import ClusterConfig
 from cache.cluster.ids import Address, MemberId, parse_address
 from cache.cluster.membership.messages import CallBack, CalledBack
-from cache.cluster.transport.link import CONNECT_TIMEOUT
 from cache.cluster.transport.rpc import Peer, RpcEndpoint
 from cache.errors import CacheError, RemoteProtocolError, UnavailableError
 
 logger = logging.getLogger(__name__)
 
-REQUEST_TIMEOUT: Final = CONNECT_TIMEOUT + 1.0
-"""Seconds for a member's report, which includes its attempt to connect."""
+REPORT_SECONDS: Final = 1.0
+"""Seconds for the round trip of a request on an open link."""
 
 UNANSWERED_MAX: Final = 3
-"""Requests without any report after which a node joins unchecked. The members may have an older version."""
+"""Rounds without any report after which a node joins unchecked. The members may have an older version."""
 
 REMEDY: Final = (
     "Check this host's firewall or network policy, its `advertise`, and the members' DNS. A process without"
@@ -44,40 +44,48 @@ class ReachabilityCheck:
         self._member = member
         self._address = address
         self._rpc = rpc
-        self._request_counts: Counter[Address] = Counter()
-        self._is_reached = False
+        self._call_timeout = config.limits.handshake_timeout + REPORT_SECONDS
+        """The link gives up earlier, so a slow route does not count as a blocked one."""
+        self._round_count = 0
+        self._may_join = False
         self._failures: list[str] = []
         self._first_failed_at = self._cluster_seen_at = math.inf
         rpc.register(CallBack, self._on_call_back)
 
     async def request(self, responders: Sequence[Address], others: Sequence[Address]) -> None:
-        """Have one member call this node. The members take turns.
+        """Have members call this node, until one succeeds or all have failed.
 
-        The `responders` of the last search go first, because the `others` may be dead. Among them, this
-        host's members go first, because a firewall may open only the port of its host member.
+        The first round asks one of the `responders` of the last search, because the `others` may be dead. It
+        prefers this host's members, because a firewall may open only the port of its host member.
+        Later rounds ask all members at once, because each may first need a slow lookup.
         """
-        host, counts = parse_address(self._address)[0], self._request_counts
+        host = parse_address(self._address)[0]
         local_first = sorted(responders, key=lambda one: parse_address(one)[0] != host)
-        member = min((*local_first, *others), key=counts.__getitem__, default=None)
-        if member is None:
-            self._is_reached = True  # No member is left that would need to connect.
-            return
-        counts[member] += 1
-        try:
-            request = CallBack(target=self._member)
-            report = await self._rpc.call(member, request, timeout=REQUEST_TIMEOUT, anybody=True)
-        except CacheError as error:
-            logger.debug("member.callback_unknown member=%s error=%s", member, error)
-            return
-        if isinstance(report, CalledBack) and report.error is not None:
-            self._note_failure(member, report.error)
-        else:
-            self._is_reached = True
+        members = list(dict.fromkeys((*local_first, *others)))
+        self._round_count += 1
+        self._may_join = not members  # No member is left that would need to connect.
+        asked = members[:1] if self._round_count == 1 else members
+        request, timeout = CallBack(target=self._member), self._call_timeout + REPORT_SECONDS
+        calls = [self._rpc.call(one, request, timeout=timeout, anybody=True) for one in asked]
+        for call in calls:
+            call.add_done_callback(mark_retrieved)
+        failure = None
+        for call in asyncio.as_completed(calls):
+            try:
+                report = await call
+            except CacheError as error:
+                logger.debug("member.callback_unknown error=%s", error)
+                continue
+            if not isinstance(report, CalledBack) or report.error is None:
+                self._may_join = True
+                return
+            failure = report.error
+        if failure is not None:
+            self._note_failure(failure)
 
-    def _note_failure(self, member: Address, error: str) -> None:
+    def _note_failure(self, error: str) -> None:
         self._failures.append(
-            f"the member at {member} cannot connect to this node's address {self._address}"
-            f" ({error:.200}). {REMEDY}"
+            f"the members cannot connect to this node's address {self._address} ({error:.200}). {REMEDY}"
         )
         # The first attempt may have used a link to an earlier instance.
         if len(self._failures) == 2:
@@ -93,10 +101,10 @@ class ReachabilityCheck:
             UnavailableError: the members have failed to connect for `join_timeout` plus `leave_timeout`.
                 DNS may keep a replaced host's address for that long.
         """
-        if self._is_reached:
+        if self._may_join:
             return True
         if not self._failures:
-            return not has_cluster or self._request_counts.total() >= UNANSWERED_MAX
+            return not has_cluster or self._round_count >= UNANSWERED_MAX
         if not has_cluster:
             return now >= self._cluster_seen_at + self._config.join_timeout
         self._first_failed_at, self._cluster_seen_at = min(self._first_failed_at, now), now
@@ -111,7 +119,7 @@ class ReachabilityCheck:
         if message.target != peer.member or not peer.address:
             raise RemoteProtocolError(f"{self._member} listens there")
         try:
-            await self._rpc.call(peer.address, message, timeout=CONNECT_TIMEOUT, anybody=True)
+            await self._rpc.call(peer.address, message, timeout=self._call_timeout, anybody=True)
         except CacheError as error:
             return CalledBack(error=str(error))
         return CalledBack(error=None)

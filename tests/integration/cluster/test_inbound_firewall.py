@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from itertools import count
 from unittest.mock import patch
@@ -21,6 +22,7 @@ from cache.errors import UnavailableError
 from cache.testing import TestCluster, run_cluster
 from cache.testing.sim.network import SimStream, SimTransport
 from tests.integration.inside import node_of, run_on
+from tests.unit.cluster.consistent.groups import pause
 
 
 class Firewall:
@@ -150,6 +152,54 @@ def test_one_member_that_can_connect_suffices(firewall: Firewall) -> None:
         assert firewall.dropped_count
 
     run_cluster(scenario, size=2, partition_count=4)
+
+
+@contextmanager
+def slow_dns(cluster: TestCluster, seconds: float) -> Iterator[None]:
+    """Each present member needs `seconds` for its first lookup of a new node. Its connections share it."""
+    members, connect = {one.address for one in cluster.members}, SimTransport.connect
+    resolved_at: dict[tuple[Address, Address], float] = {}
+
+    async def look_up(source: SimTransport, to: Address, factory: ProtocolFactory) -> SimStream:
+        if to not in members:
+            now = asyncio.get_running_loop().time()
+            await pause(resolved_at.setdefault((source._address, to), now + seconds) - now)
+        return await connect(source, to, factory)
+
+    with patch.object(SimTransport, "connect", look_up):
+        yield
+
+
+@pytest.mark.sim
+def test_a_node_joins_a_large_cluster_whose_members_need_a_slow_lookup() -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        with slow_dns(cluster, 5.0):
+            await cluster.add_member()
+
+            await cluster.wait_for_convergence(17)
+
+    run_cluster(scenario, size=16, partition_count=16)
+
+
+@pytest.mark.sim
+def test_the_last_member_waits_for_a_node_whose_callback_needs_a_slow_lookup() -> None:
+    keys = dict.fromkeys(range(100), 1)
+
+    async def scenario(cluster: TestCluster) -> None:
+        await cluster.member(0).map("shop").set_many(keys)
+        with slow_dns(cluster, 5.0):
+            start = asyncio.ensure_future(cluster.add_member())
+            await cluster.sleep(0.5)
+
+            receipt = await cluster.remove_member(0)
+
+            assert receipt["complete"]
+            assert keys == await (await start).map("shop").get_many(keys)
+
+    lan = ClusterConfig.lan()
+    run_cluster(
+        scenario, size=1, partition_count=4, gossip=lan.gossip, leave_timeout=lan.leave_timeout
+    )
 
 
 @pytest.mark.sim
