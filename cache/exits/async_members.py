@@ -80,6 +80,19 @@ class AsyncMembers:
             with suppress(ClosedError):
                 member.begin_close()
 
+    def call_after_leave(
+        self, loop: asyncio.AbstractEventLoop, callback: Callable[[], None]
+    ) -> None:
+        """Have `loop` run `callback` once no member is awaited. A signal handler may call this."""
+
+        def check() -> None:
+            if self.are_awaited():
+                loop.call_later(POLL_INTERVAL, check)
+            else:
+                callback()
+
+        loop.call_soon_threadsafe(check)
+
     def is_interrupted(self) -> bool:
         """Return whether the calling signal handler has interrupted the exit's dump or a member's loop."""
         return any(self._is_dumping or one.loop is running_loop() for one in self._members.copy())

@@ -283,15 +283,21 @@ class _SigtermHandler:
         thread = threading.Thread(target=self._leave_and_exit, name="cache.exit")
         try:
             thread.start()
-        except RuntimeError:  # Python 3.12 starts no thread once the interpreter exits.
-            if async_members().is_interrupted():
-                # A leave here would wait for this thread. The exit continues.
-                self._is_leaving = False
-            else:
-                self._leave_and_exit()
+        except RuntimeError:  # The process is at its thread limit, or Python 3.12 is exiting.
+            self._leave_without_thread()
         else:
             if running_loop() is None:  # An async member needs this thread's loop to leave.
                 thread.join(HANDLER_TIMEOUT)
+
+    def _leave_without_thread(self) -> None:
+        members, loop = async_members(), running_loop()
+        if not members.is_interrupted():
+            self._leave_and_exit()
+            return
+        self._is_leaving = False  # A leave here would wait for this thread.
+        if loop is not None and not is_python_exiting():
+            members.begin_leave()
+            members.call_after_leave(loop, self._leave_and_exit)
 
     def _leave_and_exit(self) -> None:
         try:

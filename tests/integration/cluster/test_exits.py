@@ -107,6 +107,22 @@ async def main():
 asyncio.run(main())
 """
 
+ASYNC_WITHOUT_THREADS: Final = """
+import cache
+
+def refuse(_):
+    raise RuntimeError("can't start new thread")
+
+async def main():
+    async with cache.open(URL + sys.argv[1]) as shop:
+        await shop.incr("n")
+        threading.Thread.start = refuse
+        signal.raise_signal(signal.SIGTERM)
+        await asyncio.Event().wait()
+
+asyncio.run(main())
+"""
+
 ASYNC_ENDING: Final = """
 import cache
 
@@ -1135,6 +1151,8 @@ def run() -> Iterator[Run]:
         (HANDLED + TERMINATED, 7),
         (ASYNC_TERMINATED, -signal.SIGTERM),
         ("open_shop()" + ASYNC_TERMINATED, -signal.SIGTERM),
+        (ASYNC_WITHOUT_THREADS, -signal.SIGTERM),
+        ("open_shop()" + ASYNC_WITHOUT_THREADS, -signal.SIGTERM),
         (ASYNC_REOPENING, -signal.SIGTERM),
         (TERMINATED.replace("SIGTERM", "SIGHUP"), -signal.SIGTERM),
         (ASYNC_TERMINATED.replace("SIGTERM", "SIGHUP"), -signal.SIGTERM),
@@ -1158,6 +1176,8 @@ def run() -> Iterator[Run]:
         "the application's handler",
         "an async cache without a handler",
         "an async cache beside a blocking one",
+        "async at the thread limit",
+        "async and blocking at the thread limit",
         "an async cache that is opened again",
         "SIGHUP",
         "SIGHUP with an async cache",
