@@ -23,9 +23,9 @@ from cache.cluster.cluster_events import ClusterEvents
 from cache.cluster.config import ClusterConfig
 from cache.cluster.config.checks import port_choices
 from cache.cluster.consistent.consistent import Consistent
-from cache.cluster.consistent.earlier_log import folder_in_use, record_host_folder
+from cache.cluster.consistent.earlier_log import record_host_folder
 from cache.cluster.discovery.finder import Finder
-from cache.cluster.discovery.hosts import is_only_listed
+from cache.cluster.discovery.hosts import folder_in_use, is_only_listed
 from cache.cluster.discovery.siblings import Siblings
 from cache.cluster.discovery.standbys import Standbys
 from cache.cluster.dumps.folder import dump_folders

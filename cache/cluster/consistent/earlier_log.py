@@ -111,13 +111,6 @@ def reject_other_folder(folder: Path, link: Path) -> None:
     _reject_other_target(folder, link)
 
 
-def folder_in_use(folder: Path, link: Path) -> Path:
-    """Return the folder to which `link` points, or `folder` if this host has used no log yet."""
-    with suppress(OSError):
-        return link.resolve(strict=True)
-    return folder
-
-
 def record_host_folder(folder: Path, link: Path) -> None:
     """Record that the host member runs on `folder`, whether or not anybody uses its log."""
     with suppress(OSError):  # The log reports a faulty disk itself.

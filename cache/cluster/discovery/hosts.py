@@ -36,6 +36,9 @@ DEFAULT_HOST: Final = parse_address(ClusterConfig().bind)[0]
 RESOLVE_TIMEOUT: Final = 7.0  # glibc tries its second name server after 5 s.
 """Seconds for resolving all host names in `peers`."""
 
+ROUTE_INTERVAL: Final = 2.0
+"""Seconds between two searches for a route to another host. Each logs the names that do not resolve."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Place:
@@ -55,6 +58,17 @@ Resolved = Mapping[Address, Sequence[str]]
 """Entries of `peers`, each with the IP addresses to which it resolves now."""
 
 
+class NoRouteError(ConfigError):
+    """This host cannot learn its address, because it has no route to any other host of `peers`."""
+
+
+def _no_route(peers: Resolved) -> NoRouteError:
+    return NoRouteError(
+        f"peers={tuple(peers)!r}: this host reaches none of the others; their names are unknown, or the"
+        " network is down. Start again when it is up, or name this host's address by advertise="
+    )
+
+
 def find_place(
     peers: Resolved,
     *,
@@ -71,7 +85,8 @@ def find_place(
         source_for: returns this host's source address for a destination, or None if there is no route.
 
     Raises:
-        ConfigError: several entries are this host, or it reaches none of them.
+        ConfigError: several entries are this host.
+        NoRouteError: no entry gives an address that other hosts can use, and this host reaches none of them.
     """
     known = [(host, peer) for peer, hosts in peers.items() for host in hosts]
     is_stated = bind_host not in (*WILDCARDS, DEFAULT_HOST)
@@ -81,20 +96,15 @@ def find_place(
     if len(dict.fromkeys(peer for _, peer in own)) > 1:
         names = " and ".join(peer for _, peer in own)
         raise ConfigError(f"peers: {names} are all this host; say which one it is by advertise=")
-    others = [one for one in known if one not in own]
     if own:
         host, entry = own[0]
-        # Debian's /etc/hosts gives a host's own name a loopback address, which is of no use to others.
-        away = [other for other, _ in others if is_loopback(host) and not is_loopback(other)]
-        host = next(filter(None, map(source_for, away)), host)
+        if is_loopback(host):
+            host = _outer_address(host, entry, peers, source_for)
     else:
-        found = ((bind_host if is_stated else source_for(host), peer) for host, peer in others)
+        found = ((bind_host if is_stated else source_for(host), peer) for host, peer in known)
         reached = next(((source, peer) for source, peer in found if source), None)
         if reached is None:
-            raise ConfigError(
-                f"peers={tuple(peers)!r}: this host reaches none of them; their names are unknown, or the"
-                " network is down. Start again when it is up, or name this host's address by advertise="
-            )
+            raise _no_route(peers)
         host, entry = reached
     address = format_address(host, parse_address(entry)[1])
     is_single = bool(own) and len(peers[entry]) == 1
@@ -104,6 +114,24 @@ def find_place(
         name=name_of(entry if is_single else address),
         is_listed=bool(own),
     )
+
+
+def _outer_address(
+    loopback: str, entry: Address, peers: Resolved, source_for: Callable[[str], str | None]
+) -> str:
+    """Return the address of a host whose `entry` resolves to loopback, as in Debian's /etc/hosts.
+
+    Raises:
+        NoRouteError: other hosts may exist, but none has a route. They could never connect to `loopback`.
+    """
+    others = [host for hosts in peers.values() for host in hosts if host != loopback]
+    away = [host for host in others if not is_loopback(host)]
+    if source := next(filter(None, map(source_for, away)), None):
+        return source
+    is_one_machine = len(away) < len(others) if others else len(peers) == 1
+    if is_one_machine or is_loopback(parse_address(entry)[0]):
+        return loopback
+    raise _no_route(peers)
 
 
 def name_of(address: str) -> str:
@@ -120,32 +148,45 @@ def majority_of(peers: Sequence[str]) -> int | None:
 
 
 async def place_of(
-    config: ClusterConfig, has_store: Callable[[str], bool] = lambda _: False
+    config: ClusterConfig, has_raft_log: Callable[[str], bool] = lambda _: False
 ) -> Place | None:
     """Return this host's place according to `config`, or None if other hosts are not meant to reach it.
 
     Args:
         config: the settings of a process.
-        has_store: returns whether a host member with the given name has run on this host.
+        has_raft_log: returns whether a host member with the given name has run on this host.
 
     Raises:
-        ConfigError: several `peers` are this host, or it reaches none of them.
+        ConfigError: several `peers` are this host, or it has found no route within `join_timeout`.
     """
     bind_host, bind_port = parse_address(config.bind)
     stated = config.advertise or (config.bind if bind_port else None)
     if stated is None and not config.peers:
         return None
     if stated is None:
-        peers = await _resolve_all(config.peers)
-        place = find_place(peers, bind_host=bind_host, is_own=is_own, source_for=source_for)
+        place = await _await_place(config, bind_host)
     else:
         place = await _stated_place(stated, config.peers, bind_host)
-    # A single name counts as shared, even while DNS lists only this host. But a host that has a store
+    # A single name counts as shared, even while DNS lists only this host. But a host that has a Raft log
     # under that name keeps it, because the other hosts may have been removed from `peers`.
     may_be_shared = majority_of(config.peers) is None and config.consistent.expected_size > 1
-    if may_be_shared and not has_store(place.name):
+    if may_be_shared and not has_raft_log(place.name):
         return replace(place, name=name_of(place.address))
     return place
+
+
+async def _await_place(config: ClusterConfig, bind_host: str) -> Place:
+    """Find this host in `peers`. Wait up to `join_timeout` for DNS and the network, which may start late."""
+    now = asyncio.get_running_loop().time
+    deadline = now() + config.join_timeout
+    while True:
+        peers = await _resolve_all(config.peers)
+        try:
+            return find_place(peers, bind_host=bind_host, is_own=is_own, source_for=source_for)
+        except NoRouteError:
+            if now() >= deadline:
+                raise
+        await asyncio.sleep(min(ROUTE_INTERVAL, deadline - now()))
 
 
 async def _stated_place(stated: Address, listed: Sequence[Address], bind_host: str) -> Place:
@@ -313,3 +354,10 @@ async def _resolve(host: str, *, prefers_ipv6: bool = False) -> list[str]:
 def host_link(log_link: Path) -> Path:
     """Return the link to the folder on which the host member runs. It is beside `Siblings.log_link`."""
     return log_link.with_suffix(".host-link")
+
+
+def folder_in_use(folder: Path, link: Path) -> Path:
+    """Return the folder to which `link` points, or `folder` if this host has used no log yet."""
+    with suppress(OSError):
+        return link.resolve(strict=True)
+    return folder

@@ -24,6 +24,7 @@ from cache.clock import SystemClock
 from cache.cluster.config import ClusterConfig
 from cache.cluster.discovery.base import Discovery, Presence
 from cache.cluster.discovery.hosts import (
+    folder_in_use,
     host_link,
     local_host_of,
     place_of,
@@ -254,7 +255,8 @@ class SiblingsPresence(Presence, StreamPaths):
                 " environment variable that has it"
             )
         logs = self._siblings.log_folder(config.data_dir)
-        place = await place_of(config, lambda name: os.path.exists(logs / name))  # noqa: PTH110  # It never raises.
+        in_use = folder_in_use(logs, self._siblings.log_link())
+        place = await place_of(config, lambda name: os.path.exists(in_use / name))  # noqa: PTH110  # It never raises.
         # The default directory depends on environment variables, which may change before the dump.
         self._siblings = replace(self._siblings, directory=self._siblings.folder().parent)
         register = Register(self._siblings.folder())

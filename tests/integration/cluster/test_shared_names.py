@@ -97,9 +97,24 @@ async def test_a_host_keeps_its_log_when_the_other_names_are_removed(tmp_path: P
     own, other = f"a.test:{port}", f"b.test:{port}"
     config = ClusterConfig.local(discovery=Siblings("shop", tmp_path), secret="s" * 32)
 
-    with fake_dns(a=HOSTS[:1]):
+    with fake_dns(a=HOSTS[:1], b=HOSTS[1:2]):
         async with Node(config.with_changes(peers=(own, other), consistent=one_voter)) as node:
             await node.consistent.counter("invoice").add(1)
 
         async with Node(config.with_changes(peers=(own,))) as node:
+            assert 2 == await node.consistent.counter("invoice").add(1)
+
+
+async def test_a_host_keeps_its_name_if_a_script_with_another_data_dir_starts_first(
+    tmp_path: Path,
+) -> None:
+    peers, one_voter = (f"a.test:{free_port()}",), ConsistentConfig(expected_size=1)
+    script = ClusterConfig.local(discovery=Siblings("shop", tmp_path), secret="s" * 32, peers=peers)
+    worker = script.with_changes(data_dir=str(tmp_path / "data"))
+
+    with fake_dns(a=HOSTS[:1]):
+        async with Node(worker.with_changes(consistent=one_voter)) as node:
+            await node.consistent.counter("invoice").add(1)
+
+        async with Node(script.with_changes(data=False)), Node(worker) as node:
             assert 2 == await node.consistent.counter("invoice").add(1)

@@ -7,12 +7,14 @@ from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
 from cache.cluster.config import ClusterConfig, ConsistentConfig
 from cache.cluster.discovery import hosts
 from cache.cluster.discovery.hosts import (
+    NoRouteError,
     Place,
     find_place,
     majority_of,
@@ -93,6 +95,35 @@ def test_a_hosts_own_name_may_stand_for_loopback_there() -> None:
     assert place.is_listed
 
 
+@pytest.mark.parametrize("other", [[], ["10.0.0.2"]], ids=["no DNS", "no route"])
+def test_a_host_does_not_start_on_loopback_while_it_reaches_no_other(other: list[str]) -> None:
+    """The others could never connect to it."""
+    with pytest.raises(NoRouteError, match=r"network is down.*advertise="):
+        find({"web1:7400": ["127.0.1.1"], "web2:7400": other}, own={"127.0.1.1"}, source="")
+
+
+def test_the_only_host_may_stay_on_loopback() -> None:
+    assert "127.0.1.1:7400" == find({"web1:7400": ["127.0.1.1"]}, own={"127.0.1.1"}).address
+
+
+async def test_a_host_waits_for_dns_before_it_chooses_its_address() -> None:
+    settings = config(peers=("a.test:7400", "b.test:7400"), join_timeout=60.0)
+    answers = [
+        {"a.test:7400": ["127.0.1.1"], "b.test:7400": found} for found in ([], ["192.0.2.2"])
+    ]
+
+    with (
+        patch.object(hosts, "_resolve_all", side_effect=answers),
+        patch.object(hosts, "source_for", return_value="192.0.2.1"),
+        patch.object(hosts, "is_own", "127.0.1.1".__eq__),
+        patch.object(hosts, "ROUTE_INTERVAL", 0.0),
+    ):
+        place = await place_of(settings)
+
+    assert place is not None
+    assert "192.0.2.1:7400" == place.address
+
+
 def test_the_configured_address_says_which_of_several_is_meant() -> None:
     """Several hosts on one machine, as tests have them: each of their addresses is this machine's."""
     peers = {f"127.0.0.{number}:7400": [f"127.0.0.{number}"] for number in (1, 2)}
@@ -119,7 +150,7 @@ def test_a_host_that_is_not_listed_takes_part_without_a_vote() -> None:
 
 
 def test_without_a_network_there_is_an_error_that_says_so() -> None:
-    with pytest.raises(ConfigError, match="reaches none of them"):
+    with pytest.raises(ConfigError, match="reaches none of the others"):
         find({A: ["10.0.0.1"]}, own=set(), source="")
     with pytest.raises(ConfigError, match="names are unknown"):
         find({"web1:7400": []}, own=set())
