@@ -269,18 +269,8 @@ class SharedReplica:
         return self._closed_error()
 
     @contextmanager
-    def _halting_on_bug(self) -> Iterator[None]:
-        """Halt the replica if a change of files raises an unexpected exception."""
-        try:
-            yield
-        except (OSError, CacheError):
-            raise
-        except Exception as error:
-            raise self._halt_on("loading or saving the state", error) from error
-
-    @contextmanager
-    def _halting_on_exit(self) -> Iterator[None]:
-        """Halt the replica if a signal handler raises, which can happen between any two steps.
+    def _halting_on_surprise(self) -> Iterator[None]:
+        """Halt the replica if a bug or a signal handler raises, which can happen between any two steps.
 
         The replica may have read records that it has not applied. It would take the file for damaged, and
         replace it with a state that lacks the other processes' writes.
@@ -290,6 +280,11 @@ class SharedReplica:
         except (SystemExit, KeyboardInterrupt) as error:
             self._halt_on("a signal handler", error)
             raise
+        except Exception as error:
+            is_alarm = isinstance(error, TimeoutError) and error.errno is None
+            if isinstance(error, OSError | CacheError) and not is_alarm:
+                raise
+            raise self._halt_on("reading or writing the log", error) from error
 
     async def give_up(self, uuid: str) -> None:
         """Continue without the unreadable part of a damaged file.
@@ -341,7 +336,7 @@ class SharedReplica:
         if self._closed or self._moving is not None:
             return
         try:
-            with self._halting_on_exit():
+            with self._halting_on_surprise():
                 is_writable = self._phase is _Phase.OPEN and self._is_read and not self._is_old
                 if self._queue and is_writable:
                     self._write()
@@ -409,7 +404,7 @@ class SharedReplica:
             if self._last_slice is not earlier and self._last_slice.is_at_end:
                 return
             try:
-                with self._halting_on_exit():
+                with self._halting_on_surprise():
                     if self._advance():
                         return
             except OSError as error:
@@ -449,11 +444,9 @@ class SharedReplica:
             case _Phase.DAMAGED if self._log.latest() <= self._top:
                 self._leave_damaged_log()
             case _Phase.ENDED if self._log.latest() <= self._top:
-                with self._halting_on_bug():
-                    self._make_next()
+                self._make_next()
             case _:
-                with self._halting_on_bug():
-                    self._open()
+                self._open()
         return False
 
     def _read(self) -> bool:
@@ -719,7 +712,7 @@ class SharedReplica:
     ) -> None:
         failure = None
         try:
-            with self._halting_on_exit(), self._halting_on_bug():
+            with self._halting_on_surprise():
                 await work
         except (OSError, CacheError) as error:
             failure = self._error_of(error)

@@ -207,6 +207,33 @@ def test_a_command_survives_the_end_of_its_scope(tmp_path: Path, turns: int) -> 
     play(tmp_path, scene)
 
 
+@pytest.mark.parametrize("error_type", [TimeoutError, RuntimeError])
+def test_a_replica_halts_if_an_alarm_makes_it_drop_records(
+    tmp_path: Path, error_type: type[Exception]
+) -> None:
+    """It would otherwise give out a number twice."""
+
+    async def scene(machine: Machine) -> None:
+        healthy, interrupted = (machine.process().counter("n") for _ in range(2))
+        await interrupted.add()
+        await healthy.add()
+        replica = machine.groups[1]._replica
+        read = replica._log.read
+
+        def read_and_raise() -> None:
+            read()
+            raise error_type
+
+        with patch.object(replica._log, "read", read_and_raise), pytest.raises(UnavailableError):
+            await replica.catch_up()
+
+        with pytest.raises(UnavailableError, match="halted"):
+            await interrupted.add()
+        assert 3 == await healthy.add()
+
+    play(tmp_path, scene)
+
+
 @pytest.mark.parametrize("exit_type", [SystemExit, KeyboardInterrupt])
 def test_an_interrupted_replica_never_replaces_the_log(
     tmp_path: Path, exit_type: type[BaseException]
