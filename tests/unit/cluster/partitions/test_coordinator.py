@@ -476,3 +476,17 @@ def test_the_workers_of_a_host_share_a_failure_domain(hostnames: str, label: str
     assert domains[::2] == domains[1::2]
     assert None not in domains
     assert len(set(domains)) > 1
+
+
+def test_a_member_on_loopback_is_no_second_host() -> None:
+    """It would otherwise hold a replica of every partition."""
+    members = [
+        Member(
+            id=MemberId(f"m{pid}#1"),
+            address=Address(f"{host}:{pid}"),
+            tags={PROCESS_TAG: f"{pid}@a"},
+        )
+        for pid, host in enumerate(("10.0.0.1", "10.0.0.1", "127.0.0.1"), start=1)
+    ]
+
+    assert 3 == len(set(_failure_domains(members)))
