@@ -407,11 +407,13 @@ class ReplicationService:
         self.check_capacity()
 
     def check_size(self, key: bytes, value: bytes) -> None:
-        """Raise `RemoteProtocolError` if the key or value is too large. Correct callers check this first."""
+        """Raise `RemoteProtocolError` if the key or value is too large. Callers check their own limits."""
         limits = self.config.limits
         if len(key) > limits.key_bytes_max or len(value) > limits.value_bytes_max:
             raise RemoteProtocolError(
-                f"key of {len(key)} bytes or value of {len(value)} bytes is over the limits"
+                f"key of {len(key)} bytes or value of {len(value)} bytes is over the limits of"
+                f" {self.member} (limits.key_bytes_max={limits.key_bytes_max},"
+                f" limits.value_bytes_max={limits.value_bytes_max}); set the same limits everywhere"
             )
 
     def check_capacity(self, *, frees: bool = False) -> None:
