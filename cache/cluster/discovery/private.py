@@ -162,7 +162,7 @@ def network_namespace() -> str:
     """Return a suffix for this network namespace, because containers may share a folder but not loopback.
 
     Linux reuses the inodes of namespaces, so a restarted container could find an outdated dump.
-    A namespace's cookie is unique until a reboot. With the cookie 1, the suffix is the inode alone.
+    A namespace's cookie is unique until a reboot. Kernels without cookies use only the inode.
 
     Raises:
         OSError: no file descriptor is free at the first call.

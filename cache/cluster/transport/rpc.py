@@ -53,7 +53,10 @@ KEEPALIVE_INTERVAL: Final = 10.0
 """Seconds between two pings of a link. They let the peer prove that the stream is not stale."""
 
 UNREACHABLE_SECONDS: Final = 15.0
-"""Seconds after which failing connections to a live member cause a warning. A hung one is dead by then."""
+"""Seconds after which failing connections to a live member cause a warning.
+
+With the timings of `lan()`, a hung member is dead by then.
+"""
 
 CLOSE_TIME: Final = 0.25
 """Seconds that `close` gives to bytes still to be written."""
@@ -120,7 +123,7 @@ class RpcEndpoint:
         """Inbound streams whose handshake is not complete, in the order of their arrival."""
         self._clients: dict[InboundConnection, None] = {}
         self._failing_since: dict[Address, float] = {}
-        """The live members to which no link has opened since that instant."""
+        """The instant of the first failed connection to each live member."""
         self._closed = self._sweep_was_late = False
         self._keepalive_timer: asyncio.TimerHandle | None = None
         self._sweep_timer: asyncio.TimerHandle | None = None
@@ -416,7 +419,7 @@ class RpcEndpoint:
         self._failing_since = {
             one: since
             for one, since in self._failing_since.items()
-            if now < since + 2 * UNREACHABLE_SECONDS  # An older failure was not followed by others.
+            if now < since + 2 * UNREACHABLE_SECONDS  # Discard a failure that has not recurred.
         }
         if to in members and now >= self._failing_since.setdefault(to, now) + UNREACHABLE_SECONDS:
             self._failing_since[to] = now
