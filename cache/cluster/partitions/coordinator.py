@@ -18,7 +18,6 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import cache, partial
 
-from cache.cluster.config.checks import is_loopback
 from cache.cluster.ids import PROCESS_TAG, Address, MemberId, parse_address, tagged_hostname
 from cache.cluster.membership.members import Member
 from cache.cluster.partitions.assignment import Candidate, assign
@@ -361,15 +360,13 @@ def _containers(members: Sequence[Member]) -> list[str | None]:
     """Return the container of each member, or None if that is unknown.
 
     Cloned machines can have equal hostnames. Their addresses tell them apart then, unless `host` does.
-    A member on loopback beside others shows that all share one machine.
     """
     names = [tagged_hostname(member.tags) for member in members]
-    addresses = [parse_address(member.address)[0] for member in members]
-    if len(set(names) - {None}) > 1 or len(set(map(is_loopback, set(addresses)))) > 1:
+    if len(set(names) - {None}) > 1:
         return names
     return [
-        f"{name}@{address}" if name and member.host is None else name
-        for name, address, member in zip(names, addresses, members, strict=True)
+        f"{name}@{parse_address(member.address)[0]}" if name and member.host is None else name
+        for name, member in zip(names, members, strict=True)
     ]
 
 

@@ -478,15 +478,18 @@ def test_the_workers_of_a_host_share_a_failure_domain(hostnames: str, label: str
     assert len(set(domains)) > 1
 
 
-def test_a_member_on_loopback_is_no_second_host() -> None:
-    """It would otherwise hold a replica of every partition."""
+def test_a_script_on_loopback_keeps_cloned_hosts_apart() -> None:
+    """It can join a cluster of several hosts through a local member."""
+    hosts = ("10.0.0.1", "10.0.0.1", "10.0.0.2", "127.0.0.1")
     members = [
         Member(
             id=MemberId(f"m{pid}#1"),
             address=Address(f"{host}:{pid}"),
             tags={PROCESS_TAG: f"{pid}@a"},
         )
-        for pid, host in enumerate(("10.0.0.1", "10.0.0.1", "127.0.0.1"), start=1)
+        for pid, host in enumerate(hosts, start=1)
     ]
 
-    assert 3 == len(set(_failure_domains(members)))
+    first, sibling, other, _ = _failure_domains(members)
+
+    assert first == sibling != other
