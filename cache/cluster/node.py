@@ -350,9 +350,7 @@ class Node:
         membership, worker = self._services.membership, self._worker or self
         membership.may_form_cluster = not self._is_beside_port
         membership.is_on_only_listed_host = is_only_listed(worker._finder.host_member)
-        is_visitor = (
-            VISITOR_TAG in worker.config.tags
-        )  # An operator may be diagnosing the firewall.
+        is_visitor = VISITOR_TAG in self.config.tags  # It holds no data, and has no vote.
         membership.needs_callback = not (is_visitor or self._finder.is_only_host)
         # A worker with a folder for dumps waits for its peers after the join.
         folders = dump_folders(worker.config, self._environment, worker._finder)

@@ -15,7 +15,8 @@ from typing import Final
 
 from cache.asyncio_cleanup import mark_retrieved
 from cache.cluster.config import ClusterConfig
-from cache.cluster.ids import Address, MemberId, parse_address
+from cache.cluster.ids import VISITOR_TAG, Address, MemberId, parse_address
+from cache.cluster.membership.members import Member
 from cache.cluster.membership.messages import CallBack, CalledBack
 from cache.cluster.transport.rpc import Peer, RpcEndpoint
 from cache.errors import CacheError, RemoteProtocolError, UnavailableError
@@ -45,23 +46,27 @@ class ReachabilityCheck:
         self._address = address
         self._rpc = rpc
         self._call_timeout = config.limits.handshake_timeout + REPORT_SECONDS
-        """The link gives up earlier, so a slow route does not count as a blocked one."""
+        """Seconds for a callback. A link gives up earlier, so a slow route does not count as blocked."""
         self._round_count = 0
         self._may_join = False
         self._failures: list[str] = []
         self._first_failed_at = self._cluster_seen_at = math.inf
         rpc.register(CallBack, self._on_call_back)
 
-    async def request(self, responders: Sequence[Address], others: Sequence[Address]) -> None:
+    async def request(self, responders: Sequence[Address], live: Sequence[Member]) -> None:
         """Have members call this node, until one succeeds or all have failed.
 
-        The first round asks one of the `responders` of the last search, because the `others` may be dead. It
+        The first round asks one of the `responders` of the last search, because the others may be dead. It
         prefers this host's members, because a firewall may open only the port of its host member.
-        Later rounds ask all members at once, because each may first need a slow lookup.
+        Later rounds ask all `live` members at once, because each may first need a slow lookup.
+
+        Visitors are never asked. They join unchecked, so they may be behind the same firewall.
         """
         host = parse_address(self._address)[0]
         local_first = sorted(responders, key=lambda one: parse_address(one)[0] != host)
-        members = list(dict.fromkeys((*local_first, *others)))
+        skipped = {self._address, *(one.address for one in live if VISITOR_TAG in one.tags)}
+        known = dict.fromkeys((*local_first, *(one.address for one in live)))
+        members = [one for one in known if one not in skipped]
         self._round_count += 1
         self._may_join = not members  # No member is left that would need to connect.
         asked = members[:1] if self._round_count == 1 else members

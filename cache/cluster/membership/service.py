@@ -438,9 +438,7 @@ class MembershipService:
             if not self.needs_callback:
                 return responses
             if responses:
-                own = self.local().address
-                others = [one.address for one in _live_members(responses) if one.address != own]
-                await self._reachability.request(self._responders, others)
+                await self._reachability.request(self._responders, _live_members(responses))
             if self._reachability.conclude_round(now(), has_cluster=bool(responses)):
                 return responses
             await asyncio.sleep(JOIN_RETRY_INTERVAL if responses else REDIAL_INTERVAL)

@@ -12,7 +12,7 @@ from unittest.mock import patch
 import pytest
 
 from cache.cluster import ClusterConfig, Node
-from cache.cluster.ids import Address
+from cache.cluster.ids import VISITOR_TAG, Address
 from cache.cluster.membership.messages import CallBack
 from cache.cluster.membership.reachability import UNANSWERED_MAX
 from cache.cluster.transport.base import ProtocolFactory
@@ -152,6 +152,21 @@ def test_one_member_that_can_connect_suffices(firewall: Firewall) -> None:
         assert firewall.dropped_count
 
     run_cluster(scenario, size=2, partition_count=4)
+
+
+@pytest.mark.sim
+def test_a_visitor_behind_the_same_firewall_does_not_let_a_node_in(firewall: Firewall) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        firewall.open_only(cluster, 0)
+        visitor = await cluster.add_member(data=False, tags={VISITOR_TAG: "yes"})
+        firewall.trusted = {visitor.address}
+
+        with pytest.raises(UnavailableError, match="cannot connect"):
+            await cluster.add_member(peers=(cluster.member(0).address,))
+
+        firewall.open = None
+
+    run_cluster(scenario, size=1, partition_count=4)
 
 
 @contextmanager
