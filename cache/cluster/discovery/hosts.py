@@ -37,7 +37,7 @@ RESOLVE_TIMEOUT: Final = 7.0  # glibc tries its second name server after 5 s.
 """Seconds for resolving all host names in `peers`."""
 
 ROUTE_INTERVAL: Final = 2.0
-"""Seconds between two searches for a route to another host. Each logs the names that do not resolve."""
+"""Seconds between two searches for a route to another host. Each search logs the unresolved names."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -56,6 +56,9 @@ class Place:
 
 Resolved = Mapping[Address, Sequence[str]]
 """Entries of `peers`, each with the IP addresses to which it resolves now."""
+
+Addresses = dict[str, list[str]]
+"""The IP addresses of each host name."""
 
 
 class NoRouteError(ConfigError):
@@ -124,7 +127,8 @@ def _outer_address(
     Raises:
         NoRouteError: other hosts may exist, but none has a route. They could never connect to `loopback`.
     """
-    others = [host for hosts in peers.values() for host in hosts if host != loopback]
+    own = [host for host in peers[entry] if is_loopback(host)]
+    others = [host for hosts in peers.values() for host in hosts if host not in own]
     away = [host for host in others if not is_loopback(host)]
     if source := next(filter(None, map(source_for, away)), None):
         return source
@@ -148,25 +152,24 @@ def majority_of(peers: Sequence[str]) -> int | None:
 
 
 async def place_of(
-    config: ClusterConfig, has_raft_log: Callable[[str], bool] = lambda _: False
+    config: ClusterConfig,
+    has_raft_log: Callable[[str], bool] = lambda _: False,
+    remembered: Addresses | None = None,
 ) -> Place | None:
     """Return this host's place according to `config`, or None if other hosts are not meant to reach it.
 
     Args:
         config: the settings of a process.
         has_raft_log: returns whether a host member with the given name has run on this host.
+        remembered: the results of this host's earlier lookups. The call updates them.
 
     Raises:
         ConfigError: several `peers` are this host, or it has found no route within `join_timeout`.
     """
-    bind_host, bind_port = parse_address(config.bind)
-    stated = config.advertise or (config.bind if bind_port else None)
+    stated = config.advertise or (config.bind if parse_address(config.bind)[1] else None)
     if stated is None and not config.peers:
         return None
-    if stated is None:
-        place = await _await_place(config, bind_host)
-    else:
-        place = await _stated_place(stated, config.peers, bind_host)
+    place = await _await_place(config, stated, {} if remembered is None else remembered)
     # A single name counts as shared, even while DNS lists only this host. But a host that has a Raft log
     # under that name keeps it, because the other hosts may have been removed from `peers`.
     may_be_shared = majority_of(config.peers) is None and config.consistent.expected_size > 1
@@ -175,28 +178,53 @@ async def place_of(
     return place
 
 
-async def _await_place(config: ClusterConfig, bind_host: str) -> Place:
-    """Find this host in `peers`. Wait up to `join_timeout` for DNS and the network, which may start late."""
+async def _await_place(
+    config: ClusterConfig, stated: Address | None, remembered: Addresses
+) -> Place:
+    """Find this host in `peers`. Wait up to `join_timeout` for DNS and the network, which may start late.
+
+    A worker that starts during an outage of DNS uses `remembered`, so that its host keeps its name and vote.
+    Current results go first, because another name's former address may now be this host's.
+    """
+    hosts = [parse_address(one)[0] for one in (*config.peers, stated) if one is not None]
     now = asyncio.get_running_loop().time
     deadline = now() + config.join_timeout
     while True:
-        peers = await _resolve_all(config.peers)
+        current = await _resolve_all(hosts)
+        remembered.update(
+            (host, found) for host, found in current.items() if not is_ip_address(host)
+        )
+        with suppress(NoRouteError):
+            if (place := _place_by(current, config, stated)).is_listed:
+                return place
         try:
-            return find_place(peers, bind_host=bind_host, is_own=is_own, source_for=source_for)
+            return _place_by(remembered | current, config, stated)
         except NoRouteError:
             if now() >= deadline:
                 raise
         await asyncio.sleep(min(ROUTE_INTERVAL, deadline - now()))
 
 
-async def _stated_place(stated: Address, listed: Sequence[Address], bind_host: str) -> Place:
-    """Return the place at a configured address. Its name follows its entry, which outlasts an IP address."""
-    host, port = parse_address(stated)
-    meant = set(await _resolve(host))
+def _place_by(addresses: Addresses, config: ClusterConfig, stated: Address | None) -> Place:
+    """Return this host's place according to these lookups. Raises the errors of `find_place`."""
+
+    def hosts_of(address: Address, *, prefers_ipv6: bool = False) -> list[str]:
+        return of_one_family(
+            addresses.get(parse_address(address)[0], []), prefers_ipv6=prefers_ipv6
+        )
+
+    bind_host = parse_address(config.bind)[0]
+    meant = [] if stated is None else hosts_of(stated)
     is_ipv6 = any(":" in one for one in meant)
-    peers = await _resolve_all(listed, prefers_ipv6=is_ipv6)
+    peers = {peer: hosts_of(peer, prefers_ipv6=is_ipv6) for peer in config.peers}
+    if stated is None:
+        return find_place(peers, bind_host=bind_host, is_own=is_own, source_for=source_for)
+    # The name of a place at a configured address follows its entry, which outlasts an IP address.
+    host, port = parse_address(stated)
     entries = [
-        peer for peer, hosts in peers.items() if parse_address(peer)[1] == port and meant & {*hosts}
+        peer
+        for peer, hosts in peers.items()
+        if parse_address(peer)[1] == port and {*meant} & {*hosts}
     ]
     entry = next((peer for peer in entries if len(peers[peer]) == 1), stated)
     return Place(
@@ -327,28 +355,21 @@ def _family(host: str) -> socket.AddressFamily:
     return socket.AF_INET6 if ":" in host else socket.AF_INET
 
 
-async def _resolve_all(
-    peers: Sequence[Address], *, prefers_ipv6: bool = False
-) -> dict[Address, list[str]]:
-    found: dict[Address, list[str]] = {peer: [] for peer in peers}
+async def _resolve_all(hosts: Sequence[str]) -> Addresses:
+    """Return the addresses of those `hosts` that resolve within `RESOLVE_TIMEOUT`."""
+    found: Addresses = {}
 
-    async def look_up(peer: Address) -> None:
-        found[peer] = await _resolve(parse_address(peer)[0], prefers_ipv6=prefers_ipv6)
+    async def look_up(host: str) -> None:
+        try:
+            found[host] = await resolve(host)
+        except OSError as error:
+            logger.warning("siblings.unknown_peer host=%s error=%s", host, error)
 
-    with suppress(TimeoutError):  # Continue with the names resolved so far.
+    with suppress(TimeoutError):
         async with time_limit(RESOLVE_TIMEOUT), asyncio.TaskGroup() as tasks:
-            for peer in peers:
-                tasks.create_task(look_up(peer))
+            for host in dict.fromkeys(hosts):
+                tasks.create_task(look_up(host))
     return found
-
-
-async def _resolve(host: str, *, prefers_ipv6: bool = False) -> list[str]:
-    """Return a name's addresses of one family. Empty if the name does not resolve."""
-    try:
-        return of_one_family(await resolve(host), prefers_ipv6=prefers_ipv6)
-    except OSError as error:
-        logger.warning("siblings.unknown_peer host=%s error=%s", host, error)
-        return []
 
 
 def host_link(log_link: Path) -> Path:

@@ -4,6 +4,7 @@ Each application has a folder inside a private folder (`private.py`):
 
     lock              held by the process that is starting or leaving
     secret            the shared secret of the members
+    addresses         the last IP addresses of the names in `peers`
     <id>.joining      a process that listens and is looking for the cluster
     <id>.member       the same file, once the process is in the cluster
     <id>.sock         the Unix socket on which the process accepts streams
@@ -13,8 +14,8 @@ Each application has a folder inside a private folder (`private.py`):
 file that can be locked belongs to a dead process, and any reader removes it. Names are random and never
 reused, so a reader cannot remove a successor's file. A file is renamed into place once locked and complete.
 
-**Clean-up.** The last member removes everything. A process that gets `lock` must therefore check that the
-file still has that name:
+**Clean-up.** The last member removes `lock` and, if it is then empty, the folder. A process that gets `lock`
+must therefore check that the file still has that name:
 
 1. A starts, opens `lock` and waits for it.
 2. B, the last member, removes the folder and releases the lock.
@@ -35,6 +36,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+import msgspec
+
 from cache.cluster.discovery.private import make_private_folder, read_private, write_private
 from cache.cluster.ids import Address, parse_address
 from cache.descriptors import is_descriptor_limit
@@ -45,6 +48,7 @@ logger = logging.getLogger(__name__)
 
 LOCK: Final = "lock"
 SECRET: Final = "secret"  # noqa: S105  (the name of a file)
+ADDRESSES: Final = "addresses"
 JOINING: Final = ".joining"
 MEMBER: Final = ".member"
 SOCKET: Final = ".sock"
@@ -167,6 +171,22 @@ class Register:
             pass
         finally:
             draft.unlink()
+
+    def remembered_addresses(self) -> dict[str, list[str]]:
+        """Return the last IP addresses of the names in `peers`; nothing without a usable file."""
+        try:
+            return msgspec.json.decode(
+                read_private(self.folder / ADDRESSES), type=dict[str, list[str]]
+            )
+        except (OSError, ConfigError, msgspec.DecodeError):
+            return {}
+
+    def remember_addresses(self, addresses: dict[str, list[str]]) -> None:
+        """Store `addresses` for the processes that start during an outage of DNS. Best effort."""
+        draft = self.folder / f"{secrets.token_hex(6)}{UNFINISHED}"
+        with suppress(OSError):  # `sweep` removes the draft.
+            os.close(write_private(draft, json.dumps(addresses)))
+            draft.replace(self.folder / ADDRESSES)
 
     # -- this process ----------------------------------------------------------------------------
 
@@ -315,8 +335,9 @@ class Register:
                 path.unlink(missing_ok=True)
 
     def remove_if_deserted(self) -> None:
-        """If no process is left, remove all files but dumps, and the folder if it is empty. Needs the lock.
+        """If no process is left, remove their files, and the folder if it is empty. Needs the lock.
 
+        Dumps and remembered addresses stay.
         The parent folder stays, because all applications share it and removing it would add a race.
         """
         assert self.is_locked, "somebody may be starting"

@@ -255,11 +255,14 @@ class SiblingsPresence(Presence, StreamPaths):
                 " environment variable that has it"
             )
         logs = self._siblings.log_folder(config.data_dir)
-        in_use = folder_in_use(logs, self._siblings.log_link())
-        place = await place_of(config, lambda name: os.path.exists(in_use / name))  # noqa: PTH110  # It never raises.
         # The default directory depends on environment variables, which may change before the dump.
         self._siblings = replace(self._siblings, directory=self._siblings.folder().parent)
         register = Register(self._siblings.folder())
+        in_use, addresses = (
+            folder_in_use(logs, self._siblings.log_link()),
+            register.remembered_addresses(),
+        )
+        place = await place_of(config, lambda name: os.path.exists(in_use / name), addresses)  # noqa: PTH110  # It never raises.
         with _starting(register):
             if await self._may_start(register, config):
                 register.sweep()
@@ -277,6 +280,8 @@ class SiblingsPresence(Presence, StreamPaths):
                     " share a core",
                     register.folder,
                 )
+            if addresses:
+                register.remember_addresses(addresses)
             self._entries = register.entries()
             self._joined_earlier = {one.id for one in self._entries if one.has_joined}
             provided = {"secret": register.secret(), "host": host_label()}

@@ -118,3 +118,20 @@ async def test_a_host_keeps_its_name_if_a_script_with_another_data_dir_starts_fi
 
         async with Node(script.with_changes(data=False)), Node(worker) as node:
             assert 2 == await node.consistent.counter("invoice").add(1)
+
+
+async def test_a_host_keeps_its_vote_through_a_reload_without_dns(tmp_path: Path) -> None:
+    port = free_port()
+    config = ClusterConfig.local(
+        discovery=Siblings("shop", tmp_path),
+        secret="s" * 32,
+        peers=(f"a.test:{port}", f"b.test:{port}"),
+        consistent=ConsistentConfig(expected_size=1),
+    )
+    with fake_dns(a=HOSTS[:1], b=HOSTS[1:]):
+        async with Node(config) as node:
+            await node.consistent.counter("invoice").add(1)
+
+    with fake_dns():
+        async with Node(config) as node:
+            assert 2 == await node.consistent.counter("invoice").add(1)

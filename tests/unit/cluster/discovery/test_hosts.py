@@ -102,15 +102,45 @@ def test_a_host_does_not_start_on_loopback_while_it_reaches_no_other(other: list
         find({"web1:7400": ["127.0.1.1"], "web2:7400": other}, own={"127.0.1.1"}, source="")
 
 
+def test_a_second_loopback_address_of_the_own_name_is_no_other_host() -> None:
+    peers = {"web1:7400": [LOOPBACK, "127.0.1.1"], "web2:7400": []}
+
+    with pytest.raises(NoRouteError):
+        find(peers, own={LOOPBACK, "127.0.1.1"})
+
+
+@pytest.mark.parametrize("advertise", [None, "127.0.0.1:7400"])
+@pytest.mark.parametrize("remaining", [{}, {"b": ["127.0.0.2"]}], ids=["no name", "the other name"])
+async def test_a_host_keeps_its_place_during_an_outage_of_dns(
+    advertise: str | None, remaining: dict[str, list[str]]
+) -> None:
+    settings = config(peers=("a.test:7400", "b.test:7400"), advertise=advertise, join_timeout=0.1)
+    remembered: dict[str, list[str]] = {}
+    with fake_dns(a=[LOOPBACK], b=["127.0.0.2"]):
+        before = await place_of(settings, remembered=remembered)
+
+    with fake_dns(**remaining), patch.object(hosts, "is_own", LOOPBACK.__eq__):
+        assert before == await place_of(settings, remembered=remembered)
+
+
+async def test_a_host_may_get_the_former_address_of_another_name() -> None:
+    remembered = {"a.test": ["127.0.0.2"], "b.test": [LOOPBACK]}
+
+    with fake_dns(a=[LOOPBACK], c=["127.0.0.3"]):
+        peers = ("a.test:7400", "b.test:7400", "c.test:7400")
+        place = await place_of(config(peers=peers), remembered=remembered)
+
+    assert place is not None
+    assert "host-a.test-7400" == place.name
+
+
 def test_the_only_host_may_stay_on_loopback() -> None:
     assert "127.0.1.1:7400" == find({"web1:7400": ["127.0.1.1"]}, own={"127.0.1.1"}).address
 
 
 async def test_a_host_waits_for_dns_before_it_chooses_its_address() -> None:
     settings = config(peers=("a.test:7400", "b.test:7400"), join_timeout=60.0)
-    answers = [
-        {"a.test:7400": ["127.0.1.1"], "b.test:7400": found} for found in ([], ["192.0.2.2"])
-    ]
+    answers = [{"a.test": ["127.0.1.1"]}, {"a.test": ["127.0.1.1"], "b.test": ["192.0.2.2"]}]
 
     with (
         patch.object(hosts, "_resolve_all", side_effect=answers),
