@@ -177,7 +177,7 @@ def network_namespace() -> str:
 @functools.cache
 def _cookie_of(_inode: int) -> int:
     """Return the cookie of this network namespace, or 1 before Linux 5.14."""
-    with socket.socket(socket.AF_UNIX) as probe, suppress(OSError):
+    with socket.socket(socket.AF_INET) as probe, suppress(OSError):  # A sandbox may deny AF_UNIX.
         return int.from_bytes(
             probe.getsockopt(socket.SOL_SOCKET, SO_NETNS_COOKIE, 8), sys.byteorder
         )
