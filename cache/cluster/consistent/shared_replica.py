@@ -269,7 +269,7 @@ class SharedReplica:
         return self._closed_error()
 
     @contextmanager
-    def _halting_on_surprise(self) -> Iterator[None]:
+    def _halting_on_unexpected_error(self) -> Iterator[None]:
         """Halt the replica if a bug or a signal handler raises, which can happen between any two steps.
 
         The replica may have read records that it has not applied. It would take the file for damaged, and
@@ -277,14 +277,16 @@ class SharedReplica:
         """
         try:
             yield
-        except (SystemExit, KeyboardInterrupt) as error:
-            self._halt_on("a signal handler", error)
+        except (asyncio.CancelledError, GeneratorExit):  # They arrive only at an `await`.
             raise
         except Exception as error:
-            is_alarm = isinstance(error, TimeoutError) and error.errno is None
-            if isinstance(error, OSError | CacheError) and not is_alarm:
+            is_from_handler = isinstance(error, TimeoutError) and error.errno is None
+            if isinstance(error, OSError | CacheError) and not is_from_handler:
                 raise
             raise self._halt_on("reading or writing the log", error) from error
+        except BaseException as error:
+            self._halt_on("a signal handler", error)
+            raise
 
     async def give_up(self, uuid: str) -> None:
         """Continue without the unreadable part of a damaged file.
@@ -336,7 +338,7 @@ class SharedReplica:
         if self._closed or self._moving is not None:
             return
         try:
-            with self._halting_on_surprise():
+            with self._halting_on_unexpected_error():
                 is_writable = self._phase is _Phase.OPEN and self._is_read and not self._is_old
                 if self._queue and is_writable:
                     self._write()
@@ -404,7 +406,7 @@ class SharedReplica:
             if self._last_slice is not earlier and self._last_slice.is_at_end:
                 return
             try:
-                with self._halting_on_surprise():
+                with self._halting_on_unexpected_error():
                     if self._advance():
                         return
             except OSError as error:
@@ -712,7 +714,7 @@ class SharedReplica:
     ) -> None:
         failure = None
         try:
-            with self._halting_on_surprise():
+            with self._halting_on_unexpected_error():
                 await work
         except (OSError, CacheError) as error:
             failure = self._error_of(error)

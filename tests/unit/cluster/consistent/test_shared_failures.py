@@ -234,7 +234,7 @@ def test_a_replica_halts_if_an_alarm_makes_it_drop_records(
     play(tmp_path, scene)
 
 
-@pytest.mark.parametrize("exit_type", [SystemExit, KeyboardInterrupt])
+@pytest.mark.parametrize("exit_type", [SystemExit, KeyboardInterrupt, BaseException])
 def test_an_interrupted_replica_never_replaces_the_log(
     tmp_path: Path, exit_type: type[BaseException]
 ) -> None:
