@@ -37,7 +37,10 @@ class CodecError(CacheError, ValueError):
 
 
 class RemoteProtocolError(CacheError):
-    """The peer broke a rule of the wire protocol; its connection is closed."""
+    """One side broke a rule of the wire protocol, which usually closes their connection.
+
+    An owner also raises it for a key or value over its own `limits`, if the caller has higher ones.
+    """
 
 
 class JoinRefusedError(CacheError):
