@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import errno
 import os
+import socket
 import subprocess
 import sys
 import tempfile
 from collections.abc import Callable
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
@@ -229,3 +232,18 @@ print(private.network_namespace())
         pytest.skip("needs root, unshare and Linux 5.14")
 
     assert run(script) != run(script)
+
+
+def test_the_cookie_of_a_namespace_needs_no_unix_socket() -> None:
+    """systemd's `RestrictAddressFamilies` can deny them."""
+    real, look_up = socket.socket, private._cookie_of.__wrapped__
+
+    def restricted(family: socket.AddressFamily) -> socket.socket:
+        if family == socket.AF_UNIX:
+            raise OSError(errno.EAFNOSUPPORT, "Address family not supported by protocol")
+        return real(family)
+
+    with patch("socket.socket", restricted):
+        cookie = look_up(0)
+
+    assert look_up(0) == cookie
