@@ -80,19 +80,6 @@ class AsyncMembers:
             with suppress(ClosedError):
                 member.begin_close()
 
-    def call_after_leave(
-        self, loop: asyncio.AbstractEventLoop, callback: Callable[[], None]
-    ) -> None:
-        """Have `loop` run `callback` once no member is awaited. A signal handler may call this."""
-
-        def check() -> None:
-            if self.are_awaited():
-                loop.call_later(POLL_INTERVAL, check)
-            else:
-                callback()
-
-        loop.call_soon_threadsafe(check)
-
     def is_interrupted(self) -> bool:
         """Return whether the calling signal handler has interrupted the exit's dump or a member's loop."""
         return any(self._is_dumping or one.loop is running_loop() for one in self._members.copy())
@@ -103,7 +90,7 @@ class AsyncMembers:
 
     def wait_while_busy(self) -> None:
         """Block while an awaited member's loop runs, or a dump is being written."""
-        while self._is_busy():
+        while self.is_busy():
             time.sleep(POLL_INTERVAL)
 
     def finish(self) -> bool:
@@ -111,13 +98,14 @@ class AsyncMembers:
 
         Call this in the main thread, so that no loop of that thread resumes during the dump.
         """
-        if self._is_busy():
+        if self.is_busy():
             return False
         if self.are_awaited():
             self._dump()
         return True
 
-    def _is_busy(self) -> bool:
+    def is_busy(self) -> bool:
+        """Return whether an awaited member's loop runs, or a dump is being written."""
         is_running = any(member.loop.is_running() for member in self._members.copy())
         return (self._is_dumping or is_running) and self.are_awaited()
 

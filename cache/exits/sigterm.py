@@ -17,7 +17,7 @@ from functools import partial
 from typing import Any, Final
 
 from cache.errors import ConfigError
-from cache.exits.async_members import AsyncMember, async_members
+from cache.exits.async_members import POLL_INTERVAL, AsyncMember, async_members
 from cache.exits.children import call_after_child_import, child_utilities, is_pool_child
 from cache.exits.gunicorn import Leave, call_before_kill, repeat_missed_sigterm
 from cache.exits.pools import terminate_pools
@@ -290,14 +290,21 @@ class _SigtermHandler:
                 thread.join(HANDLER_TIMEOUT)
 
     def _leave_without_thread(self) -> None:
-        members, loop = async_members(), running_loop()
+        """Leave in this thread. If a member needs the thread, a timer's signal waits until it is free."""
+        members = async_members()
         if not members.is_interrupted():
             self._leave_and_exit()
-            return
-        self._is_leaving = False  # A leave here would wait for this thread.
-        if loop is not None and not is_python_exiting():
+        elif sys.platform == "win32" or is_python_exiting() or not can_set_signal_handler():
+            self._is_leaving = False  # A leave here would wait for this thread.
+        else:
             members.begin_leave()
-            members.call_after_leave(loop, self._leave_and_exit)
+            signal.signal(signal.SIGALRM, self._exit_unless_busy)
+            signal.setitimer(signal.ITIMER_REAL, POLL_INTERVAL, POLL_INTERVAL)
+
+    def _exit_unless_busy(self, *_: object) -> None:
+        if not async_members().is_busy():
+            signal.setitimer(signal.ITIMER_REAL, 0)
+            self._leave_and_exit()
 
     def _leave_and_exit(self) -> None:
         try:

@@ -123,6 +123,22 @@ async def main():
 asyncio.run(main())
 """
 
+ASYNC_STOPPED_WITHOUT_THREADS: Final = """
+import cache
+
+def refuse(_):
+    raise RuntimeError("can't start new thread")
+
+async def main():
+    await shop.incr("n")
+    threading.Thread.start = refuse
+    signal.raise_signal(signal.SIGTERM)
+
+shop = cache.open(URL + sys.argv[1])
+asyncio.new_event_loop().run_until_complete(main())
+threading.Event().wait()
+"""
+
 ASYNC_ENDING: Final = """
 import cache
 
@@ -1153,6 +1169,7 @@ def run() -> Iterator[Run]:
         ("open_shop()" + ASYNC_TERMINATED, -signal.SIGTERM),
         (ASYNC_WITHOUT_THREADS, -signal.SIGTERM),
         ("open_shop()" + ASYNC_WITHOUT_THREADS, -signal.SIGTERM),
+        (ASYNC_STOPPED_WITHOUT_THREADS, -signal.SIGTERM),
         (ASYNC_REOPENING, -signal.SIGTERM),
         (TERMINATED.replace("SIGTERM", "SIGHUP"), -signal.SIGTERM),
         (ASYNC_TERMINATED.replace("SIGTERM", "SIGHUP"), -signal.SIGTERM),
@@ -1178,6 +1195,7 @@ def run() -> Iterator[Run]:
         "an async cache beside a blocking one",
         "async at the thread limit",
         "async and blocking at the thread limit",
+        "a stopped loop at the thread limit",
         "an async cache that is opened again",
         "SIGHUP",
         "SIGHUP with an async cache",
