@@ -265,6 +265,7 @@ class SharedReplica:
     def _halt_on(self, step: str, error: BaseException) -> CacheError:
         """Close the replica, whose state may be half changed; return the error for its callers."""
         self._halt = self.damage = f"group {self._name}: halted: {step} raised {error!r}"
+        logger.error("shared_log.halted %s. Restart this process", self._halt, exc_info=error)
         self.close()
         return self._closed_error()
 

@@ -46,7 +46,7 @@ class ReachabilityCheck:
         self._address = address
         self._rpc = rpc
         self._call_timeout = config.limits.handshake_timeout + REPORT_SECONDS
-        """Seconds for a callback. A link gives up earlier, so a slow route does not count as blocked."""
+        """Seconds for a callback. It outlasts a link's own timeout, so the report has the link's error."""
         self._round_count = 0
         self._may_join = False
         self._failures: list[str] = []
