@@ -13,7 +13,7 @@ and withdraws. It may use `enter` to let only one node at a time join or form a 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Protocol, runtime_checkable
 
@@ -83,6 +83,11 @@ class Presence(ABC):
         therefore stays the same across a reboot and during a rolling upgrade.
         """
         return None
+
+    @property
+    def assumed_addresses(self) -> Mapping[str, list[str]]:
+        """The last known IP addresses of the names in `peers` that `enter` could not resolve."""
+        return {}
 
     async def enter(self, config: ClusterConfig) -> ClusterConfig:
         """Prepare before the node listens. Return `config` with the settings that this source provides.

@@ -133,7 +133,14 @@ class Finder:
 
     async def enter(self, config: ClusterConfig) -> ClusterConfig:
         """Prepare the discovery. Return `config` with the settings that it provides."""
-        return await self._presence.enter(config)
+        config = await self._presence.enter(config)
+        self.resolver.assume(self._presence.assumed_addresses)
+        return config
+
+    def share_routes(self, other: Finder) -> None:
+        """Let another node of this process reach the peers as this one does."""
+        other.resolver.route = self.resolver.route
+        other.resolver.assume(self._presence.assumed_addresses)
 
     async def listening(self, address: Address) -> None:
         """Notify the discovery that the node listens at `address`."""

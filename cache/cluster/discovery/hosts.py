@@ -14,7 +14,7 @@ import socket
 import zlib
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final
 
@@ -52,6 +52,8 @@ class Place:
     """Name of the host member. It stays when a name in `peers` gets another address."""
     is_listed: bool
     """Whether `peers` contains this host. A host that the others do not count must not vote."""
+    assumed: Addresses = field(default_factory=dict, compare=False)
+    """The remembered addresses of unresolved names, if current lookups did not give a listed place."""
 
 
 Resolved = Mapping[Address, Sequence[str]]
@@ -160,7 +162,7 @@ async def place_of(
 
     Args:
         config: the settings of a process.
-        has_raft_log: returns whether a host member with the given name has run on this host.
+        has_raft_log: returns whether this host has a folder for the host member with the given name.
         remembered: the results of this host's earlier lookups. The call updates them.
 
     Raises:
@@ -195,10 +197,12 @@ async def _await_place(
             (host, found) for host, found in current.items() if not is_ip_address(host)
         )
         with suppress(NoRouteError):
-            if (place := _place_by(current, config, stated)).is_listed:
+            place = _place_by(current, config, stated)
+            if place.is_listed and (stated is None or parse_address(stated)[0] in current):
                 return place
+        assumed = {host: remembered[host] for host in hosts if host in remembered.keys() - current}
         try:
-            return _place_by(remembered | current, config, stated)
+            return replace(_place_by(assumed | current, config, stated), assumed=assumed)
         except NoRouteError:
             if now() >= deadline:
                 raise
@@ -206,7 +210,7 @@ async def _await_place(
 
 
 def _place_by(addresses: Addresses, config: ClusterConfig, stated: Address | None) -> Place:
-    """Return this host's place according to these lookups. Raises the errors of `find_place`."""
+    """Return this host's place, given the addresses of each name. Raises the errors of `find_place`."""
 
     def hosts_of(address: Address, *, prefers_ipv6: bool = False) -> list[str]:
         return of_one_family(

@@ -40,6 +40,7 @@ import msgspec
 
 from cache.cluster.discovery.private import make_private_folder, read_private, write_private
 from cache.cluster.ids import Address, parse_address
+from cache.cluster.transport.names import STALE_SECONDS_MAX
 from cache.descriptors import is_descriptor_limit
 from cache.errors import CacheError, ConfigError
 from cache.file_locks import lock_file, unlock_file
@@ -175,6 +176,8 @@ class Register:
     def remembered_addresses(self) -> dict[str, list[str]]:
         """Return the last IP addresses of the names in `peers`; nothing without a usable file."""
         try:
+            if time.time() - (self.folder / ADDRESSES).lstat().st_mtime > STALE_SECONDS_MAX:
+                return {}  # The hosts may have swapped their addresses since the application stopped.
             return msgspec.json.decode(
                 read_private(self.folder / ADDRESSES), type=dict[str, list[str]]
             )
@@ -252,6 +255,8 @@ class Register:
         """Touch or restore this process's files, because cleaners remove old temporary files."""
         if self._entry is None:
             return
+        with suppress(OSError):  # It exists only if `peers` has names.
+            os.utime(self.folder / ADDRESSES)
         try:
             os.utime(self._entry_path())
             os.utime(self.folder / SECRET)

@@ -212,6 +212,7 @@ class SiblingsPresence(Presence, StreamPaths):
         self._register: Register | None = None
         self._config: ClusterConfig | None = None
         self._host_member: ClusterConfig | None = None
+        self._assumed: dict[str, list[str]] = {}
         self._seen: set[Address] = set()
         """The siblings' addresses. Those of dead ones stay, so that `route` leads to their closed ports."""
         self._paths: dict[Address, Path] = {}
@@ -239,6 +240,11 @@ class SiblingsPresence(Presence, StreamPaths):
     def log_folder(self) -> Path | None:
         """Folder for the consensus log: in the configured `data_dir`, or else beside the siblings' files."""
         return self._log_folder
+
+    @property
+    def assumed_addresses(self) -> dict[str, list[str]]:
+        """See `Presence.assumed_addresses`."""
+        return self._assumed
 
     # -- lifecycle -------------------------------------------------------------------------------
 
@@ -304,6 +310,7 @@ class SiblingsPresence(Presence, StreamPaths):
             )
         config = settings_of_process(config, place)
         self._host_member = settings_of_host(config, place, self._log_folder)
+        self._assumed = place.assumed
         self._seen.add(place.address)
         with _starting(register):  # The host member starts before `listening` repeats this check.
             _reject_other_apps(register.folder, place.address, _cluster_digest(config))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
@@ -60,6 +60,10 @@ class _Name:
             return Answer(self.hosts, is_stale=age >= FRESH_SECONDS)
         return Answer(lookup.result() if lookup.done() else [])
 
+    def assume(self, hosts: list[str]) -> None:
+        """Use `hosts` as a stale answer."""
+        self.hosts, self._answered_at = hosts, asyncio.get_running_loop().time() - FRESH_SECONDS
+
     def _record(self, lookup: asyncio.Future[list[str]]) -> None:
         error = lookup.exception()
         if error is None:
@@ -90,6 +94,11 @@ class Resolver:
         if is_ip_address(host):
             return Answer([host])
         return await self._name(host).resolve(DIAL_PATIENCE, awaits_first=True)
+
+    def assume(self, addresses: Mapping[str, list[str]]) -> None:
+        """Use another process's answers for these names until a lookup succeeds."""
+        for host, found in addresses.items():
+            self._name(host).assume(found)
 
     def _name(self, host: str) -> _Name:
         if len(self._names) >= NAMES_MAX:

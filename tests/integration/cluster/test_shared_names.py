@@ -135,3 +135,25 @@ async def test_a_host_keeps_its_vote_through_a_reload_without_dns(tmp_path: Path
     with fake_dns():
         async with Node(config) as node:
             assert 2 == await node.consistent.counter("invoice").add(1)
+
+
+async def test_hosts_find_each_other_after_a_full_stop_without_dns(tmp_path: Path) -> None:
+    port = free_port()
+    first, second = (
+        ClusterConfig.local(
+            discovery=Siblings("shop", tmp_path / host),
+            bind=f"{host}:0",
+            secret="s" * 32,
+            peers=(f"a.test:{port}", f"b.test:{port}"),
+            partition_count=8,
+            dump_lifetime=None,
+        )
+        for host in HOSTS
+    )
+    with fake_dns(a=HOSTS[:1], b=HOSTS[1:]):
+        async with Node(first), Node(second):
+            pass
+
+    with fake_dns():
+        async with Node(first) as one, Node(second) as other:
+            assert one.id in {member.id for member in other.members()}

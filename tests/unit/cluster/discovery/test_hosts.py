@@ -123,6 +123,16 @@ async def test_a_host_keeps_its_place_during_an_outage_of_dns(
         assert before == await place_of(settings, remembered=remembered)
 
 
+async def test_a_host_keeps_the_family_of_its_advertised_name_during_an_outage_of_dns() -> None:
+    settings = config(peers=("a.test:7400", B), advertise="a.test:7400")
+
+    with fake_dns():
+        place = await place_of(settings, remembered={"a.test": ["2001:db8::1"]})
+
+    assert place is not None
+    assert "::" == place.bind_host
+
+
 async def test_a_host_may_get_the_former_address_of_another_name() -> None:
     remembered = {"a.test": ["127.0.0.2"], "b.test": [LOOPBACK]}
 

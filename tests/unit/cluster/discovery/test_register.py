@@ -11,7 +11,7 @@ from unittest.mock import patch
 
 import pytest
 
-from cache.cluster.discovery.register import Register
+from cache.cluster.discovery.register import ADDRESSES, Register
 from cache.cluster.ids import Address
 from cache.errors import ConfigError
 
@@ -298,3 +298,19 @@ def test_a_forked_child_does_not_keep_its_parent_alive(registers: _Registers) ->
         for descriptor in (end, ending, forgotten, told):
             os.close(descriptor)
         os.waitpid(child, 0)
+
+
+def test_remembered_addresses_expire_only_after_the_application_has_stopped(tmp_path: Path) -> None:
+    register, addresses = Register(tmp_path / "shop"), {"web1": ["10.0.0.1"]}
+    assert register.try_lock()
+    register.secret()
+    register.enrol(Address("10.0.0.1:7400"))
+    register.remember_addresses(addresses)
+
+    os.utime(register.folder / ADDRESSES, (0, 0))
+    assert {} == register.remembered_addresses()
+
+    register.refresh()
+    assert addresses == register.remembered_addresses()
+    register.withdraw()
+    register.unlock()
