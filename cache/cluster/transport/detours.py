@@ -175,9 +175,9 @@ class Detours:
 
 
 async def _first_open(links: list[Link], timeout: float) -> Link | None:
-    """Return the link that opens first. If all fail, wait out `timeout`, which paces the attempts."""
+    """Return the first link that reaches its member. If all fail, wait out `timeout` to pace attempts."""
     opened = asyncio.Event()
     for link in links:
         link.on_open = opened.set
     await wait_for_event(opened, timeout)
-    return next((link for link in links if link.is_open), None)
+    return next((link for link in links if link.is_open and not link.is_elsewhere), None)

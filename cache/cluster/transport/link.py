@@ -115,7 +115,7 @@ class Link(Connection):
         self.has_failed_to_open = False
         self._timeout_error = UnavailableError
         self._open = False
-        self._is_elsewhere = False
+        self.is_elsewhere = False
         """Whether the member that responds at this address advertises a different one, or none yet."""
         self._opened: asyncio.Future[None] | None = None
         self._connecting: asyncio.Task[None] | None = None
@@ -193,7 +193,7 @@ class Link(Connection):
             OverloadedError: too many calls or bytes are pending.
             CodecError: the request cannot be encoded or is over the frame limit.
         """
-        if self._is_elsewhere and not anybody:
+        if self.is_elsewhere and not anybody:
             self._reject_elsewhere()
         out_of_band: OutOfBand = ()
         body = None if self.looks_at else encode_message(request)
@@ -222,7 +222,7 @@ class Link(Connection):
             CodecError: the message cannot be encoded or is over the frame limit.
             UnavailableError: the peer advertises another address.
         """
-        if self._is_elsewhere:
+        if self.is_elsewhere:
             self._reject_elsewhere()
         body = encode_message(message)
         self._admit(message, len(body), len(self._unsent_one_way), now)
@@ -288,7 +288,7 @@ class Link(Connection):
     def established(self, peer: Hello) -> None:
         """Send the calls and one-way messages that waited for the handshake."""
         self._open = True
-        self._is_elsewhere = bool(peer.member) and peer.address != self.address
+        self.is_elsewhere = bool(peer.member) and peer.address != self.address
         self.context.links_opened.add()
         self._last_contact_at = self.confirmed_at = self.context.clock.monotonic()
         self.opening_time = self._last_contact_at - self._started_at
@@ -296,20 +296,21 @@ class Link(Connection):
         self.round_trip = min(self.round_trip, self.opening_time - self.round_trip)
         self._send_unsent()
         self._wake_connect()
-        self.on_open()
+        if not self.is_elsewhere:
+            self.on_open()
 
     def _send_unsent(self) -> None:
         now = self.context.clock.monotonic()
         for request_id in [one for one in self._unsent if self._pending[one][1] <= now]:
             self._time_out(request_id)  # After a pause, the link may open before the next sweep.
         for request_id, (body, out_of_band, anybody) in self._unsent.items():
-            if self._is_elsewhere and not anybody:
+            if self.is_elsewhere and not anybody:
                 future, _ = self._pending.pop(request_id)
                 if not future.done():
                     future.set_exception(self._error(UnavailableError, ELSEWHERE))
             else:
                 self.send_apart(frames.REQUEST, request_id, body, out_of_band)
-        if self._is_elsewhere:
+        if self.is_elsewhere:
             self._drop_one_way()
         for body in self._unsent_one_way:
             self.send(frames.ONE_WAY, 0, body)
@@ -384,7 +385,7 @@ class Link(Connection):
 
     def keep_alive(self) -> None:
         """Ping the peer, or end an idle link that reached another address, as an attacker can arrange."""
-        if self._is_elsewhere and not self._pending:
+        if self.is_elsewhere and not self._pending:
             self.abandon()
         self.ping()
 
@@ -422,8 +423,9 @@ class Link(Connection):
 
     @property
     def is_unresponsive(self) -> bool:
-        """Whether the peer has yet to respond to the handshake or to a ping."""
-        return not self._open or (self._pinged_at is not None and not self.has_received)
+        """Whether the member at `address` has yet to respond to the handshake or to a ping."""
+        awaits_pong = self._pinged_at is not None and not self.has_received
+        return not self._open or self.is_elsewhere or awaits_pong
 
     def is_search_due(self, now: float) -> bool:
         """Return whether to try other routes now. Returns True repeatedly until the peer responds."""

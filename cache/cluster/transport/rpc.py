@@ -407,7 +407,7 @@ class RpcEndpoint:
             self.on_lost(link.address)
         if link.was_refused and self.on_refused is not None:
             self.on_refused(link.address)
-        if link.has_failed_to_open:
+        if link.has_failed_to_open or link.is_elsewhere:
             self.detours.search(link)
             self._warn_if_unreachable(link.address)
         else:

@@ -15,6 +15,7 @@ from cache.cluster.ids import Address
 from cache.cluster.transport.base import ProtocolFactory
 from cache.cluster.transport.detours import DIRECT_INTERVAL
 from cache.testing import MapHandle, TestCluster, cluster_test, run_cluster
+from cache.testing.sim.network import SimStream, SimTransport
 from tests.integration.inside import forbid_tunnels, node_of, run_on
 
 KEYS = [f"key{number}" for number in range(40)]
@@ -68,6 +69,29 @@ async def test_a_client_that_cannot_reach_one_member_uses_its_keys(cluster: Test
     assert len(KEYS) == await counts.size()
     assert await counts.delete_many(KEYS) == len(KEYS)
     assert client.stats().readings["rpc.tunnels"]
+
+
+def test_a_client_uses_the_keys_of_a_member_whose_address_leads_to_another() -> None:
+    """The client's DNS has a stale answer, and the other member has got that IP address."""
+    connect = SimTransport.connect
+
+    async def scene(cluster: TestCluster) -> None:
+        first, second, third = (member.address for member in cluster.members)
+
+        async def misdirect(
+            source: SimTransport, to: Address, factory: ProtocolFactory
+        ) -> SimStream:
+            is_stale = to == third and source._address not in (first, second, third)
+            return await connect(source, second if is_stale else to, factory)
+
+        with patch.object(SimTransport, "connect", misdirect):
+            client = await cluster.client(seeds=[first])
+            for expected in (1, 2):
+                assert {expected} == {await client.map("counts").incr(key) for key in KEYS}
+                await cluster.sleep(2 * DIRECT_INTERVAL)
+                assert 1 == client.stats().readings["rpc.tunnels"]
+
+    run_cluster(scene, size=3, partition_count=16)
 
 
 @pytest.mark.parametrize("has_links", [False, True])
