@@ -19,6 +19,7 @@ from cache.cluster.consistent.state.commands import (
 )
 from cache.durations import Wait, seconds_of
 from cache.errors import ConfigError
+from cache.forks import watch
 
 
 class ConsistentCounter:
@@ -141,9 +142,14 @@ class ConsistentIds:
         self._block = _count(access, "block", block)
         self._left: deque[range] = deque()
         """The unused ids. Concurrent calls may have reserved several blocks."""
+        watch(self, ConsistentIds._forked)
 
     def __repr__(self) -> str:
         return f"<ConsistentIds {self._access.label}>"
+
+    def _forked(self) -> None:
+        """Leave the unused ids to the parent."""
+        self._left.clear()
 
     async def next(self) -> int:
         """Return a positive id from this handle's block; reserve another block when it is used up."""

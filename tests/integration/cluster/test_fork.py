@@ -156,6 +156,28 @@ print(os.waitpid(child, 0)[1], flush=True)
 os._exit(0)
 """
 
+IDS: Final = """
+import asyncio, os, sys, warnings
+from cache.cluster import ClusterConfig, Node, Siblings
+
+warnings.simplefilter("ignore", DeprecationWarning)
+
+async def main():
+    async with Node(ClusterConfig.local(discovery=Siblings("shop", sys.argv[1]))) as node:
+        ids = node.consistent.ids("orders")
+        await ids.next()
+        if os.fork() == 0:
+            try:
+                ids.next().send(None)
+            except Exception as error:
+                print(type(error).__name__, flush=True)
+            os._exit(0)
+        os.wait()
+        print(await ids.next())
+
+asyncio.run(main())
+"""
+
 
 def test_a_forked_child_refuses_and_its_parent_goes_on() -> None:
     """C85: it would read what is as old as the fork, and its writes nobody would see."""
@@ -209,6 +231,10 @@ def output_of(program: str, *arguments: str) -> str:
 def test_a_child_that_outlives_the_writer_of_a_dump_keeps_no_lock(tmp_path: Path, end: str) -> None:
     """The next member could not load the dump, and would serve an empty cache."""
     assert "True" == output_of(DUMP_LOCK, str(tmp_path), end)
+
+
+def test_a_child_gets_no_id_of_its_parents_block(tmp_path: Path) -> None:
+    assert ["ForkedProcessError", "2"] == output_of(IDS, str(tmp_path)).split()
 
 
 def test_a_child_does_not_wait_for_a_thread_that_was_reading_a_dump(tmp_path: Path) -> None:
