@@ -24,6 +24,7 @@ from cache.clock import SystemClock
 from cache.cluster.config import ClusterConfig
 from cache.cluster.discovery.base import Discovery, Presence
 from cache.cluster.discovery.hosts import (
+    Place,
     folder_in_use,
     host_link,
     local_host_of,
@@ -299,8 +300,12 @@ class SiblingsPresence(Presence, StreamPaths):
         if not config.peers:  # The processes of a single host share a log and do not vote.
             config = config.with_changes(consistent=replace(config.consistent, votes=False))
         self._config = config
-        if place is None:
-            return config
+        return config if place is None else self._take_place(config, place, register, logs)
+
+    def _take_place(
+        self, config: ClusterConfig, place: Place, register: Register, logs: Path
+    ) -> ClusterConfig:
+        """Prepare the host member, and return the settings of this process."""
         if config.peers and not place.is_listed:
             logger.warning(
                 "siblings.host_not_in_peers address=%s peers=%s: this host has no vote in the Raft groups;"
@@ -309,7 +314,7 @@ class SiblingsPresence(Presence, StreamPaths):
                 config.peers,
             )
         config = settings_of_process(config, place)
-        self._host_member = settings_of_host(config, place, self._log_folder)
+        self._host_member = settings_of_host(config, place, logs)
         self._assumed = place.assumed
         self._seen.add(place.address)
         with _starting(register):  # The host member starts before `listening` repeats this check.
