@@ -95,7 +95,9 @@ async def test_a_name_that_was_resolved_late_is_awaited_until_all_its_hosts_have
 async def test_a_host_keeps_its_log_when_the_other_names_are_removed(tmp_path: Path) -> None:
     port, one_voter = free_port(), ConsistentConfig(expected_size=1)
     own, other = f"a.test:{port}", f"b.test:{port}"
-    config = ClusterConfig.local(discovery=Siblings("shop", tmp_path), secret="s" * 32)
+    config = ClusterConfig.local(
+        discovery=Siblings("shop", tmp_path), secret="s" * 32, dump_lifetime=None
+    )
 
     with fake_dns(a=HOSTS[:1], b=HOSTS[1:2]):
         async with Node(config.with_changes(peers=(own, other), consistent=one_voter)) as node:
@@ -127,6 +129,7 @@ async def test_a_host_keeps_its_vote_through_a_reload_without_dns(tmp_path: Path
         secret="s" * 32,
         peers=(f"a.test:{port}", f"b.test:{port}"),
         consistent=ConsistentConfig(expected_size=1),
+        dump_lifetime=None,
     )
     with fake_dns(a=HOSTS[:1], b=HOSTS[1:]):
         async with Node(config) as node:
