@@ -107,31 +107,22 @@ async def main():
 asyncio.run(main())
 """
 
-ASYNC_WITHOUT_THREADS: Final = """
-import cache
-
+THREAD_LIMIT: Final = """
 def refuse(_):
     raise RuntimeError("can't start new thread")
 
-async def main():
-    async with cache.open(URL + sys.argv[1]) as shop:
-        await shop.incr("n")
-        threading.Thread.start = refuse
-        signal.raise_signal(signal.SIGTERM)
-        await asyncio.Event().wait()
+def raise_at_thread_limit(number, raise_signal=signal.raise_signal):
+    threading.Thread.start = refuse
+    raise_signal(number)
 
-asyncio.run(main())
+signal.raise_signal = raise_at_thread_limit
 """
 
-ASYNC_STOPPED_WITHOUT_THREADS: Final = """
+ASYNC_STOPPING: Final = """
 import cache
-
-def refuse(_):
-    raise RuntimeError("can't start new thread")
 
 async def main():
     await shop.incr("n")
-    threading.Thread.start = refuse
     signal.raise_signal(signal.SIGTERM)
 
 shop = cache.open(URL + sys.argv[1])
@@ -1167,9 +1158,9 @@ def run() -> Iterator[Run]:
         (HANDLED + TERMINATED, 7),
         (ASYNC_TERMINATED, -signal.SIGTERM),
         ("open_shop()" + ASYNC_TERMINATED, -signal.SIGTERM),
-        (ASYNC_WITHOUT_THREADS, -signal.SIGTERM),
-        ("open_shop()" + ASYNC_WITHOUT_THREADS, -signal.SIGTERM),
-        (ASYNC_STOPPED_WITHOUT_THREADS, -signal.SIGTERM),
+        (THREAD_LIMIT + ASYNC_TERMINATED, -signal.SIGTERM),
+        ("open_shop()" + THREAD_LIMIT + ASYNC_TERMINATED, -signal.SIGTERM),
+        (THREAD_LIMIT + ASYNC_STOPPING, -signal.SIGTERM),
         (ASYNC_REOPENING, -signal.SIGTERM),
         (TERMINATED.replace("SIGTERM", "SIGHUP"), -signal.SIGTERM),
         (ASYNC_TERMINATED.replace("SIGTERM", "SIGHUP"), -signal.SIGTERM),
