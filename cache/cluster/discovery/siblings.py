@@ -265,10 +265,8 @@ class SiblingsPresence(Presence, StreamPaths):
         # The default directory depends on environment variables, which may change before the dump.
         self._siblings = replace(self._siblings, directory=self._siblings.folder().parent)
         register = Register(self._siblings.folder())
-        in_use, addresses = (
-            folder_in_use(logs, self._siblings.log_link()),
-            register.remembered_addresses(),
-        )
+        in_use = folder_in_use(logs, self._siblings.log_link())
+        addresses = register.remembered_addresses()
         place = await place_of(config, lambda name: os.path.exists(in_use / name), addresses)  # noqa: PTH110  # It never raises.
         with _starting(register):
             if await self._may_start(register, config):
