@@ -45,6 +45,7 @@ from cache.cluster.inspection import NodeStats
 from cache.cluster.leaving import DrainReceipt
 from cache.cluster.loop_guard import LoopGuard
 from cache.cluster.maps.caller import DistributedMap
+from cache.cluster.membership.joining import JoinRules
 from cache.cluster.membership.members import Member
 from cache.cluster.near.settings import NearCache
 from cache.cluster.owner.processors import Processor
@@ -318,7 +319,6 @@ class Node:
             await services.gate.open()
         services.dumps.prepare()
         services.leaving.start()  # Before the join, because partitions can move here during it.
-        self._prepare_search()
         self._is_founder = await services.dumps.join()
         services.consensus.start()
         self._scope.spawn(services.dumps.learn_history(), name="dumps")
@@ -345,17 +345,19 @@ class Node:
             await self._open_resp_port()
             services.dumps.discard_copied()
 
-    def _prepare_search(self) -> None:
-        """Set the conditions under which this node forms or joins a cluster."""
-        membership, worker = self._services.membership, self._worker or self
-        membership.may_form_cluster = not self._is_beside_port
-        membership.is_on_only_listed_host = is_only_listed(worker._finder.host_member)
+    def _join_rules(self) -> JoinRules:
+        """Return the conditions under which this node forms or joins a cluster."""
+        worker = self._worker or self
         is_visitor = VISITOR_TAG in self.config.tags  # It holds no data, and has no vote.
-        membership.needs_callback = not (is_visitor or self._finder.is_only_host)
         # A worker with a folder for dumps waits for its peers after the join.
         folders = dump_folders(worker.config, self._environment, worker._finder)
         may_miss_peers = self._has_fixed_port and not self._is_beside_port and not folders
-        membership.awaits_contact_after_refusal = may_miss_peers and bool(worker.config.peers)
+        return JoinRules(
+            may_form_cluster=not self._is_beside_port,
+            awaits_contact_after_refusal=may_miss_peers and bool(worker.config.peers),
+            needs_callback=not (is_visitor or self._finder.is_only_host),
+            is_on_only_listed_host=is_only_listed(worker._finder.host_member),
+        )
 
     async def _stand_by(self) -> None:
         """List this worker as a successor at the configured port, and meet the others that have joined.
@@ -472,6 +474,7 @@ class Node:
                 scope=self._scope,
                 guard=self._guard,
                 finder=self._finder,
+                join_rules=self._join_rules(),
                 storage=self._storage,
                 member=self._id,
                 worker=(self._worker or self).id,

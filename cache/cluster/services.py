@@ -41,6 +41,7 @@ from cache.cluster.maps.messages import ClearEntries, InvalidateTags
 from cache.cluster.maps.open_maps import OpenMaps
 from cache.cluster.maps.owner import MapOwner
 from cache.cluster.maps.removals import Removals
+from cache.cluster.membership.joining import JoinRules
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.monitoring.history import History
 from cache.cluster.monitoring.meter import Meter
@@ -99,6 +100,7 @@ class NodeContext:
     scope: Scope
     guard: LoopGuard
     finder: Finder
+    join_rules: JoinRules
     storage: Storage | None
     """The store for consensus logs; None keeps them in memory."""
     member: MemberId
@@ -211,22 +213,8 @@ def build_http_port(
 def build_services(context: NodeContext) -> Services:
     """Construct the services of one node; none of them runs yet."""
     config, rpc, metrics, scope = context.config, context.rpc, context.metrics, context.scope
-    clock, seed = context.environment.clock, context.environment.seed
-    membership = MembershipService(
-        config=config,
-        finder=context.finder,
-        member=context.member,
-        address=context.address,
-        clock=clock,
-        rng=seed("membership"),
-        transport=context.transport,
-        rpc=rpc,
-        metrics=metrics,
-        scope=scope,
-    )
-    rpc.on_refused, rpc.on_lost = membership.report_refused, membership.report_lost
-    rpc.detours.members = membership.other_addresses
-    rpc.detours.is_enabled = not context.finder.is_only_host
+    clock = context.environment.clock
+    membership = _membership(context)
     partitions = PartitionService(
         config=config, membership=membership, rpc=rpc, clock=clock, metrics=metrics, scope=scope
     )
@@ -284,6 +272,27 @@ class _Replicating(NamedTuple):
     handover: Handover
     upkeep: Upkeep
     repair: Repair
+
+
+def _membership(context: NodeContext) -> MembershipService:
+    rpc = context.rpc
+    membership = MembershipService(
+        config=context.config,
+        finder=context.finder,
+        rules=context.join_rules,
+        member=context.member,
+        address=context.address,
+        clock=context.environment.clock,
+        rng=context.environment.seed("membership"),
+        transport=context.transport,
+        rpc=rpc,
+        metrics=context.metrics,
+        scope=context.scope,
+    )
+    rpc.on_refused, rpc.on_lost = membership.report_refused, membership.report_lost
+    rpc.detours.members = membership.other_addresses
+    rpc.detours.is_enabled = not context.finder.is_only_host
+    return membership
 
 
 def _replicating(context: NodeContext, partitions: PartitionService, clock: Clock) -> _Replicating:

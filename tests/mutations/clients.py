@@ -22,7 +22,7 @@ CLIENT_MUTATIONS: Final[tuple[Mutation, ...]] = (
     ),
     Mutation(
         "membership: a member that is not let in begins a cluster of its own",
-        "MembershipService._find_cluster",
+        "Joiner._find_cluster",
         skip("check_no_cluster_runs"),
         f"{MEMBERSHIP_TESTS}::test_a_member_that_is_not_let_in_does_not_begin_a_cluster",
     ),

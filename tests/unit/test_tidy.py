@@ -546,7 +546,7 @@ def test_public_classes_of_the_cluster_have_unique_names() -> None:
 
 def test_the_node_constructs_no_service() -> None:
     """`services.py` does that. The node makes only its own state, its claims to ports, and handles."""
-    own = "AsyncExitStack Finder LoopGuard Metrics Node NodeContext Scope"
+    own = "AsyncExitStack Finder JoinRules LoopGuard Metrics Node NodeContext Scope"
     ports, handles = "SharedPort Standbys Takeover", "ReliableTopic Topic TopicPattern"
     made = {
         node.func.id

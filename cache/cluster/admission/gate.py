@@ -24,7 +24,8 @@ from cache.cluster.admission.messages import JoinVerdict, RequestApproval
 from cache.cluster.config.cluster import NAME_PATTERN, ClusterConfig
 from cache.cluster.discovery.finder import Finder
 from cache.cluster.ids import Address, MemberId, member_name
-from cache.cluster.membership.service import ADMIT_DIFFERS, EXCHANGE_TIMEOUT, MembershipService
+from cache.cluster.membership.joining import ADMIT_DIFFERS, EXCHANGE_TIMEOUT
+from cache.cluster.membership.service import MembershipService
 from cache.cluster.raft.hosted_group import HostedGroup
 from cache.cluster.scope import Scope
 from cache.cluster.transport.rpc import Peer, RpcEndpoint

@@ -47,8 +47,9 @@ from cache.cluster.dumps.vote import ClockVote
 from cache.cluster.dumps.writing import DumpWriter, dump_name, other_data_members
 from cache.cluster.hlc import wall_of
 from cache.cluster.ids import Address, MemberId
+from cache.cluster.membership.joining import JOIN_SECONDS
 from cache.cluster.membership.members import Member, MemberState
-from cache.cluster.membership.service import JOIN_SECONDS, MembershipService
+from cache.cluster.membership.service import MembershipService
 from cache.cluster.membership.suspicion import SUSPICION_MIN
 from cache.cluster.partitions.service import QUORUM_WARNING_INTERVAL
 from cache.cluster.partitions.stalls import STALL_LIMIT, TableCheck

@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from functools import partial
 from random import Random
-from typing import Final, Protocol
+from typing import Final
 
 import msgspec
 
@@ -21,8 +21,16 @@ from cache.cluster.discovery.finder import Finder
 from cache.cluster.driver import Driver
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.membership.gossip import LEAVE_DIRECT_MAX
+from cache.cluster.membership.joining import (
+    EXCHANGE_TIMEOUT,
+    JOIN_SECONDS,
+    REDIAL_INTERVAL,
+    Joiner,
+    JoinGate,
+    JoinRules,
+)
 from cache.cluster.membership.lag import to_tenths
-from cache.cluster.membership.members import Member, MemberState, member_from_record, quorum_count
+from cache.cluster.membership.members import Member, MemberState, quorum_count
 from cache.cluster.membership.messages import (
     CompareMembers,
     Looking,
@@ -45,45 +53,23 @@ from cache.cluster.membership.outputs import (
     StreamProbe,
     StreamProbed,
 )
-from cache.cluster.membership.reachability import ReachabilityCheck
-from cache.cluster.membership.search import Round, Search, Step
 from cache.cluster.membership.standing import Standing
 from cache.cluster.membership.swim import Swim
 from cache.cluster.scope import Scope
 from cache.cluster.transport.base import Transport
-from cache.cluster.transport.link import UnresponsivePeerError
 from cache.cluster.transport.rpc import Peer, RpcEndpoint
 from cache.cluster.wire.messages import Done
 from cache.cluster.wire.packets import Drop, MemberUpdate, Packet, PacketCodec, Part
 from cache.cluster.wire.registry import Reply
 from cache.errors import (
     CacheError,
-    IndeterminateError,
-    JoinRefusedError,
-    OverloadedError,
     RemoteProtocolError,
-    StorageMismatchError,
     UnavailableError,
 )
 from cache.metrics import Metrics
 
 logger = logging.getLogger(__name__)
 
-EXCHANGE_TIMEOUT: Final = 3.0
-"""Seconds for one push-pull, including the comparison of digests before it."""
-
-JOIN_SECONDS: Final = 2 * EXCHANGE_TIMEOUT + 1.0
-"""Seconds from a node's join request until it is a member. It waits for silent peers and for a callback."""
-
-JOIN_RETRY_INTERVAL: Final = 0.2
-SEARCH_WARNING_DELAY: Final = 10.0
-"""Seconds after which a search for a cluster logs its silent peers. By default, the search ends by then."""
-
-FORMING_TURN: Final = 0.5
-"""Seconds that a node waits after `join_timeout` for each searching node with a lower rank."""
-
-REDIAL_INTERVAL: Final = 1.0
-"""Seconds between two attempts to reach an absent peer, if the timers of SWIM are slower."""
 
 LEAVE_ROUNDS: Final = 3
 """Number of times that the leave message is sent, because packets may be lost."""
@@ -98,8 +84,6 @@ EXCHANGES_MAX: Final = 16
 UNKNOWN_SENDERS_MAX: Final = 4
 """Senders that may be dialled within `EXCHANGE_TIMEOUT` and remain unknown."""
 
-RUNNING_PEER_ERRORS: Final = (IndeterminateError, OverloadedError, UnresponsivePeerError)
-"""Errors that show that a member is running: it accepted the connection or the call, or was at a limit."""
 
 WARNINGS: Final = (
     "member.cannot_refute",
@@ -115,43 +99,9 @@ FAILURES: Final = ("member.suspect", "member.dead", "member.refuting")
 DOUBT_SECONDS: Final = 3.0
 """Seconds for which the doubt outlasts a failure, because the other side may detect a split later."""
 
-ADMIT_DIFFERS: Final = 'admit differs: "ask" must be set on every member, or on none'
-
-
-class JoinGate(Protocol):
-    """Restricts the nodes with which a member exchanges its member list; see `admission/gate.py`."""
-
-    is_waiting: bool
-    """Whether this node has found a cluster that has not admitted it."""
-
-    async def introduce(self, address: Address) -> bool:
-        """Return whether an exchange with the node at `address` may follow. Raises the call's errors."""
-        ...
-
-    def has_passed(self, member: MemberId) -> bool:
-        """Return whether a caller is a member, or has introduced itself with success."""
-        ...
-
-    async def await_ticket(self) -> bool:
-        """Wait while this node needs approval. Return whether it was admitted since the last call.
-
-        Raises:
-            JoinRefusedError: the request was rejected or has expired.
-        """
-        ...
-
 
 class MembershipService:
     """Maintains the member list: joins the cluster, detects failures and leaves."""
-
-    may_form_cluster = True
-    """Whether `join` may form a cluster, or join one whose members are all leaving."""
-    awaits_contact_after_refusal = False
-    """Whether this node waits for a contact if a peer refuses, because workers may be passing its port on."""
-    needs_callback = False
-    """Whether this node joins only if a member can connect to it; see `reachability.py`."""
-    is_on_only_listed_host = False
-    """Whether `config.peers` of the siblings has a single entry, which includes their own host."""
 
     def __init__(
         self,
@@ -166,6 +116,7 @@ class MembershipService:
         metrics: Metrics,
         scope: Scope,
         finder: Finder | None = None,
+        rules: JoinRules | None = None,
     ) -> None:
         self._config = config
         self._finder = finder if finder is not None else Finder(config, metrics)
@@ -175,8 +126,7 @@ class MembershipService:
         self._metrics = metrics
         self._scope = scope
         self._codec = PacketCodec(cluster_name=config.cluster_name, secret=config.secret)
-        local = _local_member(config, member, address)
-        self._swim = Swim(local, config, self._codec, rng)
+        self._swim = Swim(_local_member(config, member, address), config, self._codec, rng)
         self._codec.is_member = lambda sender: self.member(MemberId(sender)) is not None
         self._driver: Driver[Event, Output] = Driver(
             self._swim,
@@ -202,17 +152,23 @@ class MembershipService:
         """The addresses that have reported an equal member list since the members last changed."""
         self._disconnected: set[Address] = set()
         """The peers whose links have broken since they last reported an equal member list."""
-        host = self._finder.host_member
-        self._search = Search(member, address, None if host is None else host.advertise)
-        self._responders: list[Address] = []
-        """The peers that have sent their member lists in the last search."""
-        self._reachability = ReachabilityCheck(config, member, address, rpc)
-        self._register_gauges()
-        rpc.register(StreamPing, self._on_stream_ping)
-        rpc.register(PushPull, self._on_push_pull)
-        rpc.register(CompareMembers, self._on_compare)
+        self._joiner = Joiner(
+            config=config,
+            rules=rules or JoinRules(),
+            swim=self._swim,
+            finder=self._finder,
+            refused=self._refused,
+            clock=clock,
+            rpc=rpc,
+            scope=scope,
+        )
+        self._register()
 
-    def _register_gauges(self) -> None:
+    def _register(self) -> None:
+        """Register the handlers and the gauges."""
+        self._rpc.register(StreamPing, self._on_stream_ping)
+        self._rpc.register(PushPull, self._on_push_pull)
+        self._rpc.register(CompareMembers, self._on_compare)
         gauge, view = self._metrics.gauge, self._swim.view
         gauge("member.count", lambda: len(self.members()))
         for state in MemberState:
@@ -245,7 +201,7 @@ class MembershipService:
 
     def peers(self) -> list[Address]:
         """Return the addresses that the settings and the last discovery have named, except this member's."""
-        return [peer for peer in self._swim.peers if peer != self.local().address]
+        return self._swim.other_peers()
 
     def joiners(self) -> dict[MemberId, float]:
         """Return the nodes that have just requested to join, with the instant until which each may."""
@@ -353,17 +309,7 @@ class MembershipService:
             StorageMismatchError: another member runs with a copy of this one's Raft logs.
         """
         timeout = self._config.join_timeout if timeout is None else timeout
-        now = now or self._clock.monotonic
-        responses = await self._find_cluster_that_can_connect(timeout, now)
-        if not self.may_form_cluster:
-            deadline = self._clock.monotonic() + self._config.leave_timeout
-            while _are_all_leaving(responses) and self._clock.monotonic() < deadline:
-                await asyncio.sleep(JOIN_RETRY_INTERVAL)
-                responses = await self._find_cluster(timeout, now)
-            if not responses:
-                raise UnavailableError("no member responds, and this one may not form a cluster")
-        await self._check_not_clone(responses)
-        lists = [response.records for response in responses]
+        lists = await self._joiner.run(timeout, now or self._clock.monotonic, self.gate)
         self._joined = True
         self._swim.join(lists, self._clock.monotonic())
         self._driver.flush()
@@ -388,29 +334,6 @@ class MembershipService:
             found = await self._finder.find()
             await self.meet([one for one in found if one != own and one not in known])
 
-    async def _check_not_clone(self, responses: Sequence[PushPull]) -> None:
-        """Raise `StorageMismatchError` if a member with the same Raft logs responds.
-
-        A member that does not respond may be the previous instance, whose disk was moved. The vote of those
-        logs counts again once that instance is declared dead.
-        """
-        local = self.local()
-        if not local.resumed_store:
-            return
-        for other in {one.id: one for one in _live_members(responses)}.values():
-            if not other.is_clone_of(local) or other.address == local.address:
-                continue
-            try:
-                request = StreamPing(target=other.id)
-                await self._rpc.call(other.address, request, timeout=EXCHANGE_TIMEOUT, anybody=True)
-            except CacheError:
-                continue
-            raise StorageMismatchError(
-                f"data_dir={self._config.data_dir!r} has the same Raft logs as member {other.name}, which"
-                f" runs at {other.address}. One vote cannot be on two machines: give this member an empty"
-                " data_dir"
-            )
-
     async def _keep_looking(self) -> None:
         """Repeat the lookup until shutdown. SWIM contacts the peers that are not members."""
         while True:
@@ -428,187 +351,6 @@ class MembershipService:
             for peer in self.peers():
                 if self._joined and peer not in present:
                     self._start_exchange(peer)
-
-    async def _find_cluster_that_can_connect(
-        self, timeout: float, now: Callable[[], float]
-    ) -> list[PushPull]:
-        """Return the peers' member lists once a member has connected to this node; see `reachability.py`."""
-        while True:
-            responses = await self._find_healed_cluster(timeout, now)
-            if not self.needs_callback:
-                return responses
-            if responses:
-                await self._reachability.request(self._responders, _live_members(responses))
-            if self._reachability.conclude_round(now(), has_cluster=bool(responses)):
-                return responses
-            await asyncio.sleep(JOIN_RETRY_INTERVAL if responses else REDIAL_INTERVAL)
-
-    async def _find_healed_cluster(
-        self, timeout: float, now: Callable[[], float]
-    ) -> list[PushPull]:
-        """Return the peers' member lists. Wait up to `join_timeout` while they show a split.
-
-        This member could otherwise give the smaller side its `member_quorum`, and that side would serve its
-        old entries. It joins anyway at the end, because it may be the only route between the sides.
-        """
-        responses = await self._find_cluster(timeout, now)
-        deadline = self._clock.monotonic() + self._config.join_timeout
-        while self._config.member_quorum > 1 and _disagree_on_a_death(responses):
-            if self._clock.monotonic() >= deadline:
-                break
-            await asyncio.sleep(JOIN_RETRY_INTERVAL)
-            responses = await self._find_cluster(timeout, now)
-        return responses
-
-    async def _find_cluster(self, timeout: float, now: Callable[[], float]) -> list[PushPull]:
-        """Return the peers' member lists, longest first, or an empty list if there is no cluster."""
-        search, deadline = self._search, now() + timeout
-        warn_at = math.inf if self._finder.is_only_host else now() + SEARCH_WARNING_DELAY
-        waiting: asyncio.Task[None] | None = None
-        search.restart()
-        while True:
-            self._swim.peers = await self._finder.find()
-            targets = search.begin_round(self.peers())
-            responses = await asyncio.gather(*map(self._request_join, targets))
-            if targets and self.gate is not None and await self.gate.await_ticket():
-                deadline = now() + timeout
-                search.restart()
-                continue  # The responses are from before this node was admitted.
-            last_round = dict(zip(targets, responses, strict=True))
-            self._responders = [one for one in targets if isinstance(last_round[one], PushPull)]
-            if self._responders:
-                return _member_lists(responses)
-            _check_not_rejected(responses)
-            must_be_found = self._must_be_found()
-            is_refused = any(one in self._refused for one in targets)
-            needs_contact = must_be_found or (is_refused and self.awaits_contact_after_refusal)
-            step = search.end_round(
-                last_round,
-                self._refused,
-                awaits_contact=needs_contact and not (waiting and waiting.done()),
-                now=self._clock.monotonic(),
-                overdue=now() - deadline,
-            )
-            if must_be_found:
-                search.take_priority()
-            match step:
-                case Step.AWAIT_CONTACT if waiting is None:
-                    waiting = self._scope.spawn(self._sleep_for_redials(), name="redials")
-                case Step.FORM_ALONE:
-                    self._begin_alone(targets)
-                    return []
-                case Step.FORM_FIRST:
-                    logger.info(
-                        "member.first peers=%s: none has a cluster, so this one forms it", targets
-                    )
-                    return []
-                case Step.FAIL | Step.TIME_OUT:
-                    self._check_no_cluster_runs(last_round)
-                    if step is Step.FAIL:
-                        raise UnavailableError(f"join_timeout has passed, and {search.failure}")
-                    return await self._await_turn(last_round)
-                case Step.REPEAT if now() >= warn_at and any(
-                    isinstance(one, CacheError) for one in responses
-                ):
-                    warn_at = math.inf
-                    _warn_of_long_search(last_round, max(0.0, deadline - now()))
-            await asyncio.sleep(JOIN_RETRY_INTERVAL)
-
-    def _must_be_found(self) -> bool:
-        """Return whether this node may have a cluster, but knows no peer through which to find it."""
-        is_sibling = self._finder.stream_paths is not None  # Others dial only its host member.
-        if is_sibling or not (self._config.peers or self._config.discovery):
-            return False
-        # A lookup may also return addresses of this host at which the node does not listen.
-        useless = self._search.own_addresses | (self._refused.keys() - self._config.peers)
-        return self.is_on_only_listed_host or useless.issuperset(self._swim.peers)
-
-    async def _sleep_for_redials(self) -> None:
-        """Give running members time to redial this node. Short steps keep a stall from using up the wait."""
-        config = self._config
-        seconds = min(2 * REDIAL_INTERVAL + config.gossip.probe_timeout, config.join_timeout / 2)
-        logger.info("member.awaits_contact seconds=%g: it has found no running member", seconds)
-        for _ in range(int(seconds / JOIN_RETRY_INTERVAL)):
-            await asyncio.sleep(JOIN_RETRY_INTERVAL)
-
-    def _begin_alone(self, peers: Sequence[Address]) -> None:
-        if peers:
-            logger.info(
-                "member.alone peers=%s: none of them has started yet; this member starts alone, and "
-                "joins them when they do",
-                peers,
-            )
-            self._scope.spawn(self._warn_if_still_alone(peers), name="still_alone")
-
-    async def _await_turn(self, last_round: Round) -> list[PushPull]:
-        """Return the member lists of searching peers that form a cluster before this node's turn.
-
-        A silent peer makes a round last for seconds, so the other responses are outdated at its end. Nodes
-        that started together also give up together, so they take turns in the order of their ranks.
-        """
-        searching = {
-            peer: one.member for peer, one in last_round.items() if isinstance(one, Looking)
-        }
-        earlier = {member for member in searching.values() if member < self._search.rank}
-        turn = self._clock.monotonic() + FORMING_TURN * len(earlier)
-        while True:
-            found = _member_lists(await asyncio.gather(*map(self._request_join, searching)))
-            if found:
-                return found
-            if self._clock.monotonic() >= turn:
-                self._warn_alone(
-                    [peer for peer in last_round if peer not in searching] or list(last_round)
-                )
-                return []
-            await asyncio.sleep(JOIN_RETRY_INTERVAL)
-
-    def _check_no_cluster_runs(self, last_round: Round) -> None:
-        """Raise `UnavailableError` if a peer is a running member, although none admitted this node.
-
-        A second, empty cluster would miss every key and add keys that already exist. A peer that does not
-        accept the connection may not have started yet. A sibling on the only host that does not respond is
-        paused, and must not keep the application from starting.
-        """
-        kinds = OverloadedError if self._finder.is_only_host else RUNNING_PEER_ERRORS
-        signs = [response for response in last_round.values() if isinstance(response, kinds)]
-        if signs:
-            raise UnavailableError(
-                f"members are running, but none admitted this one within {self._config.join_timeout:g} s "
-                f"(join_timeout): {'; '.join(map(str, signs))}. Check that they are not paused or "
-                "overloaded, and that no other program listens on their ports."
-            )
-
-    async def _warn_if_still_alone(self, peers: Sequence[Address]) -> None:
-        """Warn if no peer has started within `join_timeout`. A shorter delay is normal when hosts start."""
-        await asyncio.sleep(self._config.join_timeout)
-        if any(member.address in peers for member in self._swim.view.members.all()):
-            return  # It may have left again.
-        responses = await asyncio.gather(*(self._request_join(peer) for peer in peers))
-        if all(isinstance(response, CacheError) for response in responses):
-            self._warn_alone(peers)
-
-    def _warn_alone(self, peers: Sequence[Address]) -> None:
-        logger.warning(
-            "member.alone peers=%s: none responded within join_timeout=%g s; this member is alone, and "
-            "joins them when they respond. Check that they run, and that both sides may connect",
-            peers,
-            self._config.join_timeout,
-        )
-
-    async def _request_join(self, peer: Address) -> Reply | CacheError:
-        self._refused.pop(peer, None)
-        try:
-            if self.gate is not None and not await self.gate.introduce(peer):
-                self._refused[peer] = None  # It counts as absent.
-                return UnavailableError(f"{peer}: one of the two nodes is not admitted")
-            request = PushPull(join=True, records=[])
-            response = await self._rpc.call(peer, request, timeout=EXCHANGE_TIMEOUT, anybody=True)
-            self._search.note_response(peer, response)
-            is_rejected = isinstance(response, JoinVerdict)
-            return JoinRefusedError(f"{peer}: {ADMIT_DIFFERS}") if is_rejected else response
-        except CacheError as error:
-            logger.info("member.join_failed peer=%s error=%s", peer, error)
-            return error
 
     def announce_leaving(self) -> None:
         """Announce that this member is leaving and takes no new replicas."""
@@ -753,7 +495,7 @@ class MembershipService:
     def _on_compare(self, message: CompareMembers, peer: Peer) -> Reply:
         if not self._joined:
             if peer.address and self._may_exchange(peer) and not self._finder.is_only_host:
-                self._search.note_caller(peer.address, self._clock.monotonic())
+                self._joiner.search.note_caller(peer.address, self._clock.monotonic())
             raise UnavailableError("this member has not joined yet")
         return MembersCompared(equal=self._swim.view.agrees(message.digest))
 
@@ -765,7 +507,7 @@ class MembershipService:
             self._joining_until = self.joiners()
             self._joining_until[peer.member] = self._clock.monotonic() + JOIN_SECONDS
         if not self._joined and message.join:
-            return Looking(member=self._search.rank)
+            return Looking(member=self._joiner.search.rank)
         if not self._joined:
             raise UnavailableError("this member has not joined yet")
         if message.join and self._swim.view.left:
@@ -773,42 +515,6 @@ class MembershipService:
         if not message.join:
             self._driver.post(Exchanged(message.records))
         return PushPull(join=message.join, records=self._records())
-
-
-def _check_not_rejected(responses: Sequence[Reply | CacheError]) -> None:
-    """Raise the first `JoinRefusedError` among the responses."""
-    for response in responses:
-        if isinstance(response, JoinRefusedError):
-            raise response
-
-
-def _live_members(responses: Sequence[PushPull]) -> list[Member]:
-    """Return the members that the responses list as live, once per response."""
-    known = (member_from_record(record) for response in responses for record in response.records)
-    return [one for one in known if one is not None and one.live]
-
-
-def _disagree_on_a_death(responses: Sequence[PushPull]) -> bool:
-    """Return whether a member is dead in one response, and alive in another."""
-    states = {(one.id, one.state) for response in responses for one in response.records}
-    return any(
-        (member, MemberState.ALIVE) in states
-        for member, state in states
-        if state == MemberState.DEAD
-    )
-
-
-def _member_lists(responses: Sequence[Reply | CacheError]) -> list[PushPull]:
-    """Return the responses that come from members of a cluster, with the longest list first."""
-    found = [response for response in responses if isinstance(response, PushPull)]
-    return sorted(found, key=lambda response: -len(response.records))
-
-
-def _are_all_leaving(responses: Sequence[PushPull]) -> bool:
-    """Return whether all members with data are leaving, or all members if none holds data."""
-    live = _live_members(responses)
-    holders = [one for one in live if one.holds_data] or live
-    return bool(holders) and all(one.leaving for one in holders)
 
 
 def _local_member(config: ClusterConfig, member: MemberId, address: Address) -> Member:
@@ -824,13 +530,4 @@ def _local_member(config: ClusterConfig, member: MemberId, address: Address) -> 
         votes=config.data if config.consistent.votes is None else config.consistent.votes,
         has_lower_quorum=config.data and not needs_all,
         replica_count=config.replica_count,
-    )
-
-
-def _warn_of_long_search(last_round: Round, seconds: float) -> None:
-    logger.warning(
-        "member.awaits_peers peers=%s: they do not respond, but may run a cluster. This start waits for"
-        " another %.0f s. Start their hosts, remove them from peers, or lower join_timeout",
-        [peer for peer, one in last_round.items() if isinstance(one, CacheError)],
-        seconds,
     )

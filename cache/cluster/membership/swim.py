@@ -226,6 +226,10 @@ class Swim:
 
     # -- joining and leaving -----------------------------------------------------------------
 
+    def other_peers(self) -> list[Address]:
+        """Return `peers` without this member's address."""
+        return [peer for peer in self.peers if peer != self.view.local.address]
+
     def join(self, lists: Sequence[Sequence[MemberRecord]], now: float) -> None:
         """Start as the youngest member of the cluster that the peers' member `lists` describe.
 

@@ -24,7 +24,7 @@ from cache.cluster.dumps.messages import FetchProgress
 from cache.cluster.dumps.service import LOADED_LIFETIME, Dumps
 from cache.cluster.dumps.writing import BLOCK_BYTES
 from cache.cluster.maps.messages import Modification, Modify
-from cache.cluster.membership.service import EXCHANGE_TIMEOUT
+from cache.cluster.membership.joining import EXCHANGE_TIMEOUT
 from cache.cluster.opened import ClusterCache
 from cache.cluster.owner.replies import outcome
 from cache.cluster.partitions.service import PartitionService

@@ -13,12 +13,9 @@ import pytest
 
 from cache.cluster import ClusterConfig, Node, PeersFunction, Siblings, StaticPeers
 from cache.cluster.discovery.standbys import Standbys
+from cache.cluster.membership.joining import REDIAL_INTERVAL
 from cache.cluster.membership.search import PRIORITY_PREFIX
-from cache.cluster.membership.service import (
-    EXCHANGES_MAX,
-    REDIAL_INTERVAL,
-    MembershipService,
-)
+from cache.cluster.membership.service import EXCHANGES_MAX, MembershipService
 from cache.cluster.membership.swim import Swim
 from cache.errors import UnavailableError
 from cache.testing import TestCluster, run_cluster
@@ -231,7 +228,7 @@ async def test_a_node_waits_only_if_its_single_peer_is_its_own_name(peer_count: 
     config = ClusterConfig.local(bind=f"127.0.0.1:{ports[0]}", peers=peers, join_timeout=1.0)
 
     async with Node(config) as node:
-        assert (peer_count == 1) == node._services.membership._search.rank.startswith(
+        assert (peer_count == 1) == node._services.membership._joiner.search.rank.startswith(
             PRIORITY_PREFIX
         )
 
