@@ -8,6 +8,7 @@ the caller gets the value, unless its `min_ttl` is infinite.
 from __future__ import annotations
 
 import math
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
@@ -25,8 +26,10 @@ from cache.cluster.loads.messages import (
     RenewLoad,
 )
 from cache.cluster.loads.owner import WAIT_SECONDS
+from cache.cluster.maps.messages import Get
 from cache.cluster.owner.operations import wire_ttl
 from cache.cluster.routing.access import MapAccess
+from cache.cluster.routing.outcomes import NOT_APPLIED
 from cache.cluster.routing.router import ATTEMPT_MIN, READ_TIMEOUT
 from cache.cluster.routing.state import MapState
 from cache.cluster.transport.link import StalledLinkError
@@ -37,6 +40,8 @@ from cache.errors import (
     CacheError,
     IndeterminateError,
     LoaderError,
+    NotOwnerError,
+    OperationTimeoutError,
     OverloadedError,
     StoreError,
     UnavailableError,
@@ -62,8 +67,11 @@ POLL_TIMEOUT_MIN: Final = WAIT_SECONDS + READ_TIMEOUT / 2
 UNRESPONSIVE_OWNER_ERRORS: Final = (*NO_RESPONSE, StalledLinkError)
 """Errors after which the caller loads without a lease. A full link to a healthy owner is not one."""
 
+FAILOVER_ERRORS: Final = (NotOwnerError, OperationTimeoutError, StalledLinkError, UnavailableError)
+"""Errors after which a call that must store its value waits for a failover, and loads again."""
+
 LOADS_MAX: Final = 5
-"""Maximum number of times that one call runs its factory, if it loses its lease during each load."""
+"""Maximum number of times that one flight runs its factory, if it loses its lease during each load."""
 
 LOSSES_MIN: Final = 5
 """Number of leases that must end without a value before a call can stop waiting."""
@@ -106,10 +114,37 @@ class Loader:
             until = self._access.now() + remaining  # This call may have waited for another's load.
             return await self._load(key, factory, ttl, tags, min_ttl, until)
 
-        result: LoadResult = await self._flights.run(key, load, tags=tags)
-        while result.min_ttl < min_ttl:  # The shared flight accepted a stored value.
-            result = await self._flights.run(key, load, tags=tags)
+        async def share_load() -> LoadResult:
+            result: LoadResult = await self._flights.run(key, load, tags=tags)
+            while result.min_ttl < min_ttl:  # The shared flight accepted a stored value.
+                result = await self._flights.run(key, load, tags=tags)
+            return result
+
+        result = await share_load()
+        if (
+            min_ttl == math.inf
+            and isinstance(result.fault, FAILOVER_ERRORS)
+            and self._access.now() >= until
+        ):
+            # A rejection must not replace the first error, because the first value may be stored.
+            with suppress(*NOT_APPLIED):
+                await self._await_owner(key, factory)
+                return (await share_load()).take(self._access.decode, min_ttl)
         return result.take(self._access.decode, min_ttl)
+
+    async def _await_owner(self, key: Key, factory: Factory[Any]) -> None:
+        """Wait until the key's owner serves a read, for the part of the timeout that a load has not used.
+
+        The wait is outside the flight, because the flight's other callers need no stored value.
+
+        Raises:
+            RejectedError: no owner has responded in time.
+        """
+        access = self._access
+        encoded, partition = access.locate(key)
+        request = Get(access.name, partition, encoded, False, loads=False)
+        deadline = access.router.deadline() - UNRESPONSIVE_OWNER_TIMEOUT
+        await limit_of(factory)(access.router.read_on_owner(partition, request, deadline))
 
     async def _load(
         self,

@@ -441,17 +441,50 @@ async def test_a_blocking_cached_function_runs_although_the_owner_is_silent(
                 assert 2 == await asyncio.wait_for(asyncio.to_thread(function, 2), 30)
 
 
-@cluster_test("simulated", size=3, partition_count=8, gossip=GossipConfig())
-async def test_a_refresh_names_the_wait_that_a_silent_owner_has_outlasted(
+@pytest.mark.parametrize("hangs", ["owner", "owner during the load", "backup"])
+def test_a_refresh_outlasts_a_failover_like_a_write(hangs: str) -> None:
+    """Another call of the key needs no stored value, so it does not wait for the failover."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        _, owner, _ = await _placed(cluster)
+        caller = await cluster.add_member(data=False)
+        await caller.map("users").set(KEY, "old", ttl=100)
+        loads, hung = Loads("new", released=False), owner
+        if (
+            hangs == "backup"
+        ):  # Only the coordinator can remove a backup, so a hung one takes longer.
+            hung = 0
+            assert owner != hung
+        if hangs == "owner":
+            await cluster.pause(hung)
+        refresh = _get(cluster, caller.index, loads, min_ttl=math.inf)
+        await _begun(cluster, loads)
+        if hangs != "owner":
+            await cluster.pause(hung)
+        loads.released.set()
+
+        assert "new" == await _get(cluster, caller.index, loads, min_ttl=1000)
+        assert not refresh.done()
+        assert "new" == await refresh == await caller.map("users").get(KEY)
+        await cluster.resume(hung)
+
+    run_cluster(
+        scenario, partition_count=8, replica_count=3, gossip=GossipConfig(), operation_timeout=30
+    )
+
+
+@cluster_test("simulated", size=3, partition_count=8, gossip=GossipConfig(), operation_timeout=2.5)
+async def test_a_refresh_raises_if_a_silent_owner_outlasts_its_timeout(
     cluster: TestCluster,
 ) -> None:
-    """A longer `operation_timeout` would not help."""
     _, owner, (first, _) = await _placed(cluster)
     await cluster.pause(owner)
+    began_at = cluster.now()
 
     with pytest.raises(IndeterminateError, match=r"wait for the key's owner \(at most 2 s\)"):
         await _get(cluster, first, Loads(), min_ttl=math.inf)
 
+    assert cluster.now() - began_at == pytest.approx(2.5, abs=0.11)
     await cluster.resume(owner)
 
 
