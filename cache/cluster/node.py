@@ -425,7 +425,7 @@ class Node:
             config = config.with_changes(data_dir=str(folder / str(config.name)))
         node = Node(config.with_changes(peers=peers), environment=self._given_environment)
         node._worker = self
-        self._finder.share_routes(node._finder)
+        self._finder.resolver.share_with(node._finder.resolver)
         await node.start()
         if isinstance(siblings, Siblings) and folder is not None:
             record_host_folder(folder, siblings.log_link())

@@ -16,6 +16,7 @@ from cache.cluster.membership.outputs import Exchanged
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.scope import Scope
 from cache.cluster.transport import sockets
+from cache.cluster.transport.names import Resolver
 from cache.cluster.transport.rpc import RpcEndpoint
 from cache.cluster.wire.packets import HEADER_BYTES, MAC_BYTES, Drop
 from cache.metrics import Metrics
@@ -93,9 +94,8 @@ class PacketTarget(Target):
         self._metrics = Metrics()
         self._scope = Scope("fuzz")
         self._datagrams = _Datagrams()
-        packets = sockets._Packets(
-            lambda source, payload: None, cast("Any", None)
-        )  # It only sends.
+        # It only sends, so it needs no socket.
+        packets = sockets._Packets(lambda source, payload: None, cast("Any", None), Resolver())
         packets.connection_made(cast("Any", self._datagrams))  # Any: a partial fake
         shared: dict[str, Any] = {  # Any: arguments of both constructors
             "config": config,

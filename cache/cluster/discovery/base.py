@@ -85,8 +85,8 @@ class Presence(ABC):
         return None
 
     @property
-    def assumed_addresses(self) -> Mapping[str, list[str]]:
-        """The last known IP addresses of the names in `peers` that `enter` could not resolve."""
+    def remembered_addresses(self) -> Mapping[str, list[str]]:
+        """The last known IP addresses of the names in `peers`. Valid after `enter`."""
         return {}
 
     async def enter(self, config: ClusterConfig) -> ClusterConfig:

@@ -134,13 +134,8 @@ class Finder:
     async def enter(self, config: ClusterConfig) -> ClusterConfig:
         """Prepare the discovery. Return `config` with the settings that it provides."""
         config = await self._presence.enter(config)
-        self.resolver.assume(self._presence.assumed_addresses)
+        self.resolver.assume(self._presence.remembered_addresses)
         return config
-
-    def share_routes(self, other: Finder) -> None:
-        """Let another node of this process reach the peers as this one does."""
-        other.resolver.route = self.resolver.route
-        other.resolver.assume(self._presence.assumed_addresses)
 
     async def listening(self, address: Address) -> None:
         """Notify the discovery that the node listens at `address`."""

@@ -14,7 +14,7 @@ import socket
 import zlib
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
@@ -52,8 +52,6 @@ class Place:
     """Name of the host member. It stays when a name in `peers` gets another address."""
     is_listed: bool
     """Whether `peers` contains this host. A host that the others do not count must not vote."""
-    assumed: Addresses = field(default_factory=dict, compare=False)
-    """The remembered addresses of unresolved names, if current lookups did not give a listed place."""
 
 
 Resolved = Mapping[Address, Sequence[str]]
@@ -155,14 +153,14 @@ def majority_of(peers: Sequence[str]) -> int | None:
 
 async def place_of(
     config: ClusterConfig,
-    has_raft_log: Callable[[str], bool] = lambda _: False,
+    has_host_folder: Callable[[str], bool] = lambda _: False,
     remembered: Addresses | None = None,
 ) -> Place | None:
     """Return this host's place according to `config`, or None if other hosts are not meant to reach it.
 
     Args:
         config: the settings of a process.
-        has_raft_log: returns whether this host has a folder for the host member with the given name.
+        has_host_folder: returns whether this host has a folder for the host member with the given name.
         remembered: the results of this host's earlier lookups. The call updates them.
 
     Raises:
@@ -175,7 +173,7 @@ async def place_of(
     # A single name counts as shared, even while DNS lists only this host. But a host that has a Raft log
     # under that name keeps it, because the other hosts may have been removed from `peers`.
     may_be_shared = majority_of(config.peers) is None and config.consistent.expected_size > 1
-    if may_be_shared and not has_raft_log(place.name):
+    if may_be_shared and not has_host_folder(place.name):
         return replace(place, name=name_of(place.address))
     return place
 
@@ -200,9 +198,8 @@ async def _await_place(
             place = _place_by(current, config, stated)
             if place.is_listed and (stated is None or parse_address(stated)[0] in current):
                 return place
-        assumed = {host: remembered[host] for host in hosts if host in remembered.keys() - current}
         try:
-            return replace(_place_by(assumed | current, config, stated), assumed=assumed)
+            return _place_by(remembered | current, config, stated)
         except NoRouteError:
             if now() >= deadline:
                 raise

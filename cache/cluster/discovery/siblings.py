@@ -213,7 +213,7 @@ class SiblingsPresence(Presence, StreamPaths):
         self._register: Register | None = None
         self._config: ClusterConfig | None = None
         self._host_member: ClusterConfig | None = None
-        self._assumed: dict[str, list[str]] = {}
+        self._remembered: dict[str, list[str]] = {}
         self._seen: set[Address] = set()
         """The siblings' addresses. Those of dead ones stay, so that `route` leads to their closed ports."""
         self._paths: dict[Address, Path] = {}
@@ -243,9 +243,9 @@ class SiblingsPresence(Presence, StreamPaths):
         return self._log_folder
 
     @property
-    def assumed_addresses(self) -> dict[str, list[str]]:
-        """See `Presence.assumed_addresses`."""
-        return self._assumed
+    def remembered_addresses(self) -> dict[str, list[str]]:
+        """See `Presence.remembered_addresses`."""
+        return self._remembered
 
     # -- lifecycle -------------------------------------------------------------------------------
 
@@ -266,7 +266,7 @@ class SiblingsPresence(Presence, StreamPaths):
         self._siblings = replace(self._siblings, directory=self._siblings.folder().parent)
         register = Register(self._siblings.folder())
         in_use = folder_in_use(logs, self._siblings.log_link())
-        addresses = register.remembered_addresses()
+        addresses = self._remembered = register.remembered_addresses()
         place = await place_of(config, lambda name: os.path.exists(in_use / name), addresses)  # noqa: PTH110  # It never raises.
         with _starting(register):
             if await self._may_start(register, config):
@@ -313,7 +313,6 @@ class SiblingsPresence(Presence, StreamPaths):
             )
         config = settings_of_process(config, place)
         self._host_member = settings_of_host(config, place, logs)
-        self._assumed = place.assumed
         self._seen.add(place.address)
         with _starting(register):  # The host member starts before `listening` repeats this check.
             _reject_other_apps(register.folder, place.address, _cluster_digest(config))

@@ -96,9 +96,17 @@ class Resolver:
         return await self._name(host).resolve(DIAL_PATIENCE, awaits_first=True)
 
     def assume(self, addresses: Mapping[str, list[str]]) -> None:
-        """Use another process's answers for these names until a lookup succeeds."""
+        """Use this host's earlier answers for these names until a lookup succeeds."""
         for host, found in addresses.items():
             self._name(host).assume(found)
+
+    def share_with(self, other: Resolver) -> None:
+        """Let another node on this event loop use this one's routes and answers."""
+        other.route, other._names = self.route, self._names
+
+    def last_answer(self, host: str) -> list[str]:
+        """Return the known addresses of a name, without a lookup."""
+        return self._names[host].hosts if host in self._names else []
 
     def _name(self, host: str) -> _Name:
         if len(self._names) >= NAMES_MAX:

@@ -196,7 +196,7 @@ class SocketTransport:
         try:
             udp = _bound_udp_socket(host, bound)
             _, self._packets = await loop.create_datagram_endpoint(
-                partial(_Packets, on_packet, udp), sock=udp
+                partial(_Packets, on_packet, udp, self._resolver), sock=udp
             )
         except BaseException:
             server.close()
@@ -574,8 +574,9 @@ def _bound_udp_socket(host: str, port: int) -> socket.socket:
 class _Packets(asyncio.DatagramProtocol):
     """Sends and receives UDP packets, and resolves their destinations."""
 
-    def __init__(self, on_packet: PacketHandler, udp: socket.socket) -> None:
+    def __init__(self, on_packet: PacketHandler, udp: socket.socket, resolver: Resolver) -> None:
         self._on_packet = on_packet
+        self._resolver = resolver
         self._socket = udp
         self._transport: asyncio.DatagramTransport | None = None
         self._sources: dict[SocketAddress, Address] = {}
@@ -638,13 +639,16 @@ class _Packets(asyncio.DatagramProtocol):
             if len(self._waiting) >= RESOLVING_NAMES_MAX:
                 return
             self._waiting[to] = packets
-            start_lookup(host).add_done_callback(partial(self._looked_up, to, port))
+            start_lookup(host).add_done_callback(partial(self._looked_up, to))
             return
         self._use_address(to, found[0][4], packets)
 
-    def _looked_up(self, to: Address, port: int, lookup: asyncio.Future[list[str]]) -> None:
+    def _looked_up(self, to: Address, lookup: asyncio.Future[list[str]]) -> None:
         packets, is_ipv6 = self._waiting.pop(to, []), self._family == socket.AF_INET6
-        found = () if lookup.exception() else lookup.result()
+        host, port = parse_address(to)
+        if lookup.exception() and to in self._resolved:
+            return
+        found = self._resolver.last_answer(host) if lookup.exception() else lookup.result()
         if hosts := [one for one in found if (":" in one) == is_ipv6]:
             self._use_address(to, (hosts[0], port), packets)
 

@@ -140,7 +140,11 @@ async def test_a_host_keeps_its_vote_through_a_reload_without_dns(tmp_path: Path
             assert 2 == await node.consistent.counter("invoice").add(1)
 
 
-async def test_hosts_find_each_other_after_a_full_stop_without_dns(tmp_path: Path) -> None:
+@pytest.mark.parametrize("has_own_name", [False, True])
+async def test_hosts_find_each_other_after_a_full_stop_without_dns(
+    tmp_path: Path, has_own_name: bool
+) -> None:
+    """A container has its own name in /etc/hosts."""
     port = free_port()
     first, second = (
         ClusterConfig.local(
@@ -157,6 +161,8 @@ async def test_hosts_find_each_other_after_a_full_stop_without_dns(tmp_path: Pat
         async with Node(first), Node(second):
             pass
 
-    with fake_dns():
+    # The hosts share the fake DNS, in which the first one could look the second one up.
+    first = first.with_changes(peers=first.peers[:1], join_timeout=1.0)
+    with fake_dns(**({"b": HOSTS[1:]} if has_own_name else {})):
         async with Node(first) as one, Node(second) as other:
             assert one.id in {member.id for member in other.members()}

@@ -58,6 +58,18 @@ async def test_packets_arrive_with_their_source(sides: tuple[_Side, _Side]) -> N
     assert second.packets == [(first.address, b"hello")]
 
 
+async def test_packets_go_to_a_remembered_address_without_dns(sides: tuple[_Side, _Side]) -> None:
+    first, second = sides
+    host, port = parse_address(second.address)
+    first.transport._resolver.assume({"b.test": [host]})
+
+    with fake_dns():
+        first.transport.send_packet(Address(f"b.test:{port}"), b"hello")
+        await eventually(lambda: bool(second.packets))
+
+    assert [(first.address, b"hello")] == second.packets
+
+
 async def test_waiting_packets_arrive_in_one_iteration_of_the_loop(
     sides: tuple[_Side, _Side],
 ) -> None:
