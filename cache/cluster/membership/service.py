@@ -428,7 +428,8 @@ class MembershipService:
         except UnavailableError:
             gone = probe.address in self._refused
         except RemoteProtocolError:
-            gone = True  # Another instance responds at this address.
+            # Another instance has taken this address, unless a stale DNS answer has misled the link.
+            gone = self._rpc.is_responsive(probe.address)
         except CacheError as error:
             logger.debug("member.stream_probe_failed member=%s error=%s", probe.member, error)
         self._driver.post(StreamProbed(probe.token, alive, gone))

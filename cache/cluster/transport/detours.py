@@ -146,9 +146,11 @@ class Detours:
                 link.ping()
 
     def _direct_links(self, addresses: list[Address]) -> list[Link]:
-        """Return the open links to `addresses` that are not tunnels."""
+        """Return the open links that reach the members at `addresses` without a tunnel."""
         links = (self._links[address] for address in addresses if address in self._links)
-        return [link for link in links if link.relay is None and link.is_open]
+        return [
+            link for link in links if link.relay is None and link.is_open and not link.is_elsewhere
+        ]
 
     def _relays(self, to: Address) -> list[Address]:
         """Choose relays at random. Prefer those that respond directly, and spread them over hosts.

@@ -94,6 +94,28 @@ def test_a_client_uses_the_keys_of_a_member_whose_address_leads_to_another() -> 
     run_cluster(scene, size=3, partition_count=16)
 
 
+@cluster_test("simulated", size=3, partition_count=16)
+async def test_a_member_whose_address_leads_to_another_stays_alive(cluster: TestCluster) -> None:
+    """The wrong member rejects the probe, which says nothing about the right one."""
+    connect, node = SimTransport.connect, node_of(cluster, 0)
+    first, second, third = (member.address for member in cluster.members)
+    events: list[str] = []
+    node._services.membership.note_listeners.append(lambda event, _: events.append(event))
+
+    async def misdirect(source: SimTransport, to: Address, factory: ProtocolFactory) -> SimStream:
+        return await connect(
+            source, second if (source._address, to) == (first, third) else to, factory
+        )
+
+    with patch.object(SimTransport, "connect", misdirect):
+        await run_on(cluster, 0, lambda: node._rpc.disconnect(third))
+        await cluster.sleep(1.0)
+        assert {1} == {await cluster.member(0).map("counts").incr(key) for key in KEYS}
+
+    assert "member.dead" not in events
+    assert 1 == node.stats().readings["rpc.tunnels"]
+
+
 @pytest.mark.parametrize("has_links", [False, True])
 def test_a_client_finds_the_only_member_that_it_reaches(has_links: bool) -> None:
     """Neither a missing link nor an idle one shows that a relay is out of reach."""
