@@ -6,6 +6,7 @@ own shutdown, with the same effect. `gunicorn.py` and `uwsgi.py` handle the work
 
 from __future__ import annotations
 
+import atexit
 import os
 import signal
 import sys
@@ -290,7 +291,7 @@ class _SigtermHandler:
                 thread.join(HANDLER_TIMEOUT)
 
     def _leave_without_thread(self) -> None:
-        """Leave in this thread. If a member needs the thread, a timer's signal waits until it is free."""
+        """Leave in this thread. If a member needs the thread, SIGALRM polls until that member has left."""
         members = async_members()
         if not members.is_interrupted():
             self._leave_and_exit()
@@ -298,6 +299,8 @@ class _SigtermHandler:
             self._is_leaving = False  # A leave here would wait for this thread.
         else:
             members.begin_leave()
+            # Python removes its handlers at the exit, so the next SIGALRM would kill the process.
+            atexit.register(signal.setitimer, signal.ITIMER_REAL, 0)
             signal.signal(signal.SIGALRM, self._exit_unless_busy)
             signal.setitimer(signal.ITIMER_REAL, POLL_INTERVAL, POLL_INTERVAL)
 

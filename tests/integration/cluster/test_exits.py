@@ -1213,6 +1213,14 @@ def test_sigterm_keeps_the_entries(run: Run, program: str, status: int) -> None:
     assert (0, "2") == run("print(open_shop().incr('n'))")
 
 
+def test_a_program_that_ends_after_sigterm_at_the_thread_limit_gets_no_sigalrm(run: Run) -> None:
+    """The end of the program races with the end by SIGTERM, and either may win."""
+    status, _ = run(THREAD_LIMIT + ASYNC_TERMINATED.replace("await asyncio.Event().wait()", ""))
+
+    assert status in (0, -signal.SIGTERM)
+    assert (0, "2") == run("print(open_shop().incr('n'))")
+
+
 @pytest.mark.parametrize(
     ("second", "ending", "status"),
     [
