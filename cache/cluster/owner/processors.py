@@ -31,6 +31,9 @@ from cache.remote_errors import pack_error
 Processor = Callable[..., Any]  # Any: MessagePack values in and out
 """Called with a `MutableEntry` and the arguments of `execute`."""
 
+WRAPPING_BYTES: Final = 16
+"""Bytes that a built-in processor may add to a stored value that it returns."""
+
 RESERVED: Final = "cache."
 """Name prefix of the built-in processors."""
 NAME_MAX: Final = 128
@@ -229,7 +232,8 @@ class Processors:
                 raise CodecError("arguments of a processor must be a list")
             result = encode_value(function(entry, *given, *others))
             stored = entry.take()
-            check_value(result, self._value_limit)
+            margin = WRAPPING_BYTES if name.startswith(RESERVED) else 0
+            check_value(result, self._value_limit + margin)
             if stored is not None and stored.value is not None:
                 check_value(stored.value, self._value_limit)
         except (KeyboardInterrupt, SystemExit):

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from cache.cluster import ClusterConfig, MutableEntry, Node
+from cache.cluster import ClusterConfig, LimitsConfig, MutableEntry, Node
 from cache.errors import (
     CacheError,
     ClosedError,
@@ -394,3 +394,12 @@ async def test_a_destroyed_map_is_empty_everywhere(cluster: TestCluster) -> None
 
     assert [await member.map("users").size() for member in cluster.members] == [0, 0]
     assert await cluster.key_copies("users") == {}
+
+
+@cluster_test("simulated", size=2, partition_count=8, limits=LimitsConfig(value_bytes_max=1024))
+async def test_get_and_set_returns_the_largest_value(cluster: TestCluster) -> None:
+    largest = bytes(1023)
+    await cluster.member(0).map("files").set("k", largest)
+
+    for member in cluster.members:
+        assert largest == await member.run(lambda node: node.map("files").get_and_set("k", largest))
