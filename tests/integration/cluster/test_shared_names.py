@@ -163,6 +163,7 @@ async def test_hosts_find_each_other_after_a_full_stop_without_dns(
 
     # The hosts share the fake DNS, in which the first one could look the second one up.
     first = first.with_changes(peers=first.peers[:1], join_timeout=1.0)
+    second = second.with_changes(advertise=f"{HOSTS[1]}:{port}")
     with fake_dns(**({"b": HOSTS[1:]} if has_own_name else {})):
         async with Node(first) as one, Node(second) as other:
             assert one.id in {member.id for member in other.members()}
