@@ -12,6 +12,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 
+from cache.cluster.config.limits import payload_bytes_max
 from cache.cluster.ids import Address
 from cache.cluster.replication.chunks import OVERHEAD_BYTES, Cutter
 from cache.cluster.replication.differences import Key, by_map
@@ -22,7 +23,7 @@ from cache.cluster.replication.messages import (
     Replicate,
     Replicated,
 )
-from cache.cluster.replication.operations import in_chunks
+from cache.cluster.replication.operations import fitted, in_chunks
 from cache.cluster.replication.ownership import Ownership
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.replication.transit import TRANSIT_MAX, expiring_keys, is_expiring
@@ -169,8 +170,11 @@ class Copier:
         passed_on = operations.to_pass_on(self._clock.monotonic())
         # Each chunk costs a round trip, so records count with their size on the wire, as entries do.
         chunk_bytes = replication.config.chunk_bytes
+        bytes_max = payload_bytes_max(replication.config.limits)
         for done, size in in_chunks(passed_on, chunk_bytes, overhead_bytes=OVERHEAD_BYTES):
-            message = Replicate(*place, entries=[], operations=done, evicted=[])
+            # A result may come from the dump of a member that had a higher frame limit.
+            records = done if size <= bytes_max else fitted(done, [], bytes_max)
+            message = Replicate(*place, entries=[], operations=records, evicted=[])
             await window.open()
             call = replication.rpc.call(address, message, timeout=window.timeout(size))
             window.add(size, call)

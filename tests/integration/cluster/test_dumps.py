@@ -65,6 +65,7 @@ from cache.durable.locations import OnCluster
 from cache.errors import CacheError, ClosedError, ConfigError
 from cache.exits.deadline import EXIT_TIMEOUT
 from cache.keys import Key
+from cache.testing import TestCluster, run_cluster
 from tests.integration.waiting import eventually
 from tests.ports import free_port
 
@@ -2862,6 +2863,28 @@ async def test_a_dumped_value_that_fits_no_frame_is_discarded(
 
         assert ["small"] == list(await shop.get_many(["large", "small"]))
         assert "dumps.too_large" in caplog.text
+
+
+@pytest.mark.sim
+def test_a_dumped_result_that_fits_no_frame_blocks_no_backup(folder: Path) -> None:
+    """The client has not reported the end of its `pop`, so the dump has the popped value."""
+    limits = LimitsConfig(value_bytes_max=65_536, frame_bytes_max=262_144)
+
+    async def scenario(cluster: TestCluster) -> None:
+        client = await cluster.client()
+        await client.map("shop").set_many({"large": bytes(400_000), "small": 1})
+        await client.map("shop").pop("large")
+        await cluster.remove_member(0)
+        await client.close()
+        assert [True] == [path.stat().st_size > 400_000 for path in dumps(folder)]
+
+        await cluster.restart(0, limits=limits)
+        await cluster.add_member(limits=limits)
+        await cluster.wait_for_convergence()
+
+        assert 2 == len(await cluster.copies("shop", "small"))
+
+    run_cluster(scenario, size=1, partition_count=1, dump_dir=str(folder))
 
 
 async def test_a_dumped_write_that_fits_no_frame_still_reaches_its_store(folder: Path) -> None:
