@@ -31,6 +31,11 @@ def unlimited(
     return request
 
 
+def has_ended(limit: RequestLimit, error: Exception) -> bool:
+    """Return whether `limit` has ended a request with `error`, and not one of the cache's own timeouts."""
+    return limit is not unlimited and type(error.__cause__) is TimeoutError
+
+
 class CachedFactory(partial[Any]):  # Any: values of every type
     """The factory of a cached function. Its `get_or_set` counts no read, because the caller has read."""
 

@@ -8,11 +8,12 @@ the caller gets the value, unless its `min_ttl` is infinite.
 from __future__ import annotations
 
 import math
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
-from cache.cached_factory import RequestLimit, is_counted, limit_of, unlimited
+from cache.cached_factory import RequestLimit, has_ended, is_counted, limit_of, unlimited
 from cache.cluster.loads.messages import (
     LOAD_BUSY,
     LOAD_FAILED,
@@ -38,8 +39,10 @@ from cache.entries import ABSENT
 from cache.errors import (
     NO_RESPONSE,
     CacheError,
+    ClosedError,
     IndeterminateError,
     LoaderError,
+    NoQuorumError,
     NotOwnerError,
     OperationTimeoutError,
     OverloadedError,
@@ -69,6 +72,9 @@ UNRESPONSIVE_OWNER_ERRORS: Final = (*NO_RESPONSE, StalledLinkError)
 
 FAILOVER_ERRORS: Final = (NotOwnerError, OperationTimeoutError, StalledLinkError, UnavailableError)
 """Errors after which a call that must store its value waits for a failover, and loads again."""
+
+REPETITIONS_MAX: Final = 3
+"""Maximum number of times that a call repeats its load after one of the `FAILOVER_ERRORS`."""
 
 LOADS_MAX: Final = 5
 """Maximum number of times that one flight runs its factory, if it loses its lease during each load."""
@@ -120,31 +126,43 @@ class Loader:
                 result = await self._flights.run(key, load, tags=tags)
             return result
 
-        result = await share_load()
-        if (
-            min_ttl == math.inf
-            and isinstance(result.fault, FAILOVER_ERRORS)
-            and self._access.now() >= until
-        ):
-            # A rejection must not replace the first error, because the first value may be stored.
-            with suppress(*NOT_APPLIED):
-                await self._await_owner(key, factory)
-                return (await share_load()).take(self._access.decode, min_ttl)
+        if min_ttl < math.inf:
+            result = await share_load()
+        else:
+            result = await self._outlast_failover(share_load, key, limit_of(factory))
         return result.take(self._access.decode, min_ttl)
 
-    async def _await_owner(self, key: Key, factory: Factory[Any]) -> None:
-        """Wait until the key's owner serves a read, for the part of the timeout that a load has not used.
+    async def _outlast_failover(
+        self, load: Callable[[], Awaitable[LoadResult]], key: Key, limit: RequestLimit
+    ) -> LoadResult:
+        """Run a load whose value must be stored. If the owner is silent, wait for a failover and repeat it.
 
-        The wait is outside the flight, because the flight's other callers need no stored value.
-
-        Raises:
-            RejectedError: no owner has responded in time.
+        The wait is outside the flight, because the flight's other callers need no stored value. One
+        repetition is not enough, because it may join a flight that began before the failover.
         """
-        access = self._access
-        encoded, partition = access.locate(key)
-        request = Get(access.name, partition, encoded, False, loads=False)
-        deadline = access.router.deadline() - UNRESPONSIVE_OWNER_TIMEOUT
-        await limit_of(factory)(access.router.read_on_owner(partition, request, deadline))
+        router = self._access.router
+        deadline = router.deadline()
+        result = await load()
+        for _ in range(REPETITIONS_MAX):
+            if not isinstance(result.fault, FAILOVER_ERRORS) or has_ended(limit, result.fault):
+                break
+            # The factory's time does not count, but the load's own wait for the owner does.
+            deadline = max(deadline, router.deadline() - UNRESPONSIVE_OWNER_TIMEOUT)
+            try:
+                await limit(self._await_owner(key, deadline))
+            except NOT_APPLIED:
+                break
+            # A rejection must not replace the earlier error, because the earlier value may be stored.
+            with suppress(ClosedError, NoQuorumError, OverloadedError):
+                repeated = await load()
+                result = result if isinstance(repeated.fault, NOT_APPLIED) else repeated
+        return result
+
+    async def _await_owner(self, key: Key, deadline: float) -> None:
+        """Wait until the key's owner serves a read. Raise `RejectedError` at `deadline`."""
+        encoded, partition = self._access.locate(key)
+        request = Get(self._access.name, partition, encoded, False, loads=False)
+        await self._access.router.read_on_owner(partition, request, deadline)
 
     async def _load(
         self,

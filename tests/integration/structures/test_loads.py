@@ -473,6 +473,28 @@ def test_a_refresh_outlasts_a_failover_like_a_write(hangs: str) -> None:
     )
 
 
+@cluster_test("simulated", size=3, partition_count=8, gossip=GossipConfig(), operation_timeout=30)
+async def test_refreshes_that_share_loads_outlast_a_failover(cluster: TestCluster) -> None:
+    """Each joins a flight of an earlier caller, and some of those flights outlast the failover."""
+    _, owner, (first, _) = await _placed(cluster)
+    users = node_of(cluster, first).map("users")
+
+    @users.cached(key=KEY, timeout=None)
+    async def read() -> str:
+        await cluster.sleep(1.5)
+        return "new"
+
+    await cluster.pause(owner)
+    refreshes = []
+    for _ in range(16):
+        refreshes.append(asyncio.ensure_future(run_on(cluster, first, read.refresh)))
+        await cluster.sleep(0.5)
+
+    assert {"new"} == set(await asyncio.gather(*refreshes))
+    assert 1 == await cluster.member(first).map("users").size()
+    await cluster.resume(owner)
+
+
 @cluster_test("simulated", size=3, partition_count=8, gossip=GossipConfig(), operation_timeout=2.5)
 async def test_a_refresh_raises_if_a_silent_owner_outlasts_its_timeout(
     cluster: TestCluster,
