@@ -5,7 +5,7 @@ fails, and each of these waits has a limit.
 
 1. The members do not show a split, if there is a `member_quorum`.
 2. A member can connect to this node (`reachability.py`).
-3. A member stays, if this node may not form a cluster.
+3. If this node may not form a cluster, at least one member is not leaving.
 4. No member runs with a copy of this node's Raft logs.
 """
 
@@ -262,6 +262,10 @@ class Joiner:
             return JoinRefusedError(f"{peer}: {ADMIT_DIFFERS}") if is_rejected else response
         except CacheError as error:
             logger.info("member.join_failed peer=%s error=%s", peer, error)
+            # Another application may have got the last address of a host that is gone.
+            is_unauthenticated = isinstance(error, (JoinRefusedError, UnresponsivePeerError))
+            if is_unauthenticated and self._finder.resolver.is_unconfirmed(peer):
+                return UnavailableError(f"DNS gives no address, and the last one fails: {error}")
             return error
 
     def _must_be_found(self) -> bool:

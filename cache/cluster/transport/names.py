@@ -44,6 +44,8 @@ class _Name:
         self._lookup: asyncio.Future[list[str]] | None = None
         self._started_at = self._answered_at = -math.inf
         self._is_failing = False
+        self.is_unconfirmed = False
+        """Whether `hosts` were only assumed, or the last lookup has failed."""
 
     async def resolve(self, patience: float, *, awaits_first: bool) -> Answer:
         """Return the lookup's answer, or the previous one if the lookup fails or outlasts `patience`."""
@@ -63,6 +65,7 @@ class _Name:
     def assume(self, hosts: list[str]) -> None:
         """Use `hosts` as a stale answer."""
         self.hosts, self._answered_at = hosts, asyncio.get_running_loop().time() - FRESH_SECONDS
+        self.is_unconfirmed = True
 
     def _record(self, lookup: asyncio.Future[list[str]]) -> None:
         error = lookup.exception()
@@ -70,7 +73,8 @@ class _Name:
             self.hosts, self._answered_at = lookup.result(), lookup.get_loop().time()
         elif not self._is_failing:
             logger.info("transport.lookup_failed host=%s error=%s", self._host, error)
-        self._lookup, self._is_failing = None, error is not None
+        self._lookup = None
+        self._is_failing = self.is_unconfirmed = error is not None
 
 
 class Resolver:
@@ -107,6 +111,11 @@ class Resolver:
     def last_answer(self, host: str) -> list[str]:
         """Return the known addresses of a name, without a lookup."""
         return self._names[host].hosts if host in self._names else []
+
+    def is_unconfirmed(self, address: Address) -> bool:
+        """Return whether `address` relies on an earlier answer, which DNS does not confirm now."""
+        name = self._names.get(self.certificate_name(address))
+        return name is not None and name.is_unconfirmed
 
     def _name(self, host: str) -> _Name:
         if len(self._names) >= NAMES_MAX:

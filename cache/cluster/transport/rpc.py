@@ -313,7 +313,7 @@ class RpcEndpoint:
         return True
 
     def is_responsive(self, to: Address) -> bool:
-        """Return whether the link to `to` is open, and awaits no response to a ping."""
+        """Return whether a link reaches the member that advertises `to`, and awaits no response to a ping."""
         return (link := self._links.get(to)) is not None and not link.is_unresponsive
 
     def open_link(self, to: Address) -> object | None:

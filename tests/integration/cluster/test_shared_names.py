@@ -11,6 +11,7 @@ import trustme
 
 from cache.cluster import ClusterClient, ClusterConfig, ConsistentConfig, Node, Siblings, TlsConfig
 from cache.cluster.ids import Address
+from cache.errors import JoinRefusedError
 from tests.fake_dns import fake_dns
 from tests.integration.waiting import eventually
 from tests.ports import free_port
@@ -167,3 +168,25 @@ async def test_hosts_find_each_other_after_a_full_stop_without_dns(
     with fake_dns(**({"b": HOSTS[1:]} if has_own_name else {})):
         async with Node(first) as one, Node(second) as other:
             assert one.id in {member.id for member in other.members()}
+
+
+async def test_a_host_starts_although_another_cluster_has_the_address_of_a_vanished_peer(
+    tmp_path: Path,
+) -> None:
+    """The rejection counts only while DNS confirms the address."""
+    port = free_port()
+    config = ClusterConfig.local(
+        discovery=Siblings("shop", tmp_path),
+        advertise=f"{HOSTS[0]}:{port}",
+        secret="s" * 32,
+        peers=(f"a.test:{port}", f"b.test:{port}"),
+        dump_lifetime=None,
+    )
+    async with Node(ClusterConfig.local(bind=f"{HOSTS[1]}:{port}", secret="o" * 32)) as stranger:
+        with fake_dns(a=HOSTS[:1], b=HOSTS[1:]), pytest.raises(JoinRefusedError):
+            await Node(config).start()
+
+        with fake_dns(a=HOSTS[:1]):
+            async with Node(config.with_changes(join_timeout=1.0)) as node:
+                assert HOSTS[1:] == node._finder.resolver.last_answer("b.test")
+                assert stranger.id not in {member.id for member in node.members()}
