@@ -12,7 +12,6 @@ import atexit
 import concurrent.futures
 import contextlib
 import functools
-import logging
 import sys
 import threading
 import time
@@ -41,6 +40,7 @@ from cache.exits.pools import call_after_parent, wait_for_children
 from cache.exits.uwsgi import check_thread_can_run, running_uwsgi
 from cache.forks import watch
 from cache.interface import ConnectedCache
+from cache.logs import GuardedLogger
 from cache.threads import (
     late_lock,
     reserve_standard_descriptors,
@@ -49,7 +49,7 @@ from cache.threads import (
     thread_library,
 )
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 R = TypeVar("R")
 C = TypeVar("C", bound="Closable")
@@ -266,6 +266,7 @@ class LoopThread:
     async def _serve(self, start: _Start) -> None:
         self._loop = asyncio.get_running_loop()
         _pin_clock(self._loop)
+        self._loop.set_exception_handler(_log_loop_error)
         self._stopping = asyncio.Event()
         start.end(threading.current_thread())
         await self._stopping.wait()
@@ -431,6 +432,15 @@ def _pin_clock(loop: asyncio.AbstractEventLoop) -> None:
     if sys.platform != "win32" and isinstance(loop, asyncio.BaseEventLoop):
         clock = functools.partial(time.clock_gettime, time.CLOCK_MONOTONIC)
         loop.time = clock  # type: ignore[method-assign]
+
+
+def _log_loop_error(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+    """Log an unhandled error as asyncio does. A logging filter that raises must not end the loop."""
+    # Any: asyncio's exception context.
+    try:
+        loop.default_exception_handler(context)
+    except Exception:
+        logger.exception("cache.loop_error error=%r", context.get("exception", context["message"]))
 
 
 def _wait_until_closed(closing: concurrent.futures.Future[None]) -> None:

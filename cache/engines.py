@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import logging
 import math
 import queue
 from collections.abc import AsyncIterator, Callable, Coroutine
@@ -36,10 +35,11 @@ from cache.forks import watch
 from cache.interface import Cache, CacheEntry, CacheStats, ConnectedCache
 from cache.keys import Key, Ttl
 from cache.local import LocalCache, NullCache
+from cache.logs import GuardedLogger
 from cache.threads import running_loop
 from cache.waits import CURRENT, Waits
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 R = TypeVar("R")
 

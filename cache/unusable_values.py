@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import math
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -11,9 +10,10 @@ from typing import Any, Protocol
 from cache.entries import ABSENT
 from cache.errors import CacheError, CodecError
 from cache.keys import K, Key
+from cache.logs import GuardedLogger
 from cache.sharing import IMMUTABLE, check_reusable
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 Decode = Callable[[bytes], object]
 

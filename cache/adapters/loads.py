@@ -12,7 +12,6 @@ waiting, because later callers have not seen the load's token.
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 import secrets
 from random import Random
@@ -28,10 +27,11 @@ from cache.errors import CacheError, LoaderError
 from cache.flights import Factory, Loaded
 from cache.keys import Key
 from cache.load_attempts import LEASE_SECONDS, Attempt
+from cache.logs import GuardedLogger
 from cache.remote_errors import unpack_error
 from cache.waits import current_waits
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 LEASE_MS: Final = round(LEASE_SECONDS * 1000)
 WAIT_MIN: Final = 0.005

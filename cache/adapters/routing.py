@@ -11,7 +11,6 @@ connection was lost. It never retries a write that may have been applied.
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Sequence
 from typing import Any, Final
 
@@ -29,9 +28,10 @@ from cache.errors import (
     RemoteProtocolError,
     UnavailableError,
 )
+from cache.logs import GuardedLogger
 from cache.retries import Backoff
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 Call = tuple[int, Command]
 """A bucket and a command for it."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import logging
 import os
 import signal
 from collections.abc import Callable, Mapping
@@ -17,9 +16,10 @@ from cache.cli.outcome import INTERRUPTED, NOT_FOUND, OK, USAGE, fail, say
 from cache.cluster import ClusterConfig, Node
 from cache.cluster.scope import Scope
 from cache.errors import ClosedError
+from cache.logs import GuardedLogger
 from cache.threads import reserve_standard_descriptors
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 STDIN: Final = 0
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from typing import TYPE_CHECKING, Any, Final
 
 import click
@@ -10,11 +9,12 @@ import click
 from cache.cli.logs import start_log
 from cache.cli.options import DEFAULT_AT, tls_options
 from cache.cli.outcome import INTERRUPTED, exit_code, fail
+from cache.logs import GuardedLogger
 
 if TYPE_CHECKING:
     from cache.cluster.config import ClusterConfig
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 URL_NAMES: Final = {
     "memory": "limits.memory_bytes_max",

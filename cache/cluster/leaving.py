@@ -6,7 +6,6 @@ If no other member can take them, it writes a dump for the next start, see `dump
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
@@ -29,8 +28,9 @@ from cache.coroutines import run_at_once
 from cache.errors import CacheError
 from cache.exits.deadline import STEP_TIMEOUT, ExitDeadline
 from cache.exits.supervisor import migration_seconds_max, send_heartbeats_during
+from cache.logs import GuardedLogger
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 HANDOVER_SECONDS: Final = 2.0
 """Seconds after a handover in which the former owner's last flush also waits for that partition's queue.

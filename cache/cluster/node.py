@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import errno
 import importlib
-import logging
 import math
 from collections.abc import Callable
 from contextlib import AsyncExitStack, suppress
@@ -79,6 +78,7 @@ from cache.file_locks import HAS_FILE_LOCKS
 from cache.file_owners import make_folders
 from cache.forks import watch
 from cache.keys import Ttl
+from cache.logs import GuardedLogger
 from cache.metrics import Metrics
 from cache.native.choice import accelerated
 from cache.serializers import Serializer
@@ -88,7 +88,7 @@ if TYPE_CHECKING:
     from cache.cluster.monitoring.observer import Observer
     from cache.cluster.monitoring.port import HttpPort
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 DRAIN_REPLY_DELAY: Final = 0.25
 """Seconds for the result of a remote drain to reach its caller before the node closes."""

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import logging
 import math
 import os
 from abc import abstractmethod
@@ -43,10 +42,11 @@ from cache.exits.sigterm import track_async_member
 from cache.forks import watch
 from cache.interface import Cache, CacheStats, ConnectedCache
 from cache.keys import Key, Ttl
+from cache.logs import GuardedLogger
 from cache.serializers import Serializer
 from cache.values import ValueCodec
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 V = TypeVar("V")
 F = TypeVar("F", bound=Callable[..., object])

@@ -7,13 +7,13 @@ in different tasks, so a scope has an explicit `close`.
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Coroutine
 from typing import Any
 
 from cache.asyncio_cleanup import cancel_and_wait
+from cache.logs import GuardedLogger
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 
 class Scope:

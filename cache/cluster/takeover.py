@@ -8,15 +8,15 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import logging
 import socket
 from collections.abc import Awaitable, Callable
 from typing import Final, Generic, TypeVar
 
 from cache.cluster.ids import Address, parse_address
 from cache.errors import CacheError, StorageInUseError
+from cache.logs import GuardedLogger
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 INTERVAL: Final = 0.5
 """Seconds between two attempts; each costs a few system calls."""

@@ -8,7 +8,6 @@ predecessors, even if the time has moved back and only a store still has the ear
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Mapping
 from typing import Final
 
@@ -25,9 +24,10 @@ from cache.cluster.scope import Scope
 from cache.cluster.transport.rpc import Peer, RpcEndpoint
 from cache.cluster.wire.registry import Reply
 from cache.errors import CacheError, NoQuorumError
+from cache.logs import GuardedLogger
 from cache.metrics import Metrics
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 COMPARE_INTERVAL: Final = 2.0
 """Seconds between two comparisons."""

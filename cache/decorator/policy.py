@@ -13,7 +13,6 @@ Lowenstein, 2015).
 from __future__ import annotations
 
 import enum
-import logging
 import math
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
@@ -27,8 +26,9 @@ from cache.entries import CacheEntry
 from cache.errors import NO_RESPONSE, IndeterminateError, LoaderError, RejectedError
 from cache.flights import Loaded
 from cache.keys import Key, Ttl
+from cache.logs import GuardedLogger
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 FAULTS: Final = (RejectedError, IndeterminateError, UnusableKeyError, LoaderError)
 """Errors that mean the cache failed. The decorator then calls the function without the cache.

@@ -10,7 +10,6 @@ A *look* is one poll of the store: it publishes this member's offer, updates the
 from __future__ import annotations
 
 import asyncio
-import logging
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Mapping, Sequence
 from typing import Final, NamedTuple
@@ -26,8 +25,9 @@ from cache.durable.grants import NOBODY, Claim, Grant, plan
 from cache.durable.placement import Offer, Rank
 from cache.durable.store import SHARD_COUNT, Contents, ShardWrite
 from cache.errors import CacheError
+from cache.logs import GuardedLogger
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 POLL_INTERVAL_MIN: Final = 0.01
 """Seconds between two looks while calls find the view outdated."""

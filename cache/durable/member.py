@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import socket
 import sys
 from collections.abc import Coroutine
@@ -56,9 +55,10 @@ from cache.errors import (
     RejectedError,
     UnavailableError,
 )
+from cache.logs import GuardedLogger
 from cache.retries import BACKGROUND, FOREGROUND
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 LAST_WRITE_TIMEOUT: Final = 2.0
 """Seconds for which a leaving member waits for its last write."""

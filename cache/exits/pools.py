@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import functools
 import hashlib
-import logging
 import os
 import socket
 import sys
@@ -24,8 +23,9 @@ from pathlib import Path
 from typing import Any, Final
 
 from cache.forks import watch
+from cache.logs import GuardedLogger
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 MEMBER: Final = "member"
 """The flag of a child that may hold entries."""

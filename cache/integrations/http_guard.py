@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from contextlib import nullcontext
 from functools import partial
 from typing import Any  # Stored records mix types.
@@ -13,8 +12,9 @@ from cache.decorator.tasks import BackgroundTasks, Work
 from cache.decorator.waiting import within
 from cache.errors import CacheError
 from cache.interface import Cache
+from cache.logs import GuardedLogger
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 
 class Guard:

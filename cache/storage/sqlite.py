@@ -23,7 +23,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
-import logging
 import os
 import sqlite3
 import threading
@@ -47,12 +46,13 @@ from cache.file_locks import HAS_FILE_LOCKS, lock_file
 from cache.file_owners import check_owners, make_folders
 from cache.folders import sync_data, sync_folder
 from cache.forks import watch
+from cache.logs import GuardedLogger
 from cache.storage import records
 from cache.storage.base import FORMAT, PENDING_BYTES_MAX, Identity
 from cache.storage.recorded import Found, Reader, RecordedStorage
 from cache.storage.records import Change, Cut, Record
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 T = TypeVar("T")
 

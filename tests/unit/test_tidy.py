@@ -422,6 +422,12 @@ def _is_mutable(node: ast.expr) -> bool:
             return False
 
 
+def loggers_are_guarded(source: Source) -> Iterator[str]:
+    for node in source.tree.body:
+        if isinstance(node, ast.Assign) and "getLogger" in ast.unparse(node.value):
+            yield source.at(node, "an application's filter can raise here; use GuardedLogger")
+
+
 def no_test_sleeps(source: Source) -> Iterator[str]:
     if any(_is_in(source.name, entry) for entry in SLEEPING_TESTS):
         return
@@ -452,6 +458,7 @@ LIBRARY_RULES: Final[tuple[Rule, ...]] = (
     functions_are_short,
     packages_only_reexport,
     modules_hold_no_state,
+    loggers_are_guarded,
 )
 TEST_RULES: Final[tuple[Rule, ...]] = (
     no_test_sleeps,
@@ -546,7 +553,7 @@ def test_public_classes_of_the_cluster_have_unique_names() -> None:
 
 def test_the_node_constructs_no_service() -> None:
     """`services.py` does that. The node makes only its own state, its claims to ports, and handles."""
-    own = "AsyncExitStack Finder JoinRules LoopGuard Metrics Node NodeContext Scope"
+    own = "AsyncExitStack Finder GuardedLogger JoinRules LoopGuard Metrics Node NodeContext Scope"
     ports, handles = "SharedPort Standbys Takeover", "ReliableTopic Topic TopicPattern"
     made = {
         node.func.id

@@ -6,7 +6,6 @@ Each change is a compare-and-set by the member that wants it, so no member has a
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Callable
 from dataclasses import asdict, replace
 from typing import Final
@@ -31,9 +30,10 @@ from cache.cluster.scope import Scope
 from cache.cluster.transport.rpc import Peer
 from cache.cluster.waiters import wait_for_event
 from cache.errors import OverloadedError
+from cache.logs import GuardedLogger
 from cache.retries import BACKGROUND
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 REGISTER: Final = "cachegrid.admission"
 

@@ -10,7 +10,6 @@ The gate never waits for the group, because the group may need the member that i
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -30,9 +29,10 @@ from cache.cluster.raft.hosted_group import HostedGroup
 from cache.cluster.scope import Scope
 from cache.cluster.transport.rpc import Peer, RpcEndpoint
 from cache.errors import CacheError, JoinRefusedError, RemoteProtocolError, StorageError
+from cache.logs import GuardedLogger
 from cache.storage.base import Put, Storage
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 REQUEST_INTERVAL: Final = 0.5
 """Seconds between two rounds in which a waiting node requests its verdict."""

@@ -8,7 +8,6 @@ replacement of all members that it started with.
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 from collections.abc import Callable
 from random import Random
@@ -37,9 +36,10 @@ from cache.errors import (
     RemoteProtocolError,
     UnavailableError,
 )
+from cache.logs import GuardedLogger
 from cache.metrics import Metrics
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 FOLLOWED: Final = 2
 """Number of members that are long-polled at once. One is not enough, because it may be the one that dies."""

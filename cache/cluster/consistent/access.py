@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import logging
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -45,11 +44,12 @@ from cache.errors import (
     WrongTypeError,
 )
 from cache.keys import INT64_MAX, INT64_MIN
+from cache.logs import GuardedLogger
 from cache.retries import RetryPolicy
 from cache.serializers import Serializer
 from cache.values import ValueCodec
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 HOLD_MAX: Final = 10.0
 """Seconds that one long poll lasts. The query is then repeated, perhaps at another leader."""

@@ -7,7 +7,6 @@ that lost a response can withdraw its request without knowing whether it is queu
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import Final
@@ -37,8 +36,9 @@ from cache.errors import (
     RejectedError,
     SessionLostError,
 )
+from cache.logs import GuardedLogger
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 WITHDRAW_TIMEOUT: Final = 0.25
 """Seconds that a caller whose wait timed out spends on withdrawing its request."""

@@ -7,7 +7,6 @@ number, so it takes effect once. A call fails as indeterminate only if it may ha
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections import deque
 from collections.abc import Awaitable, Callable
 from random import Random
@@ -46,9 +45,10 @@ from cache.errors import (
     RejectedError,
     RemoteProtocolError,
 )
+from cache.logs import GuardedLogger
 from cache.retries import Backoff
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 COMMANDS_MAX: Final = RESPONSES_MAX // 2
 """Size of one node's sliding window of commands in a group, counted from the oldest unfinished one.

@@ -6,7 +6,6 @@ and ids would restart unnoticed.
 
 from __future__ import annotations
 
-import logging
 import re
 import socket
 from collections.abc import Sequence
@@ -19,8 +18,9 @@ from cache.cluster.raft.founding import group_count
 from cache.cluster.transport.names import is_name
 from cache.errors import UnavailableError
 from cache.file_owners import make_folders
+from cache.logs import GuardedLogger
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 RAFT_USED: Final = "raft.used"
 """Marks a host that has used Raft, and lists the `peers` of that time and then `member@hostname`.

@@ -8,7 +8,6 @@ late command with such a number.
 from __future__ import annotations
 
 import asyncio
-import logging
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -27,8 +26,9 @@ from cache.errors import (
     RejectedError,
     SessionLostError,
 )
+from cache.logs import GuardedLogger
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 KEEP_ALIVES: Final = 3
 """Number of keep-alives per time to live of a session."""

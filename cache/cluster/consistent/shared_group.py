@@ -10,7 +10,6 @@ sessions of dead processes.
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 from collections.abc import Awaitable
 from contextlib import suppress
@@ -39,8 +38,9 @@ from cache.errors import (
     UnavailableError,
 )
 from cache.forks import watch
+from cache.logs import GuardedLogger
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 R = TypeVar("R")
 

@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import logging
 import math
 import secrets
 from collections.abc import Callable, Coroutine, Iterable, Iterator
@@ -64,9 +63,10 @@ from cache.errors import (
     RejectedError,
     UnavailableError,
 )
+from cache.logs import GuardedLogger
 from cache.threads import in_thread
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 
 FILE_BYTES_MAX: Final = 4 * 1024 * 1024

@@ -7,7 +7,6 @@ etcd is down, members use the addresses that they know. The first successful rou
 
 from __future__ import annotations
 
-import logging
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -22,8 +21,9 @@ from cache.cluster.discovery.base import Discovery, Presence
 from cache.cluster.discovery.etcd_folder import EtcdFolder
 from cache.cluster.discovery.etcd_gateway import EtcdGateway
 from cache.cluster.ids import Address
+from cache.logs import GuardedLogger
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 WITHDRAW_TIMEOUT: Final = 1.0
 """Seconds that a leaving node waits for etcd. After that, the lease is left to expire."""

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import base64
-import logging
 import math
 from typing import Final, TypeVar
 
 import msgspec
 
 from cache.cluster.discovery.etcd_gateway import EtcdError, Post
+from cache.logs import GuardedLogger
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 T = TypeVar("T")
 

@@ -16,9 +16,10 @@ from cache.cluster.ids import Address
 from cache.cluster.transport.base import StreamPaths
 from cache.cluster.transport.names import Resolver, is_name
 from cache.errors import CacheError, ConfigError
+from cache.logs import GuardedLogger
 from cache.metrics import Metrics
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 FIND_TIMEOUT: Final = 5.0
 """Seconds for one call of `Presence.find`."""

@@ -7,7 +7,6 @@ which one process at a time runs the host member (`Presence.host_member`). Only 
 from __future__ import annotations
 
 import asyncio
-import logging
 import os
 import re
 import socket
@@ -24,9 +23,10 @@ from cache.cluster.config.checks import is_loopback, port_choices
 from cache.cluster.ids import PROCESS_TAG, VISITOR_TAG, Address, format_address, parse_address
 from cache.cluster.transport.names import is_name, of_one_family
 from cache.errors import ConfigError
+from cache.logs import GuardedLogger
 from cache.lookups import is_ip_address, resolve
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 HOST: Final = "host-"
 """Prefix of a host member's name and folder."""

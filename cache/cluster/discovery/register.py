@@ -26,7 +26,6 @@ must therefore check that the file still has that name:
 from __future__ import annotations
 
 import json
-import logging
 import os
 import secrets
 import stat
@@ -44,8 +43,9 @@ from cache.cluster.transport.names import STALE_SECONDS_MAX
 from cache.descriptors import is_descriptor_limit
 from cache.errors import CacheError, ConfigError
 from cache.file_locks import lock_file, unlock_file
+from cache.logs import GuardedLogger
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 LOCK: Final = "lock"
 SECRET: Final = "secret"  # noqa: S105  (the name of a file)

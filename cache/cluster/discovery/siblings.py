@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-import logging
 import math
 import os
 import re
@@ -53,8 +52,9 @@ from cache.errors import ConfigError
 from cache.file_locks import HAS_FILE_LOCKS
 from cache.file_owners import check_owners
 from cache.forks import watch
+from cache.logs import GuardedLogger
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 APP_PATTERN: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 LOCK_INTERVAL: Final = 0.01

@@ -6,7 +6,6 @@ port joins these workers. Otherwise it would form a second, empty cluster.
 
 from __future__ import annotations
 
-import logging
 from contextlib import suppress
 
 from cache.cluster.discovery.private import make_private_folder, network_namespace, runtime_folder
@@ -14,8 +13,9 @@ from cache.cluster.discovery.register import Register
 from cache.cluster.ids import Address
 from cache.errors import ConfigError
 from cache.forks import watch
+from cache.logs import GuardedLogger
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 
 class Standbys:

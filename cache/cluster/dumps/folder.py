@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import logging
 import math
 import os
 import tempfile
@@ -44,9 +43,10 @@ from cache.descriptors import is_descriptor_limit
 from cache.errors import ConfigError
 from cache.file_owners import check_owners, make_folders
 from cache.forks import watch
+from cache.logs import GuardedLogger
 from cache.metrics import Metrics
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 NO_DUMP: Final = (
     f"it does not begin with {FIRST_LINE!r}; it is damaged, or another version or program wrote it"

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final
 
@@ -27,9 +26,10 @@ from cache.cluster.replication.repair import Repair
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.wire.messages import NEVER
 from cache.errors import CacheError, UnavailableError
+from cache.logs import GuardedLogger
 from cache.retries import RetryPolicy
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 SENT_BYTES: Final = 1024 * 1024
 SENT_COUNT: Final = 256

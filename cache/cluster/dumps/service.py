@@ -24,7 +24,6 @@ files, `loading.py` reads them, and `writing.py` writes them.
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
@@ -65,8 +64,9 @@ from cache.cluster.waiters import wait_for_event
 from cache.cluster.wire.registry import Reply
 from cache.coroutines import run_at_once
 from cache.errors import CacheError, ClosedError, IndeterminateError, OverloadedError
+from cache.logs import GuardedLogger
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 LOOK_INTERVAL: Final = 1.0
 """Seconds between two checks for unlocked dumps."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
@@ -27,9 +26,10 @@ from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.timekeeping import Timekeeping
 from cache.exits.deadline import ExitDeadline
+from cache.logs import GuardedLogger
 from cache.metrics import Metrics
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 BLOCK_BYTES: Final = 256 * 1024
 """Bytes written or read in one iteration of the event loop: approximately a millisecond of work."""

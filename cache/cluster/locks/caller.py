@@ -8,7 +8,6 @@ messages took, provided that both clocks run at approximately the same speed.
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
@@ -36,8 +35,9 @@ from cache.errors import (
     RejectedError,
 )
 from cache.keys import Key
+from cache.logs import GuardedLogger
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 RENEWALS: Final = 3
 """Renewals per lease, so that a failed one can be repeated."""

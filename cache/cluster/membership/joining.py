@@ -12,7 +12,6 @@ fails, and each of these waits has a limit.
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -45,8 +44,9 @@ from cache.errors import (
     StorageMismatchError,
     UnavailableError,
 )
+from cache.logs import GuardedLogger
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 EXCHANGE_TIMEOUT: Final = 3.0
 """Seconds for one push-pull, including the comparison of digests before it."""

@@ -8,7 +8,6 @@ all entries. So the node first has a member call it back. One member suffices, b
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 from collections.abc import Sequence
 from typing import Final
@@ -20,8 +19,9 @@ from cache.cluster.membership.members import Member
 from cache.cluster.membership.messages import CallBack, CalledBack
 from cache.cluster.transport.rpc import Peer, RpcEndpoint
 from cache.errors import CacheError, RemoteProtocolError, UnavailableError
+from cache.logs import GuardedLogger
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 REPORT_SECONDS: Final = 1.0
 """Seconds for the round trip of a request on an open link."""

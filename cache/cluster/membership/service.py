@@ -66,9 +66,10 @@ from cache.errors import (
     RemoteProtocolError,
     UnavailableError,
 )
+from cache.logs import GuardedLogger
 from cache.metrics import Metrics
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 
 LEAVE_ROUNDS: Final = 3

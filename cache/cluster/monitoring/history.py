@@ -7,7 +7,6 @@ splits are also logged as warnings. The log never names a key.
 from __future__ import annotations
 
 import itertools
-import logging
 import math
 from collections import deque
 from dataclasses import dataclass, field
@@ -29,8 +28,9 @@ from cache.cluster.partitions.table import Table
 from cache.cluster.replication.differences import Version
 from cache.cluster.replication.repair import Repair
 from cache.cluster.replication.service import ReplicationService
+from cache.logs import GuardedLogger
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 K = TypeVar("K")
 V = TypeVar("V")

@@ -27,8 +27,9 @@ from cache.cluster.transport.inherited import let_go
 from cache.cluster.transport.sockets import serve_setting
 from cache.errors import CacheError, CodecError, ConfigError
 from cache.forks import watch
+from cache.logs import GuardedLogger
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 Endpoint = Callable[[Mapping[str, Any]], Awaitable[object]]  # Any: JSON values
 """Takes the query of a GET, or the body of a POST with its sender in `by`, and returns JSON values.
@@ -235,7 +236,7 @@ def _page(name: str) -> web.Response:
 
 def _quiet_logger() -> logging.Logger:
     """Return aiohttp's logger, without the tracebacks by which any peer could flood the log."""
-    quiet = logger.getChild("requests")
+    quiet = logger.logger.getChild("requests")
     quiet.addFilter(_is_our_fault)
     return quiet
 

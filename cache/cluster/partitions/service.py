@@ -46,9 +46,10 @@ from cache.cluster.waiters import wait_for_event
 from cache.cluster.wire.messages import Done
 from cache.cluster.wire.registry import Reply
 from cache.errors import CacheError
+from cache.logs import GuardedLogger
 from cache.metrics import Metrics
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 WERE_LEAVING: Final = ": their holders were leaving, so dumps may have the entries"
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Awaitable, Callable
 from random import Random
 from typing import Final
@@ -34,9 +33,10 @@ from cache.cluster.raft.messages import (
     ReserveMember,
 )
 from cache.cluster.raft.voters import VoterCandidate, choose
+from cache.logs import GuardedLogger
 from cache.metrics import Counter
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 RESERVED_FOR: Final = 3
 """Duration of a member's reservation, in request timeouts."""

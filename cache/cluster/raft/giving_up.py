@@ -14,7 +14,6 @@ If the caller dies in between, that replica prevents a new group. Another call r
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Collection
 
 from msgspec.structs import replace
@@ -27,8 +26,9 @@ from cache.cluster.raft.hosted_group import HostedGroup
 from cache.cluster.raft.messages import DiscardGroup, FindGroup, GroupView
 from cache.cluster.transport.rpc import Peer, RpcEndpoint
 from cache.errors import IndeterminateError, RejectedError, RemoteProtocolError
+from cache.logs import GuardedLogger
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 Views = dict[MemberId, GroupView]
 

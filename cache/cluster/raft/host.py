@@ -8,7 +8,6 @@ log at once. This is only a hint, because every change still needs a majority.
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator
@@ -59,12 +58,13 @@ from cache.cluster.transport.rpc import Peer, RpcEndpoint
 from cache.cluster.waiters import wait_for_event
 from cache.cluster.wire.registry import Reply as WireReply
 from cache.errors import ClosedError, CorruptStorageError, RemoteProtocolError, StorageMismatchError
+from cache.logs import GuardedLogger
 from cache.metrics import Metrics
 
 if TYPE_CHECKING:
     from cache.cluster.raft.stored import StoredLogs
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 STRAY_AFTER: Final = 2.0
 """Time without a leader until a replica checks whether it was removed, in units of `election_timeout_max`."""

@@ -40,11 +40,12 @@ from cache.errors import (
     OverloadedError,
     RemoteProtocolError,
 )
+from cache.logs import GuardedLogger
 
 if TYPE_CHECKING:
     from cache.cluster.raft.stored import StoredLog
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 HELD_MAX: Final = 10_000
 """Limit of long polls at one leader. Further ones are rejected."""

@@ -27,8 +27,9 @@ from cache.cluster.raft.messages import (
 )
 from cache.cluster.raft.voters import Fate, Voter, VoterCandidate, VoterPlan, choose, keeps_seats
 from cache.errors import CacheError, RejectedError
+from cache.logs import GuardedLogger
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 DECLINED_FOR: Final = 5.0
 """Seconds for which the leader skips a member that it could not enlist."""

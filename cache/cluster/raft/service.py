@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import logging
 from collections import deque
 from collections.abc import Callable
 from random import Random
@@ -56,8 +55,9 @@ from cache.errors import (
     OverloadedError,
     RejectedError,
 )
+from cache.logs import GuardedLogger
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 INBOX_MAX: Final = 65_536
 """Limit of events queued for one iteration of the event loop. Further messages are dropped."""

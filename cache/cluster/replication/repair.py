@@ -14,7 +14,6 @@ All four tasks below find the differences (`comparing.py`), and then send entrie
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Callable, Iterator, Sequence
 from random import Random
 from typing import Final
@@ -46,9 +45,10 @@ from cache.cluster.waiters import wait_for_event
 from cache.cluster.wire.messages import Done
 from cache.cluster.wire.registry import Reply
 from cache.errors import CacheError, UnavailableError
+from cache.logs import GuardedLogger
 from cache.metrics import Metrics
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 REPORT_INTERVAL: Final = 0.3
 """Seconds after which a complete replica is reported again while the table does not list it."""

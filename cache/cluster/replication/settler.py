@@ -8,7 +8,6 @@ callers may retry. The pure state of each partition is in `settling.py`.
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Final
 
@@ -26,9 +25,10 @@ from cache.cluster.replication.sending import CONFIRM_TIMEOUT
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.replication.settling import EvictionWitness, Settling
 from cache.errors import CacheError, UnavailableError
+from cache.logs import GuardedLogger
 from cache.metrics import Metrics
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 SETTLE_TIMEOUT: Final = 60.0
 """Seconds without progress after which the owner of a new epoch gives up on a live replica, and serves.

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import logging
 import math
 from collections.abc import Callable
 from typing import Final
@@ -16,9 +15,10 @@ from cache.cluster.replication.operations import KEPT_SECONDS
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.service import ReplicationService
 from cache.descriptors import lacks_descriptors
+from cache.logs import GuardedLogger
 from cache.metrics import Metrics
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 VALID_INTERVAL: Final = 0.25
 """Seconds between two extensions of the validity."""

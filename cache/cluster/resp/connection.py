@@ -30,8 +30,9 @@ from cache.cluster.transport.backlog import (
 )
 from cache.cluster.transport.sockets import has_undelivered_bytes, tune
 from cache.cluster.transport.turns import COPIED_STEP_BYTES, SLICE_BYTES
+from cache.logs import GuardedLogger
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 BROWSER_WORDS: Final = (b"post", b"host:")
 """First words of lines that only an HTTP client sends."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Coroutine
 from dataclasses import replace
 from typing import Any, Final
@@ -23,8 +22,9 @@ from cache.errors import (
     RejectedError,
     WrongTypeError,
 )
+from cache.logs import GuardedLogger
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 SHOWN_BYTES_MAX: Final = 128
 """Bytes of an unknown command that its error repeats, as in Redis."""

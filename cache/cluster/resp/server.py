@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import logging
 from typing import Final
 
 from cache.cluster.ids import Address
@@ -17,8 +16,9 @@ from cache.cluster.scope import Scope
 from cache.cluster.transport.inherited import HasDescriptor, let_go
 from cache.cluster.transport.sockets import serve_setting
 from cache.forks import watch
+from cache.logs import GuardedLogger
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 FINISH_TIMEOUT: Final = 1.0
 """Seconds for which a member that has left waits to send the replies of running commands."""

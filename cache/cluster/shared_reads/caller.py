@@ -6,7 +6,6 @@ A read that finds no valid cell goes to the owner by message, so every failure h
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Callable, Sequence
 from contextlib import closing
 from random import Random
@@ -20,10 +19,11 @@ from cache.cluster.shared_reads.base import SharedMemory
 from cache.cluster.shared_reads.cells import CellReader
 from cache.cluster.shared_reads.messages import TOKEN_BYTES, ShareMemory
 from cache.errors import CacheError
+from cache.logs import GuardedLogger
 from cache.metrics import Metrics
 from cache.retries import Backoff
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 ATTACH_INTERVAL: Final = 0.1
 """Seconds between two checks whether a read has missed the memory of its owner."""

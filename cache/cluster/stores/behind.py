@@ -12,7 +12,6 @@ A write-through map has a queue only if it inherits one from a member or a dump 
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager
@@ -31,9 +30,10 @@ from cache.cluster.stores.retries import Place, Retries
 from cache.cluster.stores.stores import DELETED, Store, Stores, queue_of, storing
 from cache.codec import decode_key
 from cache.errors import CacheError
+from cache.logs import GuardedLogger
 from cache.metrics import Metrics
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 CHECK_INTERVAL: Final = 0.05
 """Maximum seconds between checks for a full batch or queue."""

@@ -13,7 +13,6 @@ migrates with the partition, and callers (including clients) need not know about
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager
@@ -51,10 +50,11 @@ from cache.errors import (
 )
 from cache.flights import Loaded
 from cache.keys import Key, check_tags
+from cache.logs import GuardedLogger
 from cache.metrics import Metrics
 from cache.values import ValueCodec
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 QUEUE_RESERVE: Final = 0.125
 """Fraction of the memory limit for the partitions whose write-behind queue is over its own limit."""

@@ -11,7 +11,6 @@ A write-behind map has intents only if it inherits them. `Stores.queue_intents` 
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
@@ -42,8 +41,9 @@ from cache.errors import (
     UnavailableError,
     WrongTypeError,
 )
+from cache.logs import GuardedLogger
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 MOVED: Final = "the partition moved during the write; its next owner finishes the write"
 

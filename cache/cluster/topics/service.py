@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import logging
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -44,9 +43,10 @@ from cache.errors import (
     UnavailableError,
 )
 from cache.globs import check_ranges
+from cache.logs import GuardedLogger
 from cache.metrics import Metrics
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 ANNOUNCE_TIMEOUT: Final = 1.0
 """Seconds that a member has to acknowledge an announcement, and that `subscribe` waits for all members."""

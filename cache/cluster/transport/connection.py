@@ -34,9 +34,10 @@ from cache.errors import (
     RemoteProtocolError,
     UnavailableError,
 )
+from cache.logs import GuardedLogger
 from cache.metrics import Metrics
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 JOIN_BYTES_MAX: Final = 64 * 1024
 """Bodies and batches above this size are written in pieces, to avoid a copy."""

@@ -10,7 +10,6 @@ start, so a link that is only busy stays. A stalled peer completes no handshake,
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 from collections.abc import Callable, Collection
 from random import Random
@@ -21,8 +20,9 @@ from cache.cluster.transport.connection import ConnectionContext
 from cache.cluster.transport.link import CONNECT_TIMEOUT, Link
 from cache.cluster.waiters import wait_for_event
 from cache.errors import ClosedError
+from cache.logs import GuardedLogger
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 HEAD_START: Final = 0.1
 """Seconds by which the current route starts before the others."""

@@ -8,7 +8,6 @@ its requests.
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
@@ -43,8 +42,9 @@ from cache.cluster.wire.messages import (
 from cache.cluster.wire.out_of_band import OUT_OF_BAND_BYTES, OutOfBand, bytes_of
 from cache.cluster.wire.registry import Reply, Request, Write, fits_reserve
 from cache.errors import CacheError, CodecError, RemoteProtocolError
+from cache.logs import GuardedLogger
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 STEP_BYTES: Final = 256
 """Bytes of requests that count as one step of `Turns`."""

@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
 from cache.cluster.ids import Address, format_address, parse_address
+from cache.logs import GuardedLogger
 from cache.lookups import NAMES_MAX, is_ip_address, start_lookup
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 EXPANSION_PATIENCE: Final = 3.0
 """Seconds after the start of a lookup at which `expand` uses the previous answer, or else the bare name."""

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import logging
 import os
 import socket
 import ssl
@@ -30,6 +29,7 @@ from cache.cluster.transport.inherited import HasDescriptor, let_go
 from cache.cluster.transport.names import Resolver
 from cache.cluster.transport.tls import TlsContexts
 from cache.forks import watch
+from cache.logs import GuardedLogger
 from cache.lookups import resolve, start_lookup
 from cache.metrics import Metrics
 
@@ -37,7 +37,7 @@ with suppress(ImportError):  # Windows lacks these modules.
     import fcntl
     import termios
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 CLOSING_ITERATIONS: Final = 5
 """Loop iterations until all sockets are closed. A stream accepted in the iteration of `close` needs three

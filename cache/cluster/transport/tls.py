@@ -15,9 +15,10 @@ from typing import Final
 
 from cache.cluster.config import TlsConfig
 from cache.errors import ConfigError
+from cache.logs import GuardedLogger
 from cache.metrics import Counter
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 WARNING_INTERVAL: Final = 1.0
 """Minimum seconds between two warnings about failed handshakes. Others are logged at debug level."""

@@ -7,7 +7,6 @@ into that file. The journal holds the grants and the records.
 from __future__ import annotations
 
 import errno
-import logging
 import os
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
@@ -31,9 +30,10 @@ from cache.durable.store import Contents, ShardWrite
 from cache.errors import ConfigError, StorageError, StorageFailedError, StorageFullError
 from cache.folders import sync_folder
 from cache.forks import watch
+from cache.logs import GuardedLogger
 from cache.threads import in_thread, thread_pool
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 R = TypeVar("R")
 

@@ -8,7 +8,6 @@ holds a state that the memory once had.
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 from dataclasses import dataclass, field
 from functools import partial
@@ -23,9 +22,10 @@ from cache.errors import (
     OverloadedError,
     UnavailableError,
 )
+from cache.logs import GuardedLogger
 from cache.retries import BACKGROUND
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 PENDING_BYTES_MAX: Final = 64 * 1024 * 1024
 """Bytes of unwritten changes above which new requests are rejected."""

@@ -19,7 +19,6 @@ from __future__ import annotations
 
 import asyncio
 import copy
-import logging
 import math
 from collections.abc import Awaitable, Callable, Collection, Iterable
 from contextlib import suppress
@@ -41,9 +40,10 @@ from cache.durable.pacing import for_each
 from cache.durable.records import RunParts, RunRecord, RunState, SignalRecord, Why
 from cache.durable.values import Failure, digest_of
 from cache.errors import CacheError, OverloadedError
+from cache.logs import GuardedLogger
 from cache.retries import BACKGROUND
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 CallOwner = Callable[[Cancel], Awaitable[ShardResponse]]
 """Sends a request to the owner of its shard, see `Member.call_owner`."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Coroutine
 from contextlib import suppress
 from typing import Any, Final
@@ -26,8 +25,9 @@ from cache.durable.records import (
 )
 from cache.durable.values import Failure
 from cache.errors import CacheError
+from cache.logs import GuardedLogger
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 CLOCK_INTERVAL: Final = 60.0
 """Seconds after which a schedule reads the wall clock again, because that may have been set."""

@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import asyncio
 import enum
-import logging
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -25,8 +24,9 @@ from cache.durable.owner.execution import Execution, Mode, Wait
 from cache.durable.owner.gates import Gate, Slot
 from cache.durable.owner.stored_run import StoredRun
 from cache.durable.records import RunState, Why
+from cache.logs import GuardedLogger
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 REPLAY_TIMEOUT: Final = 3600.0
 """Seconds in which a cancelled run has to replay its steps. It may wait for the application's locks."""

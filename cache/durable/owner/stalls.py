@@ -13,13 +13,13 @@ a time in which no slot became free, and that time is long while any body still 
 from __future__ import annotations
 
 import asyncio
-import logging
 from contextvars import Context
 from typing import Final
 
 from cache.durable.owner.gates import Gate, Slot
+from cache.logs import GuardedLogger
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 STALL_INTERVAL: Final = 5.0
 """Seconds without a freed slot, after which a gate is stalled if all its bodies wait for locks."""

@@ -7,7 +7,6 @@ data, so a slow or cut link delays it too. Reading pauses while a pipe is full, 
 from __future__ import annotations
 
 import asyncio
-import logging
 import socket
 from contextlib import suppress
 from random import Random
@@ -15,10 +14,11 @@ from typing import Final, Protocol, cast
 
 from cache.asyncio_cleanup import time_limit
 from cache.cluster.transport.base import reset_stream
+from cache.logs import GuardedLogger
 from cache.testing.proxy.shaping import End, Item, Pipe
 from cache.testing.proxy.toxics import STREAMS, Stream, Toxic
 
-logger = logging.getLogger(__name__)
+logger = GuardedLogger(__name__)
 
 PIPE_BYTES_MAX: Final = 4 * 1024 * 1024
 """Bytes in flight in one direction above which reading pauses. It resumes below half of this."""
