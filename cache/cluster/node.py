@@ -27,7 +27,7 @@ from cache.cluster.discovery.finder import Finder
 from cache.cluster.discovery.hosts import folder_in_use, is_only_listed
 from cache.cluster.discovery.siblings import Siblings
 from cache.cluster.discovery.standbys import Standbys
-from cache.cluster.dumps.folder import dump_folders
+from cache.cluster.dumps.folder import dump_folders, leaves_dumps_unread
 from cache.cluster.environment import Environment, member_name, store_of
 from cache.cluster.feed import COUNT_MAX
 from cache.cluster.ids import (
@@ -442,6 +442,11 @@ class Node:
             return True
         return worker._services.replication.awaits_dumps
 
+    def _dump_reader(self) -> MemberId | None:
+        """Return this member's id, or None if other hosts must wait for another process of this host."""
+        is_unread = leaves_dumps_unread(self.config, self._environment, self._finder)
+        return None if is_unread else self._id
+
     def _address_of_port(self, config: ClusterConfig) -> Address:
         """Return the address of the member at the shared port. `config.bind` may have a host name."""
         bound = format_address(parse_address(self._address)[0], parse_address(config.bind)[1])
@@ -478,6 +483,7 @@ class Node:
                 storage=self._storage,
                 member=self._id,
                 worker=(self._worker or self).id,
+                dump_reader=(self._worker or self)._dump_reader,
                 awaits_worker=self._awaits_worker,
                 address=self._address,
                 transport=transport,

@@ -106,6 +106,8 @@ class NodeContext:
     member: MemberId
     worker: MemberId
     """The worker that runs this node if it is a host member, otherwise `member`."""
+    dump_reader: Callable[[], MemberId | None]
+    """Returns `StartProgress.worker`."""
     awaits_worker: Callable[[], bool]
     """Returns whether this node is a host member whose worker does not serve yet."""
     address: Address
@@ -478,7 +480,7 @@ def _dumps(
         repair,
         finder=context.finder,
         timekeeping=timekeeping,
-        worker=context.worker,
+        worker=context.dump_reader,
         invalidate_unfinished=through.invalidate_unfinished,
     )
 

@@ -103,7 +103,18 @@ def _read(path: Path, file: BinaryIO) -> Iterator[Record]:
 
 def dump_folders(config: ClusterConfig, environment: Environment, finder: Finder) -> Sequence[Path]:
     """Return the folders from which a member loads dumps, if any. It writes its own to the first."""
-    if config.dump_lifetime is None or not config.data:
+    return _folders_of_host(config, environment, finder) if config.data else ()
+
+
+def leaves_dumps_unread(config: ClusterConfig, environment: Environment, finder: Finder) -> bool:
+    """Return whether a member holds no data, while its host has dumps that another member must load."""
+    return not config.data and any(map(dumps_in, _folders_of_host(config, environment, finder)))
+
+
+def _folders_of_host(
+    config: ClusterConfig, environment: Environment, finder: Finder
+) -> Sequence[Path]:
+    if config.dump_lifetime is None:
         return ()
     if folders := finder.dump_folders:
         return folders

@@ -88,7 +88,9 @@ class StartProgress(WireMessage, frozen=True, tag=56):
     lost_holders: tuple[MemberId, ...] = ()
     """The last holders of the partitions whose loss has caused that hold."""
     worker: MemberId | None = None
-    """The member that has this host's dumps: the worker of a host member, otherwise the member itself."""
+    """The member that has this host's dumps: the worker of a host member, otherwise the member itself.
+    None if that member holds no data, and the dumps wait for another one.
+    """
     loaded: tuple[str, ...] = ()
     """Names of the dumps that the member has recently loaded, even if it has removed them."""
     hold_dumps: tuple[str, ...] = ()

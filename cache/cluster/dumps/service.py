@@ -101,7 +101,7 @@ class Dumps:
     """Decides when one member loads and writes its dumps, and when it may serve.
 
     Args:
-        worker: see `StartProgress.worker`.
+        worker: returns `StartProgress.worker`.
         invalidate_unfinished: see `WriteThrough.invalidate_unfinished`.
     """
 
@@ -119,7 +119,7 @@ class Dumps:
         *,
         finder: Finder,
         timekeeping: Timekeeping,
-        worker: MemberId,
+        worker: Callable[[], MemberId | None],
         invalidate_unfinished: Callable[[], None],
     ) -> None:
         self.folder = folder
@@ -742,7 +742,7 @@ class Dumps:
             kept=tuple(dump.path.stem for _, dump in self.folder.kept),
             hold_seconds=self._hold.seconds_left(self._awake()),
             lost_holders=tuple(sorted(self._hold.lost_holders)),
-            worker=self._worker,
+            worker=self._worker(),
             loaded=self.folder.loaded_since(self._clock.monotonic() - LOADED_LIFETIME),
             hold_dumps=tuple(sorted(self._hold.awaited)),
             hold_partitions=None if held is None else tuple(sorted(held)),

@@ -44,6 +44,7 @@ from cache.cluster.discovery.standbys import Standbys
 from cache.cluster.dumps import file, loading, service, writing
 from cache.cluster.dumps.messages import Stage
 from cache.cluster.dumps.rules import DeleteHistory
+from cache.cluster.dumps.start import Phase
 from cache.cluster.environment import Environment
 from cache.cluster.hlc import wall_of
 from cache.cluster.ids import MemberId
@@ -1343,6 +1344,35 @@ async def test_a_host_without_a_dump_waits_for_its_peers(
 
     assert has_waited
     assert [(True, 11), (True, 12), (True, 13)] == found
+
+
+async def test_a_script_without_data_does_not_end_the_wait_for_its_hosts_dump(
+    folder: Path, ports: list[int]
+) -> None:
+    """The script runs the host member, so the host without a dump sees that host join."""
+    peers = tuple(f"127.0.0.1:{port}" for port in ports[:2])
+
+    def on(index: int, **settings: Any) -> Node:  # Any: field values
+        settings = {"join_timeout": 60.0, "partition_count": 8, "secret": "s" * 32, **settings}
+        return worker(folder / str(index), peers=peers, advertise=peers[index], **settings)
+
+    for last in await filled([on(0)]):
+        await last.drain()
+    new = on(1)
+
+    async def has_decided() -> bool:
+        start = new._built and new._built.dumps._start
+        return starting.done() or bool(start and start.phase is Phase.AWAITING_HOST)
+
+    async with AsyncExitStack() as stack, asyncio.TaskGroup() as group:
+        await stack.enter_async_context(on(0, data=False))
+        starting = group.create_task(stack.enter_async_context(new))
+        await eventually(has_decided, within=60, what="the first round of the start")
+        assert not starting.done()
+        await stack.enter_async_context(on(0))
+        await starting
+
+        assert 11 == await new.map("shop").incr("count")
 
 
 def _drop(entry: MutableEntry) -> None:
