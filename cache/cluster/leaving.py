@@ -20,6 +20,7 @@ from cache.cluster.maps.owner import MapOwner
 from cache.cluster.membership.members import MemberState
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.partitions.table import Table
+from cache.cluster.replication.handover import await_store_calls
 from cache.cluster.replication.messages import RetireBackup
 from cache.cluster.replication.ownership import Unconfirmed
 from cache.cluster.replication.repair import Repair
@@ -89,6 +90,7 @@ class Leaving:
         self._replication = replication
         self._repair = repair
         self._finder = finder
+        self._stores = map_owner.stores
         self._behind = map_owner.behind
         self._through = map_owner.through
         self._consensus = consensus
@@ -363,14 +365,17 @@ class Leaving:
         The backup of a dead owner stays until a table names the next owner.
         """
         since = self._replication.clock.monotonic() - HANDOVER_SECONDS
+        self._stores.is_stopped = False
         while True:
             await self._behind.flush(deadline, is_last_chance=True)
             may_wait = is_last and self._replication.clock.monotonic() < deadline
             if not (may_wait and self._membership.standing().has_quorum):
-                return
+                break
             if not (self._has_recent_queue(since) or self._queued_for_dead_owners()):
-                return
+                break
             await asyncio.sleep(DRAIN_POLL_INTERVAL)
+        self._stores.is_stopped = True
+        await await_store_calls(self._replication)
 
     def _has_recent_queue(self, since: float) -> bool:
         """Return whether a partition that this member has owned after `since` has queued writes here.
@@ -442,6 +447,7 @@ class Leaving:
 
     async def _dump(self) -> int | None:
         """Dump the entries that no member took; return their number, or None if they were not saved."""
+        self._stores.is_stopped = True
         if self._needs_dump():
             self._through.invalidate_unfinished()  # While this member serves, it reaches the backups.
             return await self._dumps.write()

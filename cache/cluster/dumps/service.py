@@ -53,6 +53,7 @@ from cache.cluster.membership.suspicion import SUSPICION_MIN
 from cache.cluster.partitions.service import QUORUM_WARNING_INTERVAL
 from cache.cluster.partitions.stalls import STALL_LIMIT, TableCheck
 from cache.cluster.partitions.table import Table, epoch_of
+from cache.cluster.replication.handover import await_store_calls
 from cache.cluster.replication.ownership import PendingWrite
 from cache.cluster.replication.repair import Repair
 from cache.cluster.replication.replica import PartitionReplica
@@ -986,6 +987,8 @@ class Dumps:
         self._stage = Stage.DUMPING
         self._replication.retire()
         until = self._clock.monotonic() + (0.0 if self.writer.is_urgent else PENDING_WRITES_TIMEOUT)
+        if not self.writer.is_urgent:
+            await await_store_calls(self._replication)
         while self._replication.unconfirmed and self._clock.monotonic() < until:  # noqa: ASYNC110
             await asyncio.sleep(PROGRESS_INTERVAL)
         for write in self._roll_back():

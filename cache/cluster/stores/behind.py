@@ -27,7 +27,7 @@ from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.sending import CONFIRM_TIMEOUT
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.stores.retries import Place, Retries
-from cache.cluster.stores.stores import DELETED, Store, Stores, queue_of, storing
+from cache.cluster.stores.stores import DELETED, Store, Stores, queue_of
 from cache.codec import decode_key
 from cache.errors import CacheError
 from cache.logs import GuardedLogger
@@ -260,15 +260,17 @@ class WriteBehind:
 
     async def _write(self, store: Store, batch: list[Waiting], later: list[list[Waiting]]) -> bool:
         """Write `batch`; return False if it is outdated or migrates. On failure, `later` is retried too."""
-        if not all(self._stores.may_write(ownership) for ownership, _, _ in batch):
+        entries = {key: _unpacked(entry) for _, key, entry in batch}
+        unwritten = await self._stores.await_unattended(store, entries)
+        ownerships = [ownership for ownership, _, _ in batch]
+        if not all(map(self._stores.may_write, ownerships)):
             return False
         retries = self._retries[store.map]
         places = [(ownership.partition, key) for ownership, key, _ in batch]
         if len(self._find(store.map, places)) < len(places):
             return False
         try:
-            with storing([ownership for ownership, _, _ in batch]):
-                await store.write({key: _unpacked(entry) for _, key, entry in batch})
+            await self._stores.write(store, ownerships, unwritten)
         except CacheError as error:
             places += [(ownership.partition, key) for call in later for ownership, key, _ in call]
             if retries.fail(places, error, self._replication.clock.monotonic(), batch[0][2].hlc):

@@ -63,6 +63,8 @@ DELETED: Final = b"\x00"
 WRITTEN: Final = b"\x01"
 """First byte of a queue entry. The value follows `WRITTEN`."""
 
+OWNER_CLOSED: Final = "the key's owner closed during a write to its store"
+
 RESTORED_TTL: Final = 1.0
 """Seconds to live of a value that is read from the queue. Only the store knows the row's time to live."""
 
@@ -85,6 +87,19 @@ assert WAIT_MAX > 0, "records must outlast the retries of a request and its time
 
 Row = tuple[bytes, float] | StoreError | None
 """The store's result for one key: (encoded value, time to live), an error, or None if it has no value."""
+
+
+Writes = Mapping[bytes, tuple[bytes | None, int]]
+"""Each key's encoded value (None to delete) and version."""
+
+
+class _Write(NamedTuple):
+    """A running call of `Store.write`."""
+
+    store: Store
+    entries: Writes
+    errors: list[Exception]
+    """The call's error, once it has failed."""
 
 
 class StoreQuery(NamedTuple):
@@ -145,8 +160,8 @@ class Store:
         """Return whether a batch is one call. Otherwise `MapStore` loops, and may fail halfway."""
         return overrides(self.config.store, "delete_many" if deletes else "store_many")
 
-    async def write(self, entries: Mapping[bytes, tuple[bytes | None, int]]) -> None:
-        """Write to the store. `entries` has each key's encoded value (None to delete) and version.
+    async def write(self, entries: Writes) -> None:
+        """Write to the store.
 
         Raises:
             StoreError: the store rejected a call. Nothing was stored if the batch `is_atomic`.
@@ -292,6 +307,10 @@ class Stores:
         self.overflowed: set[str] = set()
         """The maps whose full queues have rejected a write since their last flush began."""
         self._key_locks: dict[tuple[str, bytes], tuple[asyncio.Lock, list[None]]] = {}
+        self._unattended: dict[asyncio.Task[None], _Write] = {}
+        """The running writes whose callers were cancelled."""
+        self.is_stopped = False
+        """Whether no write to a store may start, because this member's successor may write soon."""
 
     def failing(self) -> list[str]:
         """Return the maps whose stores keep failing. A single rejected row does not count."""
@@ -454,7 +473,53 @@ class Stores:
         now = self._replication.clock.monotonic()
         is_owner = self._replication.owned.get(ownership.partition) is ownership
         is_current = ownership.serving and not self._replication.awaits_entries(ownership.partition)
-        return is_owner and is_current and now >= ownership.stores_resume_at
+        return is_owner and is_current and now >= ownership.stores_resume_at and not self.is_stopped
+
+    async def write(self, store: Store, ownerships: Sequence[Ownership], entries: Writes) -> None:
+        """Run `Store.write`, and postpone the handover of these partitions until it ends.
+
+        A cancellation leaves the write running, because a driver's thread or a sent statement would continue
+        anyway. Call `await_unattended` and then `may_write` first, or that write could land after this one.
+        """
+        errors: list[Exception] = []
+
+        async def write() -> None:
+            with storing(ownerships):
+                try:
+                    await store.write(entries)
+                except Exception as error:  # noqa: BLE001  # The caller raises it.
+                    errors.append(error)
+
+        if self._replication.scope.is_closed:
+            raise IndeterminateError(OWNER_CLOSED)
+        task = self._replication.scope.spawn(write(), name="store")
+        try:
+            with storing(ownerships):  # It covers the turns before and after the task.
+                await asyncio.wait([task])
+        except asyncio.CancelledError:
+            self._unattended[task] = _Write(store, entries, errors)
+            task.add_done_callback(self._unattended.pop)
+            raise
+        if task.cancelled():
+            raise IndeterminateError(OWNER_CLOSED)
+        if errors:
+            raise errors.pop()
+
+    async def await_unattended(self, store: Store, entries: Writes) -> Writes:
+        """Wait for the earlier writes whose callers were cancelled; return the `entries` still to write.
+
+        Write-through waits only for writes of the same keys. Write-behind makes one call at a time.
+        """
+        for task, earlier in list(self._unattended.items()):
+            if earlier.store is store and (
+                store.map in self.behind or earlier.entries.keys() & entries
+            ):
+                await asyncio.wait([task])
+                if not (task.cancelled() or earlier.errors):
+                    entries = {
+                        k: one for k, one in entries.items() if earlier.entries.get(k) != one
+                    }
+        return entries
 
     def is_locked(self, map_name: str, key: bytes) -> bool:
         """Return whether a write-through call holds or awaits the lock of a key."""

@@ -30,7 +30,7 @@ from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.stores.intents import decided, intended, intents_of
 from cache.cluster.stores.retries import Place
-from cache.cluster.stores.stores import Stores, queue_of, storing
+from cache.cluster.stores.stores import Stores, queue_of
 from cache.cluster.transport.failures import failure_to_exception
 from cache.cluster.wire.messages import Done, Failure
 from cache.cluster.wire.registry import Reply
@@ -259,14 +259,14 @@ class WriteThrough:
             raise IndeterminateError(MOVED)
 
     async def _store(self, map_name: str, writes: Sequence[Decided]) -> None:
-        ownerships = [one.ownership for one in writes]
+        store, ownerships = self._stores.through[map_name], [one.ownership for one in writes]
+        entries = {one.key: (one.entry.value, one.entry.hlc) for one in writes}
+        unwritten = await self._stores.await_unattended(store, entries)
         if not all(self._serves(one) and self._stores.may_write(one) for one in ownerships):
             raise IndeterminateError(MOVED)
         for one in writes:  # A running load would return a stale value.
             self._leases.outdate((one.ownership.partition, map_name, one.key))
-        entries = {one.key: (one.entry.value, one.entry.hlc) for one in writes}
-        with storing(ownerships):
-            await self._stores.through[map_name].write(entries)
+        await self._stores.write(store, ownerships, unwritten)
 
     def _commit(self, map_name: str, write: Decided) -> ReplyOrAwaitable | CacheError:
         """Commit a write that the store has accepted, and remove its intent and any older queued write."""

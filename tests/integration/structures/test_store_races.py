@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 from collections.abc import Callable, Coroutine, Mapping
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -380,3 +381,62 @@ def test_a_write_through_without_effect_does_not_show_an_unconfirmed_write(verb:
 
     stores = {"users": StoreConfig(store=rows, read=False)}
     run_cluster(scene, size=2, replica_count=2, partition_count=2, stores=stores)
+
+
+class BlockingDriver(RecordingStore):
+    """A store whose first write lands after 1.5 s even if it is cancelled, as in a thread."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.database: asyncio.AbstractEventLoop | None = None
+        """An event loop that outlives the members."""
+        self.is_slow = True
+
+    async def store_many(self, items: Mapping[Key, Any], versions: Mapping[Key, int]) -> None:
+        assert self.database is not None
+        seconds, self.is_slow = 1.5 if self.is_slow else 0.0, False
+        self.database.call_later(seconds, self.rows.update, items)
+        await _advance(seconds + 0.001)
+
+
+@pytest.mark.parametrize(
+    ("write", "event"),
+    [
+        ("through", "cancellation"),
+        *itertools.product(("through", "behind"), ("restart", "restart without dumps", "leave")),
+    ],
+)
+def test_a_write_within_its_timeout_lands_before_the_next_one(
+    tmp_path: Path, write: str, event: str
+) -> None:
+    """A leave stops flushing after half of `leave_timeout`, which is during the call."""
+    rows = BlockingDriver()
+
+    async def scenario(cluster: TestCluster) -> None:
+        rows.database = asyncio.get_running_loop()
+        owner = await cluster.owner_of(0)
+        writing = asyncio.ensure_future(cluster.member(owner).map("users").set("ada", "old"))
+        await cluster.sleep(0.1)
+        if event == "cancellation":
+            writing.cancel()
+        else:
+            await cluster.remove_member(owner)
+        assert not rows.is_slow
+        member = cluster.members[0] if cluster.members else await cluster.restart(owner)
+
+        await member.map("users").set("ada", "new")
+        await cluster.sleep(0.1)
+        await cluster.remove_member(member.index)
+        await cluster.sleep(2.0)
+
+        assert {"ada": "new"} == rows.rows
+        await asyncio.gather(writing, return_exceptions=True)
+
+    run_cluster(
+        scenario,
+        size=2 if event == "leave" else 1,
+        partition_count=1,
+        leave_timeout=0.8,
+        dump_dir=str(tmp_path) if event == "restart" else None,
+        stores={"users": StoreConfig(store=rows, write=write, delay=60.0)},
+    )

@@ -385,10 +385,12 @@ async def test_a_write_whose_caller_gave_up_is_finished(cluster: TestCluster) ->
     rows.after = 0.0
 
     async def is_finished() -> bool:
-        return [{"ada": 1}, {"ada": 2}, {"ada": 2}] == rows.writes
+        return 1 == await cluster.member(0).map("users").size()
 
-    await cluster.eventually(is_finished, what="the second store call")
+    assert not await is_finished()
+    await cluster.eventually(is_finished, what="the commit of the write")
     assert 2 == await cluster.member(0).map("users").get("ada")
+    assert ([{"ada": 1}, {"ada": 2}], []) == (rows.writes, rows.loads)
 
 
 @pytest.mark.parametrize("ending", ["cancelled", "fails", "stores nothing"])
