@@ -26,4 +26,6 @@ class GuardedLogger(logging.LoggerAdapter[logging.Logger]):
         except Exception as error:  # noqa: BLE001  # An application's code may raise anything.
             text = str(msg) % args if args else msg
             with suppress(Exception):  # Standard error may be closed or absent.
+                if cause := options.get("exc_info"):
+                    text = f"{text} error={error.__context__ if cause is True else cause!r}"
                 sys.stderr.write(f"{self.name}: {text} (logging this raised {error!r:.200})\n")
