@@ -428,7 +428,7 @@ MUTATIONS: Final = (
     Mutation(
         "call a store before the copies know what for",
         "WriteThrough._write_together",
-        skip("replicate intended"),
+        assign("intents", "_Replicating([], False)"),
         f"{STORES_TEST}::test_a_write_takes_effect_once_when_its_owner_dies_after_the_store_has_it",
     ),
     Mutation(

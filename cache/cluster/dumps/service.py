@@ -986,9 +986,9 @@ class Dumps:
             return None
         self._stage = Stage.DUMPING
         self._replication.retire()
-        until = self._clock.monotonic() + (0.0 if self.writer.is_urgent else PENDING_WRITES_TIMEOUT)
         if not self.writer.is_urgent:
             await await_store_calls(self._replication)
+        until = self._clock.monotonic() + (0.0 if self.writer.is_urgent else PENDING_WRITES_TIMEOUT)
         while self._replication.unconfirmed and self._clock.monotonic() < until:  # noqa: ASYNC110
             await asyncio.sleep(PROGRESS_INTERVAL)
         for write in self._roll_back():

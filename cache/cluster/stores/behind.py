@@ -14,12 +14,11 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Collection, Iterator, Sequence
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, suppress
 from itertools import islice
 from random import Random
 from typing import Final
 
-from cache.asyncio_cleanup import time_limit
 from cache.cluster.replication.commits import Commits
 from cache.cluster.replication.entries import Entry
 from cache.cluster.replication.ownership import Change, Overdue, Ownership, PendingWrite
@@ -27,7 +26,7 @@ from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.sending import CONFIRM_TIMEOUT
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.stores.retries import Place, Retries
-from cache.cluster.stores.stores import DELETED, Store, Stores, queue_of
+from cache.cluster.stores.stores import DELETED, Store, Stores, queue_of, storing
 from cache.codec import decode_key
 from cache.errors import CacheError
 from cache.logs import GuardedLogger
@@ -196,12 +195,17 @@ class WriteBehind:
 
     async def _empty(self, store: Store, deadline: float, *, is_last_chance: bool) -> None:
         clock, timestamp = self._replication.clock, self._replication.hlc.last
-        while any(self._queues(store.map)) and clock.monotonic() < deadline:
-            try:
-                async with time_limit(deadline - clock.monotonic()):
-                    is_idle = not await self._flush(store, math.inf)
-            except (CacheError, TimeoutError):
-                is_idle = True
+        scope, is_idle = self._replication.scope, True
+
+        async def flush() -> None:
+            nonlocal is_idle
+            with suppress(CacheError):
+                is_idle = not await self._flush(store, math.inf)
+
+        while any(self._queues(store.map)) and clock.monotonic() < deadline and not scope.is_closed:
+            # The flush outlasts the deadline. A cancelled call could land after the next owner's.
+            is_idle, task = True, scope.spawn(flush(), name=f"behind.{store.map}")
+            await asyncio.wait([task], timeout=deadline - clock.monotonic())
             if not is_last_chance and not self._has_awaited_write(store, timestamp):
                 return
             if is_idle:
@@ -260,17 +264,15 @@ class WriteBehind:
 
     async def _write(self, store: Store, batch: list[Waiting], later: list[list[Waiting]]) -> bool:
         """Write `batch`; return False if it is outdated or migrates. On failure, `later` is retried too."""
-        entries = {key: _unpacked(entry) for _, key, entry in batch}
-        unwritten = await self._stores.await_unattended(store, entries)
-        ownerships = [ownership for ownership, _, _ in batch]
-        if not all(map(self._stores.may_write, ownerships)):
+        if not all(self._stores.may_write(ownership) for ownership, _, _ in batch):
             return False
         retries = self._retries[store.map]
         places = [(ownership.partition, key) for ownership, key, _ in batch]
         if len(self._find(store.map, places)) < len(places):
             return False
         try:
-            await self._stores.write(store, ownerships, unwritten)
+            with storing([ownership for ownership, _, _ in batch]):
+                await store.write({key: _unpacked(entry) for _, key, entry in batch})
         except CacheError as error:
             places += [(ownership.partition, key) for call in later for ownership, key, _ in call]
             if retries.fail(places, error, self._replication.clock.monotonic(), batch[0][2].hlc):
@@ -341,14 +343,14 @@ def _queued(ownership: Ownership, queue: str, key: bytes, overdue: Overdue) -> E
 
 
 def _calls(store: Store, batch: list[Waiting]) -> list[list[Waiting]]:
-    """Split a batch, so that each row without a batch method gets its own call and timeout."""
-    batched, unbatched = list[Waiting](), list[list[Waiting]]()
+    """Split a batch into the calls of its store, so that each gets its own check and timeout."""
+    batched, unbatched = dict[bool, list[Waiting]](), list[list[Waiting]]()
     for one in batch:
-        if store.is_atomic(deletes=one[2].value == DELETED):
-            batched.append(one)
+        if store.is_atomic(deletes=(deletes := one[2].value == DELETED)):
+            batched.setdefault(deletes, []).append(one)
         else:
             unbatched.append([one])
-    return [batched, *unbatched] if batched else unbatched
+    return [*(batched[deletes] for deletes in sorted(batched)), *unbatched]
 
 
 def _unpacked(entry: Entry) -> tuple[bytes | None, int]:

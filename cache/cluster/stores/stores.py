@@ -14,14 +14,22 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sequence,
+)
 from contextlib import asynccontextmanager, contextmanager
 from contextvars import Context
 from itertools import accumulate
 from traceback import format_exception_only
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeVar
 
-from cache.asyncio_cleanup import FutureWaiters, shielded, time_limit
+from cache.asyncio_cleanup import FutureWaiters, mark_retrieved, shielded, time_limit
 from cache.cluster.config.cluster import OPERATION_TIMEOUT_MAX
 from cache.cluster.config.maps import QUEUE
 from cache.cluster.config.stores import BEHIND, THROUGH, StoreConfig, overrides
@@ -56,14 +64,14 @@ from cache.values import ValueCodec
 
 logger = GuardedLogger(__name__)
 
+T = TypeVar("T")
+
 QUEUE_RESERVE: Final = 0.125
 """Fraction of the memory limit for the partitions whose write-behind queue is over its own limit."""
 
 DELETED: Final = b"\x00"
 WRITTEN: Final = b"\x01"
 """First byte of a queue entry. The value follows `WRITTEN`."""
-
-OWNER_CLOSED: Final = "the key's owner closed during a write to its store"
 
 RESTORED_TTL: Final = 1.0
 """Seconds to live of a value that is read from the queue. Only the store knows the row's time to live."""
@@ -87,19 +95,6 @@ assert WAIT_MAX > 0, "records must outlast the retries of a request and its time
 
 Row = tuple[bytes, float] | StoreError | None
 """The store's result for one key: (encoded value, time to live), an error, or None if it has no value."""
-
-
-Writes = Mapping[bytes, tuple[bytes | None, int]]
-"""Each key's encoded value (None to delete) and version."""
-
-
-class _Write(NamedTuple):
-    """A running call of `Store.write`."""
-
-    store: Store
-    entries: Writes
-    errors: list[Exception]
-    """The call's error, once it has failed."""
 
 
 class StoreQuery(NamedTuple):
@@ -160,8 +155,8 @@ class Store:
         """Return whether a batch is one call. Otherwise `MapStore` loops, and may fail halfway."""
         return overrides(self.config.store, "delete_many" if deletes else "store_many")
 
-    async def write(self, entries: Writes) -> None:
-        """Write to the store.
+    async def write(self, entries: Mapping[bytes, tuple[bytes | None, int]]) -> None:
+        """Write to the store. `entries` has each key's encoded value (None to delete) and version.
 
         Raises:
             StoreError: the store rejected a call. Nothing was stored if the batch `is_atomic`.
@@ -307,8 +302,8 @@ class Stores:
         self.overflowed: set[str] = set()
         """The maps whose full queues have rejected a write since their last flush began."""
         self._key_locks: dict[tuple[str, bytes], tuple[asyncio.Lock, list[None]]] = {}
-        self._unattended: dict[asyncio.Task[None], _Write] = {}
-        """The running writes whose callers were cancelled."""
+        self._heirs: dict[tuple[str, bytes], asyncio.Task[None]] = {}
+        """For a key whose lock's holder was just cancelled: the task that keeps that holder's locks."""
         self.is_stopped = False
         """Whether no write to a store may start, because this member's successor may write soon."""
 
@@ -475,52 +470,6 @@ class Stores:
         is_current = ownership.serving and not self._replication.awaits_entries(ownership.partition)
         return is_owner and is_current and now >= ownership.stores_resume_at and not self.is_stopped
 
-    async def write(self, store: Store, ownerships: Sequence[Ownership], entries: Writes) -> None:
-        """Run `Store.write`, and postpone the handover of these partitions until it ends.
-
-        A cancellation leaves the write running, because a driver's thread or a sent statement would continue
-        anyway. Call `await_unattended` and then `may_write` first, or that write could land after this one.
-        """
-        errors: list[Exception] = []
-
-        async def write() -> None:
-            with storing(ownerships):
-                try:
-                    await store.write(entries)
-                except Exception as error:  # noqa: BLE001  # The caller raises it.
-                    errors.append(error)
-
-        if self._replication.scope.is_closed:
-            raise IndeterminateError(OWNER_CLOSED)
-        task = self._replication.scope.spawn(write(), name="store")
-        try:
-            with storing(ownerships):  # It covers the turns before and after the task.
-                await asyncio.wait([task])
-        except asyncio.CancelledError:
-            self._unattended[task] = _Write(store, entries, errors)
-            task.add_done_callback(self._unattended.pop)
-            raise
-        if task.cancelled():
-            raise IndeterminateError(OWNER_CLOSED)
-        if errors:
-            raise errors.pop()
-
-    async def await_unattended(self, store: Store, entries: Writes) -> Writes:
-        """Wait for the earlier writes whose callers were cancelled; return the `entries` still to write.
-
-        Write-through waits only for writes of the same keys. Write-behind makes one call at a time.
-        """
-        for task, earlier in list(self._unattended.items()):
-            if earlier.store is store and (
-                store.map in self.behind or earlier.entries.keys() & entries
-            ):
-                await asyncio.wait([task])
-                if not (task.cancelled() or earlier.errors):
-                    entries = {
-                        k: one for k, one in entries.items() if earlier.entries.get(k) != one
-                    }
-        return entries
-
     def is_locked(self, map_name: str, key: bytes) -> bool:
         """Return whether a write-through call holds or awaits the lock of a key."""
         return (map_name, key) in self._key_locks
@@ -545,6 +494,15 @@ class Stores:
         held: list[asyncio.Lock] = []
         for place in places:
             self._key_locks.setdefault(place, (asyncio.Lock(), []))[1].append(None)
+
+        def release(*_: object) -> None:
+            for lock in held:
+                lock.release()
+            for place in places:
+                self._key_locks[place][1].pop()
+                if not self._key_locks[place][1]:
+                    del self._key_locks[place]
+
         try:
             async with self._until(map_name, deadline):
                 for place in places:
@@ -552,12 +510,40 @@ class Stores:
                     held.append(self._key_locks[place][0])
             yield
         finally:
-            for lock in held:
-                lock.release()
-            for place in places:
-                self._key_locks[place][1].pop()
-                if not self._key_locks[place][1]:
-                    del self._key_locks[place]
+            if inherited := self._heirs.keys() & places[: len(held)]:
+                self._heirs.pop(inherited.pop()).add_done_callback(release)
+            else:
+                release()
+
+    async def complete(self, map_name: str, key: bytes, write: Callable[[], Awaitable[T]]) -> T:
+        """Run `write` to its end, even if the caller is cancelled. The caller has locked `key`.
+
+        A cancellation would not stop a driver's thread or a sent statement, which could then land after the
+        key's next write. So all locks of the caller's `locked` block stay until `write` has ended.
+
+        Raises:
+            IndeterminateError: this member has closed.
+        """
+        scope = self._replication.scope
+        outcome: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+
+        async def run() -> None:
+            try:
+                outcome.set_result(await write())
+            except Exception as error:  # noqa: BLE001  # The caller raises it.
+                outcome.set_exception(error)
+                mark_retrieved(outcome)
+
+        if not scope.is_closed:
+            task = scope.spawn(run(), name="store")
+            try:
+                await asyncio.wait([task])
+            except asyncio.CancelledError:
+                self._heirs[map_name, key] = task
+                raise
+        if not outcome.done():
+            raise IndeterminateError("the key's owner closed during a write to its store")
+        return outcome.result()
 
     # -- reads -------------------------------------------------------------------------------
 

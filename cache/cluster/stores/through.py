@@ -14,6 +14,7 @@ import asyncio
 import math
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 from cache.cluster.hlc import loaded_above
@@ -30,7 +31,7 @@ from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.stores.intents import decided, intended, intents_of
 from cache.cluster.stores.retries import Place
-from cache.cluster.stores.stores import Stores, queue_of
+from cache.cluster.stores.stores import Stores, queue_of, storing
 from cache.cluster.transport.failures import failure_to_exception
 from cache.cluster.wire.messages import Done, Failure
 from cache.cluster.wire.registry import Reply
@@ -64,6 +65,21 @@ class Decided(NamedTuple):
     entry: Entry
     reply: Reply
     operations: Sequence[OperationRecord]
+
+
+class _Replicating(NamedTuple):
+    """Changes of intents on their way to the replicas."""
+
+    pending: list[PendingWrite | None]
+    has_moved: bool
+
+    async def confirmed(self) -> None:
+        """Wait for the replicas. Raise `IndeterminateError` if a partition has moved before its change."""
+        for one in self.pending:
+            if one is not None:
+                await one.future
+        if self.has_moved:
+            raise IndeterminateError(MOVED)
 
 
 class WriteThrough:
@@ -169,17 +185,21 @@ class WriteThrough:
         async with self._stores.locked(map_name, [key for _, key in places], deadline):
             if begun := self._begun(map_name, places):
                 _check_confirmed(map_name, begun)
-                try:
-                    await self._store(map_name, begun)
-                except (CacheError, asyncio.CancelledError) as error:
-                    self._invalidate(map_name, begun)
-                    if isinstance(error, StoreError):
-                        raise StoreError(f"{BLOCKED}: {error}") from error.__cause__
-                    raise
-                for one in begun:
-                    self._commit(map_name, one)
+                finish = partial(self._finish_begun, map_name, begun)
+                await self._stores.complete(map_name, begun[0].key, finish)
             self._stores.check_deadline(map_name, deadline)
             yield
+
+    async def _finish_begun(self, map_name: str, begun: Sequence[Decided]) -> None:
+        try:
+            await self._store(map_name, begun)
+        except (CacheError, asyncio.CancelledError) as error:
+            self._invalidate(map_name, begun)
+            if isinstance(error, StoreError):
+                raise StoreError(f"{BLOCKED}: {error}") from error.__cause__
+            raise
+        for one in begun:
+            self._commit(map_name, one)
 
     async def delete(
         self, ownership: Ownership, keys: Sequence[bytes], done: OperationRecord, deadline: float
@@ -229,44 +249,48 @@ class WriteThrough:
         self, map_name: str, writes: Sequence[Decided], *, as_one: bool = False
     ) -> list[ReplyOrAwaitable | CacheError]:
         now, groups = self._now(), [writes] if as_one else [[one] for one in writes]
-        try:
-            await self._replicate(
-                groups, lambda one: intended(map_name, one.key, one.entry, one.operations, now)
-            )
-            await self._store(map_name, writes)
-        except (IndeterminateError, asyncio.CancelledError):
-            self._invalidate(map_name, writes)
-            raise
-        except Exception:
-            await self._replicate(groups, lambda one: self._stores.finished(map_name, one.key))
-            raise
-        return [self._commit(map_name, one) for one in writes]
+        # The intents must follow the decision without an await, so they precede the task.
+        intents = self._replicate(
+            groups, lambda one: intended(map_name, one.key, one.entry, one.operations, now)
+        )
 
-    async def _replicate(
+        async def store_and_commit() -> list[ReplyOrAwaitable | CacheError]:
+            try:
+                await intents.confirmed()
+                await self._store(map_name, writes)
+            except (IndeterminateError, asyncio.CancelledError):
+                self._invalidate(map_name, writes)
+                raise
+            except Exception:
+                removals = self._replicate(
+                    groups, lambda one: self._stores.finished(map_name, one.key)
+                )
+                await removals.confirmed()
+                raise
+            return [self._commit(map_name, one) for one in writes]
+
+        return await self._stores.complete(map_name, writes[0].key, store_and_commit)
+
+    def _replicate(
         self, groups: Sequence[Sequence[Decided]], change: Callable[[Decided], Change]
-    ) -> None:
-        """Commit the changes of each group as one write, and wait until the replicas confirm them."""
-        pending, is_any_left = list[PendingWrite | None](), False
-        for group in groups:
-            if self._serves(ownership := group[0].ownership):
-                pending.append(self._commits.commit(ownership, [change(one) for one in group]))
-            else:
-                is_any_left = True
-        for one in pending:
-            if one is not None:
-                await one.future
-        if is_any_left:
-            raise IndeterminateError(MOVED)
+    ) -> _Replicating:
+        """Commit the changes of each group as one write, if its partition is still served here."""
+        pending = [
+            self._commits.commit(group[0].ownership, [change(one) for one in group])
+            for group in groups
+            if self._serves(group[0].ownership)
+        ]
+        return _Replicating(pending, has_moved=len(pending) < len(groups))
 
     async def _store(self, map_name: str, writes: Sequence[Decided]) -> None:
-        store, ownerships = self._stores.through[map_name], [one.ownership for one in writes]
-        entries = {one.key: (one.entry.value, one.entry.hlc) for one in writes}
-        unwritten = await self._stores.await_unattended(store, entries)
+        ownerships = [one.ownership for one in writes]
         if not all(self._serves(one) and self._stores.may_write(one) for one in ownerships):
             raise IndeterminateError(MOVED)
         for one in writes:  # A running load would return a stale value.
             self._leases.outdate((one.ownership.partition, map_name, one.key))
-        await self._stores.write(store, ownerships, unwritten)
+        entries = {one.key: (one.entry.value, one.entry.hlc) for one in writes}
+        with storing(ownerships):
+            await self._stores.through[map_name].write(entries)
 
     def _commit(self, map_name: str, write: Decided) -> ReplyOrAwaitable | CacheError:
         """Commit a write that the store has accepted, and remove its intent and any older queued write."""

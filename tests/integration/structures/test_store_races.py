@@ -197,12 +197,13 @@ def test_a_write_that_ends_during_a_postponed_handover_is_finished() -> None:
 
 def test_an_unfinished_bad_row_blocks_no_other_of_its_batch() -> None:
     rows, good = Moody(), dict.fromkeys(range(8), "good")
-    rows.before = 0.1
+    rows.before = 60.0  # The first call times out, so its outcome is unknown.
 
     async def use(node: Node) -> None:
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(node.map("users").set_many({**good, 8: "bad"}), 0.05)
-        await _advance(3.0)
+        rows.before = 0.1
+        await _advance(5.0)
 
         assert good == rows.rows
 
@@ -440,3 +441,39 @@ def test_a_write_within_its_timeout_lands_before_the_next_one(
         dump_dir=str(tmp_path) if event == "restart" else None,
         stores={"users": StoreConfig(store=rows, write=write, delay=60.0)},
     )
+
+
+def test_a_rejected_write_whose_caller_gave_up_is_not_repeated() -> None:
+    """Its intent would otherwise block the key for as long as the store rejects the value."""
+    rows = RecordingStore()
+    rows.before, rows.is_down = 0.2, True
+
+    async def use(node: Node) -> None:
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(node.map("users").set("ada", "bad"), 0.1)
+        await _advance(0.2)
+        rows.is_down = False
+
+        await node.map("users").set("ada", "good")
+
+        assert [{"ada": "good"}] == rows.writes
+
+    _alone(use, rows)
+
+
+def test_a_member_that_dumps_does_not_begin_the_deletes_of_its_running_batch(
+    tmp_path: Path,
+) -> None:
+    rows = RecordingStore()
+
+    async def scenario(cluster: TestCluster) -> None:
+        await cluster.member(0).map("users").set_many({"ada": 1, "bob": 2})
+        await cluster.member(0).map("users").delete("bob")
+        rows.after = 1.9
+
+        await cluster.remove_member(0)
+
+        assert [{"ada": 1}] == rows.writes
+
+    stores = {"users": StoreConfig(store=rows, write="behind", delay=60.0)}
+    run_cluster(scenario, size=1, leave_timeout=0.8, dump_dir=str(tmp_path), stores=stores)

@@ -385,11 +385,9 @@ async def test_a_write_whose_caller_gave_up_is_finished(cluster: TestCluster) ->
     rows.after = 0.0
 
     async def is_finished() -> bool:
-        return 1 == await cluster.member(0).map("users").size()
+        return bool(2 == await cluster.member(0).map("users").get("ada"))
 
-    assert not await is_finished()
     await cluster.eventually(is_finished, what="the commit of the write")
-    assert 2 == await cluster.member(0).map("users").get("ada")
     assert ([{"ada": 1}, {"ada": 2}], []) == (rows.writes, rows.loads)
 
 
