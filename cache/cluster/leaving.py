@@ -20,7 +20,6 @@ from cache.cluster.maps.owner import MapOwner
 from cache.cluster.membership.members import MemberState
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.partitions.table import Table
-from cache.cluster.replication.handover import await_store_calls
 from cache.cluster.replication.messages import RetireBackup
 from cache.cluster.replication.ownership import Unconfirmed
 from cache.cluster.replication.repair import Repair
@@ -46,6 +45,9 @@ SESSIONS_TIMEOUT: Final = 1.0
 
 RESPONSE_TIMEOUT: Final = 1.0
 """Seconds that a leave waits for each response of the coordinator. `RetireBackup` gets at least as long."""
+
+STORE_CALLS_TIMEOUT: Final = 3.0
+"""Seconds that a leave waits for running writes to stores. The server may soon kill the worker."""
 
 STARTER_TIMEOUT: Final = 2.0
 """Seconds that a leave waits for the next starting process, to hand over to it."""
@@ -185,7 +187,7 @@ class Leaving:
         1. Flush the write-behind queues. Wait until the owners have the queues that a merge has left here,
            and until the members that stay serve and have enough memory.
         2. Announce the leave, so that the coordinator moves the partitions. Serve until they have moved.
-        3. Dump the entries that no member took.
+        3. Wait for the running writes to stores. Dump the entries that no member took.
         4. Stop serving. Flush the write-behind queues again if no member or dump has taken them.
         5. Wait until the backups have all acknowledged writes.
         6. In a full stop, send the table to those that need it. Withdraw from discovery, and leave.
@@ -203,7 +205,7 @@ class Leaving:
         await self._dumps.until_starters_serve((clock.monotonic() + deadline) / 2)
         await self._until_capacity((clock.monotonic() + deadline) / 2)
         self._announce()
-        relied_on = await self._until_taken(deadline)
+        relied_on = await self._until_taken_and_stored(deadline)
         is_last = not self.has_successor()
         dumped = await self._dump()
         self._has_dumped = True
@@ -323,6 +325,32 @@ class Leaving:
             *(len(staying), needed),
         )
 
+    async def _until_taken_and_stored(self, deadline: float) -> int:
+        """Run `_until_taken`, and then end the writes to stores while this member can still commit them."""
+        relied_on = await self._until_taken(deadline)
+        if await self._stop_store_writes():  # A successor may have joined during that wait.
+            return await self._until_taken(deadline)
+        return relied_on
+
+    async def _stop_store_writes(self) -> bool:
+        """Start no further write to a store, and wait for the running ones; return whether any was running.
+
+        Such a write could otherwise land after those of the next owner.
+        """
+        now, owned = self._replication.clock.monotonic, self._replication.owned.values()
+        deadline = now() + min(STORE_CALLS_TIMEOUT, migration_seconds_max() / 2)
+        self._stores.is_stopped, has_waited = True, False
+        while self.has_tasks and any(one.store_calls for one in owned):
+            if now() >= deadline:
+                logger.warning(
+                    "leaving.store_busy: a write to a store outlasts this member. It can land after a later"
+                    " one, unless the store compares versions"
+                )
+                break
+            has_waited = True
+            await asyncio.sleep(DRAIN_POLL_INTERVAL)
+        return has_waited
+
     async def _until_taken(self, deadline: float) -> int:
         """Wait until this member is no longer needed, no member can replace it, or the deadline passes.
 
@@ -374,8 +402,7 @@ class Leaving:
             if not (self._has_recent_queue(since) or self._queued_for_dead_owners()):
                 break
             await asyncio.sleep(DRAIN_POLL_INTERVAL)
-        self._stores.is_stopped = True
-        await await_store_calls(self._replication)
+        await self._stop_store_writes()
 
     def _has_recent_queue(self, since: float) -> bool:
         """Return whether a partition that this member has owned after `since` has queued writes here.
@@ -447,7 +474,6 @@ class Leaving:
 
     async def _dump(self) -> int | None:
         """Dump the entries that no member took; return their number, or None if they were not saved."""
-        self._stores.is_stopped = True
         if self._needs_dump():
             self._through.invalidate_unfinished()  # While this member serves, it reaches the backups.
             return await self._dumps.write()

@@ -53,7 +53,6 @@ from cache.cluster.membership.suspicion import SUSPICION_MIN
 from cache.cluster.partitions.service import QUORUM_WARNING_INTERVAL
 from cache.cluster.partitions.stalls import STALL_LIMIT, TableCheck
 from cache.cluster.partitions.table import Table, epoch_of
-from cache.cluster.replication.handover import await_store_calls
 from cache.cluster.replication.ownership import PendingWrite
 from cache.cluster.replication.repair import Repair
 from cache.cluster.replication.replica import PartitionReplica
@@ -986,8 +985,6 @@ class Dumps:
             return None
         self._stage = Stage.DUMPING
         self._replication.retire()
-        if not self.writer.is_urgent:
-            await await_store_calls(self._replication)
         until = self._clock.monotonic() + (0.0 if self.writer.is_urgent else PENDING_WRITES_TIMEOUT)
         while self._replication.unconfirmed and self._clock.monotonic() < until:  # noqa: ASYNC110
             await asyncio.sleep(PROGRESS_INTERVAL)

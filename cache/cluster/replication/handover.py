@@ -22,7 +22,6 @@ from cache.cluster.transport.rpc import Peer
 from cache.cluster.wire.messages import Done
 from cache.cluster.wire.registry import Reply
 from cache.errors import IndeterminateError, RemoteProtocolError, UnavailableError
-from cache.exits.supervisor import migration_seconds_max
 
 DRAIN_TIMEOUT: Final = 1.0
 """Seconds beyond the round trip for pending writes to finish. After that, the handover is postponed."""
@@ -32,9 +31,6 @@ DRAIN_INTERVAL: Final = 0.005
 
 STORE_PAUSE: Final = 0.5
 """Seconds without new writes to stores after one has postponed a handover. The coordinator retries sooner."""
-
-STORE_CALLS_TIMEOUT: Final = 3.0
-"""Seconds for which a member that stops waits for its running writes to stores. A kill may follow."""
 
 THAW_TIMEOUT: Final = 3.0
 """Seconds after a release at which this member requests the outcome from the coordinator."""
@@ -160,11 +156,3 @@ class Handover:
                 await asyncio.sleep(RECLAIM_INTERVAL)
         finally:
             self._reclaiming = False
-
-
-async def await_store_calls(replication: ReplicationService) -> None:
-    """Wait briefly for the running writes to stores, which could land after those of the next owner."""
-    now, owned = replication.clock.monotonic, replication.owned.values()
-    deadline = now() + min(STORE_CALLS_TIMEOUT, migration_seconds_max() / 2)
-    while now() < deadline and any(one.store_calls for one in owned):  # noqa: ASYNC110
-        await asyncio.sleep(DRAIN_INTERVAL)

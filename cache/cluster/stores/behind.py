@@ -241,7 +241,7 @@ class WriteBehind:
                 )
                 if replication.stalled or replication.awaits_dumps:
                     break
-                calls = _calls(store, batch)
+                calls = store.calls(batch, lambda one: one[2].value == DELETED)
                 try:
                     while calls and not replication.stalled:
                         call = calls.pop(0)
@@ -340,17 +340,6 @@ def _queued(ownership: Ownership, queue: str, key: bytes, overdue: Overdue) -> E
     else:
         entry = ownership.replica.entry(queue, key)
     return None if entry is None or entry.value is None else entry
-
-
-def _calls(store: Store, batch: list[Waiting]) -> list[list[Waiting]]:
-    """Split a batch into the calls of its store, so that each gets its own check and timeout."""
-    batched, unbatched = dict[bool, list[Waiting]](), list[list[Waiting]]()
-    for one in batch:
-        if store.is_atomic(deletes=(deletes := one[2].value == DELETED)):
-            batched.setdefault(deletes, []).append(one)
-        else:
-            unbatched.append([one])
-    return [*(batched[deletes] for deletes in sorted(batched)), *unbatched]
 
 
 def _unpacked(entry: Entry) -> tuple[bytes | None, int]:

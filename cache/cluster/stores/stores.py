@@ -155,8 +155,19 @@ class Store:
         """Return whether a batch is one call. Otherwise `MapStore` loops, and may fail halfway."""
         return overrides(self.config.store, "delete_many" if deletes else "store_many")
 
+    def calls(self, writes: Iterable[T], is_delete: Callable[[T], bool]) -> list[list[T]]:
+        """Group writes by the calls that they need, so that each call gets its own checks and timeout."""
+        batched: dict[bool, list[T]] = {}
+        unbatched: list[list[T]] = []
+        for one in writes:
+            if self.is_atomic(deletes=is_delete(one)):
+                batched.setdefault(is_delete(one), []).append(one)
+            else:
+                unbatched.append([one])
+        return [*(batched[deletes] for deletes in sorted(batched)), *unbatched]
+
     async def write(self, entries: Mapping[bytes, tuple[bytes | None, int]]) -> None:
-        """Write to the store. `entries` has each key's encoded value (None to delete) and version.
+        """Make one of the `calls`. `entries` has each key's encoded value (None to delete) and version.
 
         Raises:
             StoreError: the store rejected a call. Nothing was stored if the batch `is_atomic`.
@@ -302,7 +313,7 @@ class Stores:
         self.overflowed: set[str] = set()
         """The maps whose full queues have rejected a write since their last flush began."""
         self._key_locks: dict[tuple[str, bytes], tuple[asyncio.Lock, list[None]]] = {}
-        self._heirs: dict[tuple[str, bytes], asyncio.Task[None]] = {}
+        self._outliving: dict[tuple[str, bytes], asyncio.Task[None]] = {}
         """For a key whose lock's holder was just cancelled: the task that keeps that holder's locks."""
         self.is_stopped = False
         """Whether no write to a store may start, because this member's successor may write soon."""
@@ -510,8 +521,8 @@ class Stores:
                     held.append(self._key_locks[place][0])
             yield
         finally:
-            if inherited := self._heirs.keys() & places[: len(held)]:
-                self._heirs.pop(inherited.pop()).add_done_callback(release)
+            if inherited := self._outliving.keys() & places[: len(held)]:
+                self._outliving.pop(inherited.pop()).add_done_callback(release)
             else:
                 release()
 
@@ -539,7 +550,7 @@ class Stores:
             try:
                 await asyncio.wait([task])
             except asyncio.CancelledError:
-                self._heirs[map_name, key] = task
+                self._outliving[map_name, key] = task
                 raise
         if not outcome.done():
             raise IndeterminateError("the key's owner closed during a write to its store")

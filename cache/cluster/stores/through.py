@@ -185,21 +185,25 @@ class WriteThrough:
         async with self._stores.locked(map_name, [key for _, key in places], deadline):
             if begun := self._begun(map_name, places):
                 _check_confirmed(map_name, begun)
-                finish = partial(self._finish_begun, map_name, begun)
+                finish = partial(self._finish_begun, map_name, begun, deadline)
                 await self._stores.complete(map_name, begun[0].key, finish)
             self._stores.check_deadline(map_name, deadline)
             yield
 
-    async def _finish_begun(self, map_name: str, begun: Sequence[Decided]) -> None:
+    async def _finish_begun(self, map_name: str, begun: Sequence[Decided], deadline: float) -> None:
+        """Store and commit unfinished writes, call by call. An error invalidates the remaining keys."""
+        calls = self._stores.through[map_name].calls(begun, lambda one: one.entry.value is None)
         try:
-            await self._store(map_name, begun)
+            while calls:
+                await self._store(map_name, calls[0])
+                for one in calls.pop(0):
+                    self._commit(map_name, one)
+                self._stores.check_deadline(map_name, deadline)
         except (CacheError, asyncio.CancelledError) as error:
-            self._invalidate(map_name, begun)
+            self._invalidate(map_name, [one for call in calls for one in call])
             if isinstance(error, StoreError):
                 raise StoreError(f"{BLOCKED}: {error}") from error.__cause__
             raise
-        for one in begun:
-            self._commit(map_name, one)
 
     async def delete(
         self, ownership: Ownership, keys: Sequence[bytes], done: OperationRecord, deadline: float
@@ -248,6 +252,8 @@ class WriteThrough:
     async def _write_together(
         self, map_name: str, writes: Sequence[Decided], *, as_one: bool = False
     ) -> list[ReplyOrAwaitable | CacheError]:
+        if self._stores.is_stopped:
+            raise UnavailableError("the key's owner is stopping")
         now, groups = self._now(), [writes] if as_one else [[one] for one in writes]
         # The intents must follow the decision without an await, so they precede the task.
         intents = self._replicate(

@@ -22,7 +22,7 @@ pytestmark = pytest.mark.sim
 
 
 def _alone(
-    use: Callable[[Node], Coroutine[Any, Any, None]], rows: RecordingStore, **options: Any
+    use: Callable[[Node], Coroutine[Any, Any, None]], rows: MapStore, **options: Any
 ) -> None:
     """Run `use` on a lone member whose map "users" has the store. Any: fields of `StoreConfig`."""
     run_cluster(
@@ -477,3 +477,70 @@ def test_a_member_that_dumps_does_not_begin_the_deletes_of_its_running_batch(
 
     stores = {"users": StoreConfig(store=rows, write="behind", delay=60.0)}
     run_cluster(scenario, size=1, leave_timeout=0.8, dump_dir=str(tmp_path), stores=stores)
+
+
+def test_a_member_that_stops_acknowledges_the_write_that_it_waits_for() -> None:
+    """Without a dump, the caller's retry would count again."""
+    rows = RecordingStore()
+
+    async def scenario(cluster: TestCluster) -> None:
+        users, rows.after = (await cluster.client()).map("users"), 1.0
+        counting = asyncio.ensure_future(users.incr("ada"))
+        await cluster.sleep(0.1)
+
+        await cluster.remove_member(0)
+
+        assert 1 == await counting == rows.rows["ada"]
+
+    run_cluster(scenario, size=1, partition_count=1, stores={"users": StoreConfig(store=rows)})
+
+
+def test_a_member_that_joins_during_the_wait_for_a_store_gets_the_entries() -> None:
+    rows = RecordingStore()
+
+    async def scenario(cluster: TestCluster) -> None:
+        first, rows.after = cluster.member(0), 1.0
+        await first.map("plain").set("bob", 2)
+        writing = asyncio.ensure_future(first.map("users").set("ada", 1))
+        await cluster.sleep(0.1)
+        leaving = asyncio.ensure_future(cluster.remove_member(0))
+        await cluster.sleep(0.1)
+
+        second = await cluster.add_member(peers=(first.address,))
+        await asyncio.gather(writing, leaving)
+
+        assert 2 == await second.map("plain").get("bob")
+
+    run_cluster(scenario, size=1, partition_count=1, stores={"users": StoreConfig(store=rows)})
+
+
+def test_each_unfinished_write_has_its_own_timeout() -> None:
+    """The store has no batch method, and its three calls together outlast one timeout."""
+    begun, ended = [], []
+
+    class SingleRows(MapStore):
+        is_broken = True
+
+        async def store(self, key: Key, value: object, version: int) -> None:
+            if self.is_broken:
+                raise TimeoutError
+            begun.append(value)
+            await _advance(0.9 if value == "old" else 0.0)
+            ended.append(value)
+
+        async def delete(self, key: Key, version: int) -> None:
+            raise NotImplementedError
+
+    rows = SingleRows()
+
+    async def use(node: Node) -> None:
+        users = node.map("users")
+        writes = (asyncio.wait_for(users.set(key, "old"), 0.001) for key in "abc")
+        await asyncio.gather(*writes, return_exceptions=True)
+        rows.is_broken = False
+
+        await users.set_many(dict.fromkeys("abc", "new"))
+
+        assert ["old"] * 3 + ["new"] * 3 == begun == ended
+
+    _alone(use, rows, read=False)
