@@ -205,7 +205,7 @@ class Leaving:
         await self._dumps.until_starters_serve((clock.monotonic() + deadline) / 2)
         await self._until_capacity((clock.monotonic() + deadline) / 2)
         self._announce()
-        relied_on = await self._until_taken_and_stored(deadline)
+        relied_on, deadline = await self._until_taken_and_stored(deadline)
         is_last = not self.has_successor()
         dumped = await self._dump()
         self._has_dumped = True
@@ -325,31 +325,28 @@ class Leaving:
             *(len(staying), needed),
         )
 
-    async def _until_taken_and_stored(self, deadline: float) -> int:
-        """Run `_until_taken`, and then end the writes to stores while this member can still commit them."""
-        relied_on = await self._until_taken(deadline)
-        if await self._stop_store_writes():  # A successor may have joined during that wait.
-            return await self._until_taken(deadline)
-        return relied_on
+    async def _until_taken_and_stored(self, deadline: float) -> tuple[int, float]:
+        """Run `_until_taken`, and then pause the writes to stores while this member can still commit them.
 
-    async def _stop_store_writes(self) -> bool:
-        """Start no further write to a store, and wait for the running ones; return whether any was running.
-
-        Such a write could otherwise land after those of the next owner.
+        Returns:
+            The result of `_until_taken`, and `deadline` plus the time of the pause. The write-behind queues
+            grow meanwhile, so the last flush must keep its time.
         """
-        now, owned = self._replication.clock.monotonic, self._replication.owned.values()
-        deadline = now() + min(STORE_CALLS_TIMEOUT, migration_seconds_max() / 2)
-        self._stores.is_stopped, has_waited = True, False
-        while self.has_tasks and any(one.store_calls for one in owned):
-            if now() >= deadline:
-                logger.warning(
-                    "leaving.store_busy: a write to a store outlasts this member. It can land after a later"
-                    " one, unless the store compares versions"
-                )
-                break
-            has_waited = True
-            await asyncio.sleep(DRAIN_POLL_INTERVAL)
-        return has_waited
+        relied_on = await self._until_taken(deadline)
+        paused_seconds = await self._pause_stores()
+        if paused_seconds:  # A successor may have joined during the pause.
+            may_migrate = self.has_successor() and self._replication.clock.monotonic() < deadline
+            if may_migrate:
+                self._stores.resume_writes()
+            relied_on = await self._until_taken(deadline)
+            if may_migrate:
+                paused_seconds += await self._pause_stores()
+        return relied_on, deadline + paused_seconds
+
+    async def _pause_stores(self) -> float:
+        """Run `Stores.pause_writes` for as long as the server's kill allows."""
+        timeout = min(STORE_CALLS_TIMEOUT, migration_seconds_max() / 2)
+        return await self._stores.pause_writes(timeout if self.has_tasks else 0.0)
 
     async def _until_taken(self, deadline: float) -> int:
         """Wait until this member is no longer needed, no member can replace it, or the deadline passes.
@@ -393,7 +390,7 @@ class Leaving:
         The backup of a dead owner stays until a table names the next owner.
         """
         since = self._replication.clock.monotonic() - HANDOVER_SECONDS
-        self._stores.is_stopped = False
+        self._stores.resume_writes()
         while True:
             await self._behind.flush(deadline, is_last_chance=True)
             may_wait = is_last and self._replication.clock.monotonic() < deadline
@@ -402,7 +399,7 @@ class Leaving:
             if not (self._has_recent_queue(since) or self._queued_for_dead_owners()):
                 break
             await asyncio.sleep(DRAIN_POLL_INTERVAL)
-        await self._stop_store_writes()
+        await self._pause_stores()
 
     def _has_recent_queue(self, since: float) -> bool:
         """Return whether a partition that this member has owned after `since` has queued writes here.

@@ -241,7 +241,7 @@ class WriteBehind:
                 )
                 if replication.stalled or replication.awaits_dumps:
                     break
-                calls = store.calls(batch, lambda one: one[2].value == DELETED)
+                calls = store.group_by_call(batch, lambda one: one[2].value == DELETED)
                 try:
                     while calls and not replication.stalled:
                         call = calls.pop(0)

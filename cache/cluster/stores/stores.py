@@ -79,6 +79,9 @@ RESTORED_TTL: Final = 1.0
 CLEANUP_TIMEOUT: Final = 1.0
 """Maximum seconds to wait for a cancelled call. Its rollback may hang on a dead connection."""
 
+PAUSE_POLL_INTERVAL: Final = 0.02
+"""Seconds between two checks of `Stores.pause_writes`."""
+
 FAILING_MIN: Final = 3
 """A store counts as failing after this many failed calls in a row."""
 
@@ -155,7 +158,7 @@ class Store:
         """Return whether a batch is one call. Otherwise `MapStore` loops, and may fail halfway."""
         return overrides(self.config.store, "delete_many" if deletes else "store_many")
 
-    def calls(self, writes: Iterable[T], is_delete: Callable[[T], bool]) -> list[list[T]]:
+    def group_by_call(self, writes: Iterable[T], is_delete: Callable[[T], bool]) -> list[list[T]]:
         """Group writes by the calls that they need, so that each call gets its own checks and timeout."""
         batched: dict[bool, list[T]] = {}
         unbatched: list[list[T]] = []
@@ -167,7 +170,7 @@ class Store:
         return [*(batched[deletes] for deletes in sorted(batched)), *unbatched]
 
     async def write(self, entries: Mapping[bytes, tuple[bytes | None, int]]) -> None:
-        """Make one of the `calls`. `entries` has each key's encoded value (None to delete) and version.
+        """Store or delete rows. `entries` has each key's encoded value (None to delete) and version.
 
         Raises:
             StoreError: the store rejected a call. Nothing was stored if the batch `is_atomic`.
@@ -315,7 +318,7 @@ class Stores:
         self._key_locks: dict[tuple[str, bytes], tuple[asyncio.Lock, list[None]]] = {}
         self._outliving: dict[tuple[str, bytes], asyncio.Task[None]] = {}
         """For a key whose lock's holder was just cancelled: the task that keeps that holder's locks."""
-        self.is_stopped = False
+        self.is_paused = False
         """Whether no write to a store may start, because this member's successor may write soon."""
 
     def failing(self) -> list[str]:
@@ -479,7 +482,32 @@ class Stores:
         now = self._replication.clock.monotonic()
         is_owner = self._replication.owned.get(ownership.partition) is ownership
         is_current = ownership.serving and not self._replication.awaits_entries(ownership.partition)
-        return is_owner and is_current and now >= ownership.stores_resume_at and not self.is_stopped
+        return is_owner and is_current and now >= ownership.stores_resume_at and not self.is_paused
+
+    async def pause_writes(self, timeout: float) -> float:
+        """Start no further write to a store, and wait up to `timeout` for the running ones.
+
+        They could otherwise land after the writes of the next owner.
+
+        Returns:
+            The seconds of the wait; 0 if no write was running.
+        """
+        now, owned = self._replication.clock.monotonic, self._replication.owned.values()
+        self.is_paused, began_at, seconds = True, now(), 0.0
+        while any(one.store_calls for one in owned):
+            if seconds >= timeout:
+                logger.warning(
+                    "leaving.store_busy: a write to a store outlasts this member. It can land after a later"
+                    " one, unless the store compares versions"
+                )
+                break
+            await asyncio.sleep(PAUSE_POLL_INTERVAL)
+            seconds = now() - began_at
+        return seconds
+
+    def resume_writes(self) -> None:
+        """Undo `pause_writes`."""
+        self.is_paused = False
 
     def is_locked(self, map_name: str, key: bytes) -> bool:
         """Return whether a write-through call holds or awaits the lock of a key."""

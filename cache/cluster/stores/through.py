@@ -192,7 +192,9 @@ class WriteThrough:
 
     async def _finish_begun(self, map_name: str, begun: Sequence[Decided], deadline: float) -> None:
         """Store and commit unfinished writes, call by call. An error invalidates the remaining keys."""
-        calls = self._stores.through[map_name].calls(begun, lambda one: one.entry.value is None)
+        calls = self._stores.through[map_name].group_by_call(
+            begun, lambda one: one.entry.value is None
+        )
         try:
             while calls:
                 await self._store(map_name, calls[0])
@@ -252,7 +254,7 @@ class WriteThrough:
     async def _write_together(
         self, map_name: str, writes: Sequence[Decided], *, as_one: bool = False
     ) -> list[ReplyOrAwaitable | CacheError]:
-        if self._stores.is_stopped:
+        if self._stores.is_paused:
             raise UnavailableError("the key's owner is stopping")
         now, groups = self._now(), [writes] if as_one else [[one] for one in writes]
         # The intents must follow the decision without an await, so they precede the task.

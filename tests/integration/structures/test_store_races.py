@@ -544,3 +544,24 @@ def test_each_unfinished_write_has_its_own_timeout() -> None:
         assert ["old"] * 3 + ["new"] * 3 == begun == ended
 
     _alone(use, rows, read=False)
+
+
+def test_the_wait_for_one_store_leaves_time_to_flush_another() -> None:
+    """The member still acknowledges writes while it waits, and no dump takes its queue."""
+    slow, queued = RecordingStore(), RecordingStore()
+    slow.after = 1.8
+
+    async def scenario(cluster: TestCluster) -> None:
+        client = await cluster.client()
+        writing = asyncio.ensure_future(client.map("users").set("ada", 1))
+        await cluster.sleep(0.1)
+        leaving = asyncio.ensure_future(cluster.remove_member(0))
+        await cluster.sleep(0.1)
+
+        await client.map("visits").set("ada", 2)
+        await asyncio.gather(writing, leaving)
+
+        assert {"ada": 2} == queued.rows
+
+    stores = {"users": StoreConfig(store=slow), "visits": StoreConfig(store=queued, write="behind")}
+    run_cluster(scenario, size=1, partition_count=1, leave_timeout=1.0, stores=stores)
