@@ -21,11 +21,11 @@ class GuardedLogger(logging.LoggerAdapter[logging.Logger]):
     def log(self, level: int, msg: object, *args: object, **options: Any) -> None:
         """Log like `logging.Logger.log`. The record names the caller's file and line."""
         # Any: the keyword arguments of `logging.Logger.log`.
+        cause = sys.exception() if options.get("exc_info") is True else options.get("exc_info")
         try:
             self.logger.log(level, msg, *args, stacklevel=2, **options)
         except Exception as error:  # noqa: BLE001  # An application's code may raise anything.
             text = str(msg) % args if args else msg
             with suppress(Exception):  # Standard error may be closed or absent.
-                if cause := options.get("exc_info"):
-                    text = f"{text} error={error.__context__ if cause is True else cause!r}"
+                text = f"{text} error={cause!r}" if cause else text
                 sys.stderr.write(f"{self.name}: {text} (logging this raised {error!r:.200})\n")

@@ -14,7 +14,10 @@ from cache.testing import TestCluster, run_cluster
 @pytest.fixture
 def _raising_filter() -> Iterator[None]:
     def add_request_id(record: logging.LogRecord) -> bool:
-        raise RuntimeError("outside of a request")
+        try:
+            return bool(record.__dict__["request"])
+        except KeyError:
+            raise RuntimeError("outside of a request") from None
 
     root, handler = logging.getLogger(), logging.StreamHandler()
     handler.addFilter(add_request_id)
@@ -29,6 +32,16 @@ def test_a_record_names_its_caller(caplog: pytest.LogCaptureFixture) -> None:
     [record] = caplog.records
     assert ("cache.shop", "count=1") == (record.name, record.message)
     assert "test_a_record_names_its_caller" == record.funcName
+
+
+@pytest.mark.usefixtures("_raising_filter")
+def test_an_error_that_cannot_be_logged_keeps_its_cause(capsys: pytest.CaptureFixture[str]) -> None:
+    try:
+        divmod(1, 0)
+    except ZeroDivisionError:
+        GuardedLogger("cache.shop").exception("task.failed")
+
+    assert "cache.shop: task.failed error=ZeroDivisionError" in capsys.readouterr().err
 
 
 @pytest.mark.usefixtures("_raising_filter")
