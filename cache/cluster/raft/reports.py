@@ -21,7 +21,7 @@ def explain_outage(host: RaftHost, name: str) -> str:
         return f"{NOT_CREATED}: {group.waits_for or 'the members are being queried'}"
     call = f"call node.consistent.give_up({name!r}, {group.witness.known.hex()!r}"
     remedy = (
-        "; if most voters have lost their logs for good, "
+        "; start the voters that are down. Only if most voters have lost their logs for good, "
         f"{call}, assume_dead=True) to create an empty group"
     )
     if status is None:
