@@ -205,7 +205,7 @@ class Leaving:
         await self._dumps.until_starters_serve((clock.monotonic() + deadline) / 2)
         await self._until_capacity((clock.monotonic() + deadline) / 2)
         self._announce()
-        relied_on, deadline = await self._until_taken_and_stored(deadline)
+        relied_on, deadline = await self._migrate_then_pause_stores(deadline)
         is_last = not self.has_successor()
         dumped = await self._dump()
         self._has_dumped = True
@@ -325,7 +325,7 @@ class Leaving:
             *(len(staying), needed),
         )
 
-    async def _until_taken_and_stored(self, deadline: float) -> tuple[int, float]:
+    async def _migrate_then_pause_stores(self, deadline: float) -> tuple[int, float]:
         """Run `_until_taken`, and then pause the writes to stores while this member can still commit them.
 
         Returns:
@@ -344,7 +344,7 @@ class Leaving:
         return relied_on, deadline + paused_seconds
 
     async def _pause_stores(self) -> float:
-        """Run `Stores.pause_writes` for as long as the server's kill allows."""
+        """Run `Stores.pause_writes` for `STORE_CALLS_TIMEOUT`, or less before gunicorn's kill."""
         timeout = min(STORE_CALLS_TIMEOUT, migration_seconds_max() / 2)
         return await self._stores.pause_writes(timeout if self.has_tasks else 0.0)
 

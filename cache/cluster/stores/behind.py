@@ -203,7 +203,7 @@ class WriteBehind:
                 is_idle = not await self._flush(store, math.inf)
 
         while any(self._queues(store.map)) and clock.monotonic() < deadline and not scope.is_closed:
-            # The flush outlasts the deadline. A cancelled call could land after the next owner's.
+            # The flush continues after the deadline, because a cancelled call could still land.
             is_idle, task = True, scope.spawn(flush(), name=f"behind.{store.map}")
             await asyncio.wait([task], timeout=deadline - clock.monotonic())
             if not is_last_chance and not self._has_awaited_write(store, timestamp):

@@ -317,7 +317,7 @@ class Stores:
         """The maps whose full queues have rejected a write since their last flush began."""
         self._key_locks: dict[tuple[str, bytes], tuple[asyncio.Lock, list[None]]] = {}
         self._outliving: dict[tuple[str, bytes], asyncio.Task[None]] = {}
-        """For a key whose lock's holder was just cancelled: the task that keeps that holder's locks."""
+        """The running writes of callers that were just cancelled, by key. Each keeps its caller's locks."""
         self.is_paused = False
         """Whether no write to a store may start, because this member's successor may write soon."""
 

@@ -46,7 +46,9 @@ from cache.logs import GuardedLogger
 
 logger = GuardedLogger(__name__)
 
-MOVED: Final = "the partition moved during the write; its next owner finishes the write"
+MOVED: Final = (
+    "the partition moved or its owner stopped during the write; the next owner finishes it"
+)
 
 BLOCKED: Final = "an earlier write with an unknown outcome blocks its key, and its retry failed"
 
