@@ -14,7 +14,7 @@ from cache.cluster import LimitsConfig, MapStore, Node, StoreConfig
 from cache.cluster.maps.messages import GetMany
 from cache.cluster.owner.replies import confirmed
 from cache.codec import encode_key
-from cache.errors import NotOwnerError, StoreError, WrongTypeError
+from cache.errors import NotOwnerError, StoreError, UnavailableError, WrongTypeError
 from cache.keys import Key
 from cache.testing import RecordingStore, TestCluster, run_cluster
 
@@ -565,3 +565,44 @@ def test_the_wait_for_one_store_leaves_time_to_flush_another() -> None:
 
     stores = {"users": StoreConfig(store=slow), "visits": StoreConfig(store=queued, write="behind")}
     run_cluster(scenario, size=1, partition_count=1, leave_timeout=1.0, stores=stores)
+
+
+@pytest.mark.parametrize(("seconds", "outlasts"), [(2.0, False), (9.0, True)])
+def test_a_member_waits_briefly_for_a_call_of_its_last_flush(
+    caplog: pytest.LogCaptureFixture, seconds: float, outlasts: bool
+) -> None:
+    """The store is down during the first flush, and the call of the last one passes `leave_timeout`."""
+    rows = RecordingStore()
+    rows.is_down = True
+
+    async def scenario(cluster: TestCluster) -> None:
+        await cluster.member(0).map("users").set("ada", 1)
+        leaving = asyncio.ensure_future(cluster.remove_member(0))
+        await cluster.sleep(0.7)
+        rows.is_down, rows.before = False, seconds
+        await leaving
+
+    stores = {"users": StoreConfig(store=rows, write="behind", delay=60.0, timeout=10.0)}
+    run_cluster(scenario, size=1, partition_count=1, leave_timeout=1.0, stores=stores)
+
+    assert ({} if outlasts else {"ada": 1}) == rows.rows
+    assert outlasts == ("leaving.store_busy" in caplog.text)
+
+
+def test_a_member_that_waits_for_its_store_rejects_new_writes() -> None:
+    rows = RecordingStore()
+    rows.after = 1.5
+
+    async def scenario(cluster: TestCluster) -> None:
+        users = (await cluster.client(operation_timeout=0.5)).map("users")
+        writing = asyncio.ensure_future(cluster.member(0).map("users").set("ada", 1))
+        await cluster.sleep(0.1)
+        leaving = asyncio.ensure_future(cluster.remove_member(0))
+        await cluster.sleep(0.1)
+
+        with pytest.raises(UnavailableError, match="is stopping"):
+            await users.set("bob", 2)
+
+        await asyncio.gather(writing, leaving)
+
+    run_cluster(scenario, size=1, partition_count=1, stores={"users": StoreConfig(store=rows)})
