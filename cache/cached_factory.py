@@ -32,7 +32,7 @@ def unlimited(
 
 
 def has_ended(limit: RequestLimit, error: Exception) -> bool:
-    """Return whether `limit` has ended a request with `error`, and not one of the cache's own timeouts."""
+    """Return whether `error` is a timeout of `limit`. The cache's own timeouts do not count."""
     return limit is not unlimited and type(error.__cause__) is TimeoutError
 
 

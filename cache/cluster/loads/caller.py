@@ -135,7 +135,7 @@ class Loader:
     async def _outlast_failover(
         self, load: Callable[[], Awaitable[LoadResult]], key: Key, limit: RequestLimit
     ) -> LoadResult:
-        """Run a load whose value must be stored. If the owner is silent, wait for a failover and repeat it.
+        """Run a load whose value must be stored. If the owner is silent, load again after the failover.
 
         The wait is outside the flight, because the flight's other callers need no stored value. One
         repetition is not enough, because it may join a flight that began before the failover.

@@ -319,7 +319,7 @@ class Stores:
         self._outliving: dict[tuple[str, bytes], asyncio.Task[None]] = {}
         """The running writes of callers that were just cancelled, by key. Each keeps its caller's locks."""
         self.is_paused = False
-        """Whether no write to a store may start, because this member's successor may write soon."""
+        """Whether `pause_writes` blocks new writes to stores."""
 
     def failing(self) -> list[str]:
         """Return the maps whose stores keep failing. A single rejected row does not count."""

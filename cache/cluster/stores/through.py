@@ -259,7 +259,7 @@ class WriteThrough:
         if self._stores.is_paused:
             raise UnavailableError("the key's owner is stopping")
         now, groups = self._now(), [writes] if as_one else [[one] for one in writes]
-        # The intents must follow the decision without an await, so they precede the task.
+        # No await may separate the decision from its intents, so commit them outside the task.
         intents = self._replicate(
             groups, lambda one: intended(map_name, one.key, one.entry, one.operations, now)
         )
