@@ -606,3 +606,31 @@ def test_a_member_that_waits_for_its_store_rejects_new_writes() -> None:
         await asyncio.gather(writing, leaving)
 
     run_cluster(scenario, size=1, partition_count=1, stores={"users": StoreConfig(store=rows)})
+
+
+def test_a_member_writes_to_its_stores_again_while_it_waits_for_a_late_successor(
+    tmp_path: Path,
+) -> None:
+    """The successor joins during the first store call and hangs. The second outlasts `leave_timeout`."""
+    slow, queued = RecordingStore(), RecordingStore()
+    slow.before, queued.before = 1.0, 1.9
+
+    async def scenario(cluster: TestCluster) -> None:
+        first, client = cluster.member(0), await cluster.client()
+        writing = asyncio.ensure_future(client.map("users").set("ada", 1))
+        await cluster.sleep(0.1)
+        leaving = asyncio.ensure_future(cluster.remove_member(0))
+        await cluster.sleep(0.1)
+        await client.map("visits").set("ada", 2)
+
+        second = await cluster.add_member(peers=(first.address,))
+        await cluster.pause(second.index)
+        await leaving
+
+        assert {"ada": 2} == queued.rows
+        await cluster.resume(second.index)
+        await writing
+
+    stores = {"users": StoreConfig(store=slow), "visits": StoreConfig(store=queued, write="behind")}
+    options: dict[str, Any] = {"dump_dir": str(tmp_path), "stores": stores}  # Any: settings
+    run_cluster(scenario, size=1, partition_count=1, leave_timeout=1.5, **options)
