@@ -539,7 +539,7 @@ class MapOwner:
             response = self._start_part(request, peer, table, broken)
             if asyncio.iscoroutine(response):  # Without a verdict, the next part would overtake it.
                 response = await outcome(response, None)
-                is_overdue = self._now() > deadline
+                is_overdue = self.stores.is_overdue(deadline)
                 if isinstance(response, IndeterminateError):
                     broken[request.map, request.key] = None  # The store may not have the write yet.
             responses.append(self._end_part(request, response, table, broken))

@@ -417,6 +417,7 @@ class Removals:
         self, ownership: Ownership, name: str, keys: Sequence[bytes], deadline: float
     ) -> AbstractAsyncContextManager[None]:
         if name not in self._stores.through:
+            self._stores.check_deadline(name, deadline)
             return nullcontext()
         return self._through.locked(name, [(ownership.partition, key) for key in keys], deadline)
 

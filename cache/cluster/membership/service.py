@@ -104,6 +104,9 @@ DOUBT_SECONDS: Final = 3.0
 class MembershipService:
     """Maintains the member list: joins the cluster, detects failures and leaves."""
 
+    failure_noted_at = -math.inf
+    """The instant of the last event in `FAILURES`."""
+
     def __init__(
         self,
         *,
@@ -415,6 +418,8 @@ class MembershipService:
 
     def _update_doubt(self, event: str) -> None:
         """Keep this member in doubt while it suspects another one, and shortly after every failure."""
+        if event in FAILURES:
+            self.failure_noted_at = self._clock.monotonic()
         if event in FAILURES or self._is_suspecting:
             self._is_suspecting = bool(self._swim.view.suspicions)
             self._rpc.doubt_for(math.inf if self._is_suspecting else DOUBT_SECONDS)

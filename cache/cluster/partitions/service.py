@@ -282,6 +282,10 @@ class PartitionService:
         """Return whether `member` is live in this member's view, whatever the table says."""
         return any(one.id == member for one in self._membership.members())
 
+    def has_seen_failure(self, since: float) -> bool:
+        """Return whether this member has stalled, or has seen a sign of a split, after an instant."""
+        return max(self.stalls.checked_at, self._membership.failure_noted_at) > since
+
     def replica_count(self) -> int:
         """Return the coordinator's `replica_count`. This member's own may differ during a deploy."""
         elected = elect(self._membership.members())

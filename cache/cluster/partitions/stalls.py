@@ -8,6 +8,7 @@ discards the replicas whose partitions the others have kept.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Collection
 from typing import Final, NamedTuple
 
@@ -66,6 +67,8 @@ class Stalls:
         lifetime = config.tombstone_lifetime
         self.outliving_seconds = lifetime - min(MERGE_SECONDS, lifetime / 2)
         """The length of a stall after which the tombstones of missed deletes may be gone at the merge."""
+        self.checked_at = -math.inf
+        """The instant at which the last stall ended."""
         self._holds_data = config.data
         self._now = now
         self._running_since = self._seen_at = now()
@@ -111,6 +114,7 @@ class Stalls:
 
     def mark_checked(self) -> None:
         """Record that the check of the table is over. Call this before the validity is extended."""
+        self.checked_at = self._now()
         if self._ends_uptime():
             self._running_since = self._now()
 

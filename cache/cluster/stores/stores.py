@@ -45,7 +45,7 @@ from cache.cluster.replication.ownership import Change, Ownership
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.stores.intents import decided, finished, intents_of
 from cache.cluster.stores.retries import Place
-from cache.cluster.transport.inbound import AGE_MAX
+from cache.cluster.transport.inbound import AGE_MAX, WRITE_AGE_MAX
 from cache.cluster.wire.messages import NEVER
 from cache.codec import decode_key, tags_of, untagged, with_tags
 from cache.errors import (
@@ -306,6 +306,7 @@ class Stores:
         self._commits = commits
         self._leases = leases
         self._checked_at = 0.0
+        self._wait_max = min(WAIT_MAX, replication.config.operation_timeout)
         configs, limit = replication.config.stores, replication.config.limits.value_bytes_max
         stores = {name: Store(name, config, limit, metrics) for name, config in configs.items()}
         self.reading = {n: s for n, s in stores.items() if s.config.read}
@@ -334,20 +335,35 @@ class Stores:
 
     def deadline(self) -> float:
         """Return the instant after which a request that arrives now must not start a write."""
-        replication = self._replication
-        return replication.clock.monotonic() + min(WAIT_MAX, replication.config.operation_timeout)
+        return self._replication.clock.monotonic() + self._wait_max
+
+    def is_overdue(self, deadline: float) -> bool:
+        """Return whether the request that got this result of `deadline()` must not start a write.
+
+        A failure during the wait shortens the deadline to `WRITE_AGE_MAX`, which is too short for a failover.
+        Otherwise a write could take effect twice:
+
+        1. It waits for a store or a backup, and the other members replace this owner.
+        2. The caller retries with the next owner. Later writes follow.
+        3. The wait ends. This member knows no retry, and gives the write a version that wins the merge.
+        """
+        arrived_at = deadline - self._wait_max
+        if self._replication.partitions.has_seen_failure(since=arrived_at):
+            deadline = min(deadline, arrived_at + WRITE_AGE_MAX)
+        return self._replication.clock.monotonic() > deadline
 
     def check_deadline(self, map_name: str, deadline: float) -> None:
-        """Raise `OverloadedError`, which callers retry, if `deadline` has passed."""
-        if self._replication.clock.monotonic() > deadline:
+        """Raise `OverloadedError`, which callers retry, if the request `is_overdue`."""
+        if self.is_overdue(deadline):
             raise overdue(map_name)
 
     @asynccontextmanager
     async def _until(self, map_name: str, deadline: float) -> AsyncIterator[None]:
         """Limit a wait. It must not contain a write, whose outcome would become unknown."""
-        self.check_deadline(map_name, deadline)
+        if (seconds := deadline - self._replication.clock.monotonic()) < 0:
+            raise overdue(map_name)
         try:
-            async with time_limit(deadline - self._replication.clock.monotonic()):
+            async with time_limit(seconds):
                 yield
         except TimeoutError:
             raise overdue(map_name) from None

@@ -47,7 +47,7 @@ from cache.logs import GuardedLogger
 logger = GuardedLogger(__name__)
 
 MOVED: Final = (
-    "the partition moved or its owner stopped during the write; the next owner finishes it"
+    "the partition moved or its owner stopped during the write, which may still take effect"
 )
 
 BLOCKED: Final = "an earlier write with an unknown outcome blocks its key, and its retry failed"
@@ -303,28 +303,42 @@ class WriteThrough:
             await self._stores.through[map_name].write(entries)
 
     def _commit(self, map_name: str, write: Decided) -> ReplyOrAwaitable | CacheError:
-        """Commit a write that the store has accepted, and remove its intent and any older queued write."""
-        ownership, key, entry, reply, operations = self._above_held(map_name, write)
+        """Commit a write that the store has accepted, and remove its intent and any older queued write.
+
+        During the call, a merge may have brought another owner's attempt of this write, and later writes.
+        Those stay. Only the store knows which write it has kept, so the key is then invalidated.
+        """
+        ownership, key, entry, reply, operations = write
         if not self._serves(ownership):
             return IndeterminateError(MOVED)
-        changes = [(map_name, key, entry), self._stores.finished(map_name, key)]
+        # A later write may have been evicted since, but the tombstone of its intent remains.
+        held, intent = (_version(ownership, name, key) for name in (map_name, intents_of(map_name)))
+        is_overtaken = max(held, intent) > entry.version
+        if not is_overtaken:
+            entry = self._above_removal(ownership, entry)
+        # The tombstone comes first, because a stalled backup tells writes apart by their first timestamp.
+        changes = [self._stores.finished(map_name, key)]
+        if held < entry.version:
+            changes.append((map_name, key, entry))
         waiting = ownership.replica.entry(queue_of(map_name), key)
         if waiting is not None and waiting.value is not None and waiting.version < entry.version:
             ends_at = self._now() + self._replication.config.tombstone_lifetime
             changes.append((queue_of(map_name), key, Entry(None, *entry.version, ends_at)))
         pending = self._commits.commit(ownership, changes, operations)
+        if is_overtaken and held != entry.version:
+            self._invalidate(map_name, [write])
         self._leases.outdate((ownership.partition, map_name, key))
         return reply if pending is None else after(reply, pending)
 
-    def _above_held(self, map_name: str, write: Decided) -> Decided:
-        """Return `write`, with a new version if a merge, an invalidation or a removal has overtaken it."""
-        held, entry = write.ownership.replica.entry(map_name, write.key), write.entry
-        is_latest = held is None or held.version <= entry.version
-        return (
-            write
-            if is_latest and entry.hlc > write.ownership.removed_at
-            else self._restamped(write)
-        )
+    def _above_removal(self, ownership: Ownership, entry: Entry) -> Entry:
+        """Return `entry` with a version that the retry of an earlier removal spares.
+
+        The current time would not do, because another owner may have acknowledged later writes by now.
+        """
+        if entry.hlc > ownership.removed_at:
+            return entry
+        timestamp = min(ownership.removed_at + 1, self._replication.next_timestamp())
+        return Entry(entry.value, timestamp, self._replication.origin, entry.expires_at)
 
     def _restamped(self, write: Decided) -> Decided:
         """Return `write` with a new timestamp, so that it follows every earlier removal and merge."""
@@ -457,6 +471,12 @@ class WriteThrough:
                     logger.warning("store.unfinished map=%s error=%s", map_name, error)
                     await asyncio.sleep(CHECK_INTERVAL)
             await asyncio.sleep(CHECK_INTERVAL)
+
+
+def _version(ownership: Ownership, map_name: str, key: bytes) -> tuple[int, int]:
+    """Return the version of a key's entry or tombstone, or the lowest version if it has neither."""
+    held = ownership.replica.entry(map_name, key)
+    return (0, 0) if held is None else held.version
 
 
 def _check_confirmed(map_name: str, writes: Sequence[Decided]) -> None:

@@ -1,0 +1,171 @@
+"""A request waits for a store while its owner is replaced. Its retry and later writes succeed elsewhere."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import Any, Final
+
+import pytest
+
+from cache.cluster import DistributedMap, MapStore, Node, StoreConfig
+from cache.cluster.stores.stores import WAIT_MAX
+from cache.keys import Key
+from cache.testing import RecordingStore, TestCluster, run_cluster
+from tests.integration.inside import node_of
+from tests.simulations.reloads.blocked import RECOVERY_SECONDS, run_on_workers
+
+pytestmark = pytest.mark.sim
+
+OWNER, CALLER = 1, 0
+
+SLOW: Final = WAIT_MAX - 0.1
+"""Seconds of a store call that outlasts a failover, but not the deadline of its request."""
+
+
+class SingleRows(MapStore):
+    """Gives `rows` one call per key, so that a batch takes many steps."""
+
+    def __init__(self, rows: RecordingStore) -> None:
+        self._rows = rows
+
+    async def load(self, key: Key) -> object:
+        return await self._rows.load(key)
+
+    async def store(self, key: Key, value: object, version: int) -> None:
+        await self._rows.store(key, value, version)
+
+    async def delete(self, key: Key, version: int) -> None:
+        await self._rows.delete(key, version)
+
+
+def _owned_keys(cluster: TestCluster, count: int) -> list[int]:
+    owner = node_of(cluster, OWNER)
+    return [key for key in range(200) if owner.map("users").owner_of(key) == owner.id][:count]
+
+
+async def _pipeline(users: DistributedMap[Any], keys: list[int]) -> None:
+    async with users.pipeline() as pipeline:
+        for key in keys:
+            pipeline.incr(key)
+
+
+BATCHES: Final[dict[str, Callable[[DistributedMap[Any], list[int]], Awaitable[object]]]] = {
+    "set_many": lambda users, keys: users.set_many(dict.fromkeys(keys, 1)),
+    "delete_many": lambda users, keys: users.delete_many(keys),
+    "clear": lambda users, keys: users.clear(),
+    "pipeline": _pipeline,
+    "queue at one key": lambda users, keys: asyncio.gather(*(users.incr(keys[0]) for _ in keys)),
+}
+
+
+@pytest.mark.parametrize("batch", BATCHES)
+def test_an_isolated_owner_does_not_continue_a_batch(batch: str) -> None:
+    """The retry meets a quick store, so the later writes precede the owner's remaining steps."""
+    rows = RecordingStore(compares=True)
+
+    async def scenario(cluster: TestCluster) -> None:
+        keys, caller = _owned_keys(cluster, 10), cluster.member(CALLER)
+        later = dict.fromkeys(keys, 100)
+        await caller.map("users").set_many(dict.fromkeys(keys, 0))
+
+        async def write(node: Node) -> None:
+            await BATCHES[batch](node.map("users"), keys)
+            await node.map("users").set_many(later)
+
+        rows.before = SLOW
+        writing = asyncio.ensure_future(caller.run(write))
+        await cluster.sleep(0.1)
+        rows.before = 0.0
+        cluster.isolate(OWNER)
+        await asyncio.gather(writing, cluster.sleep(9.0))
+        cluster.heal()
+        await cluster.wait_for_convergence()
+
+        assert later == await caller.map("users").get_many(keys) == rows.rows
+
+    stores = {"users": StoreConfig(store=SingleRows(rows), timeout=10.0)}
+    run_cluster(scenario, size=3, partition_count=6, operation_timeout=20.0, stores=stores)
+
+
+@pytest.mark.parametrize("compares", [True, False])
+@pytest.mark.parametrize("fault", ["cut", "pause"])
+def test_the_map_equals_the_row_after_a_store_call_that_outlasts_a_split(
+    tmp_path: Path, fault: str, *, compares: bool
+) -> None:
+    rows = RecordingStore(compares=compares)
+
+    async def scenario(cluster: TestCluster) -> None:
+        (key,), users = _owned_keys(cluster, 1), cluster.member(CALLER).map("users")
+        rows.before = 15.0
+        first = asyncio.ensure_future(users.set(key, "old"))
+        await cluster.sleep(0.1)
+        rows.before = 0.0
+        if fault == "cut":
+            cluster.isolate(OWNER)
+        else:
+            await cluster.pause(OWNER)
+        await first
+        await users.set(key, "new")
+        if fault == "cut":
+            cluster.heal()
+        else:
+            await cluster.remove_member(CALLER)
+            await cluster.resume(OWNER)
+        await cluster.sleep(15.0)
+
+        expected = "new" if compares else "old"
+        assert expected == rows.rows[key] == await cluster.member(OWNER).map("users").get(key)
+
+    stores = {"users": StoreConfig(store=rows, timeout=20.0)}
+    run_on_workers(scenario, tmp_path, operation_timeout=20.0, stores=stores)
+
+
+@pytest.mark.parametrize("write", ["through", "behind"])
+def test_an_increment_whose_load_outlasts_a_substitute_counts_once(
+    tmp_path: Path, write: str
+) -> None:
+    rows = RecordingStore(compares=True)
+
+    async def scenario(cluster: TestCluster) -> None:
+        (key,), users = _owned_keys(cluster, 1), cluster.member(CALLER).map("users")
+        rows.before = SLOW
+        first = asyncio.ensure_future(users.incr(key))
+        await cluster.sleep(0.1)
+        rows.before = 0.0
+        await cluster.pause(OWNER)
+        assert [1, 2] == [await first, await users.incr(key)]
+        await cluster.sleep(0.9)  # The substitute discards the records of its finished calls.
+        await cluster.remove_member(CALLER)
+        await cluster.resume(OWNER)
+        await cluster.sleep(SLOW + RECOVERY_SECONDS)
+
+        assert 2 == rows.rows[key] == await cluster.member(OWNER).map("users").get(key)
+
+    stores = {"users": StoreConfig(store=rows, write=write, timeout=20.0)}
+    run_on_workers(scenario, tmp_path, operation_timeout=20.0, stores=stores)
+
+
+def test_an_invalidation_during_a_store_call_does_not_lift_the_write_above_later_ones() -> None:
+    rows = RecordingStore(compares=True)
+
+    async def scenario(cluster: TestCluster) -> None:
+        (key,), users = _owned_keys(cluster, 1), cluster.member(CALLER).map("users")
+        await users.set(key, "tagged", tags=["all"])
+        rows.before = SLOW
+        first = asyncio.ensure_future(users.set(key, "old"))
+        await cluster.sleep(0.1)
+        rows.before = 0.0
+        await cluster.member(CALLER).run(lambda node: node.map("users").invalidate_tags("all"))
+        cluster.isolate(OWNER)
+        await first
+        await users.set(key, "new")
+        await cluster.sleep(SLOW)
+        cluster.heal()
+        await cluster.wait_for_convergence()
+
+        assert "new" == rows.rows[key] == await users.get(key)
+
+    stores = {"users": StoreConfig(store=rows, timeout=10.0)}
+    run_cluster(scenario, size=3, partition_count=6, operation_timeout=20.0, stores=stores)
