@@ -594,7 +594,7 @@ class Node:
     async def drain(self) -> DrainReceipt:
         """Migrate all replicas to other members, leave the cluster and close.
 
-        Takes at most slightly longer than `config.leave_timeout`, plus up to 6 s if a store hangs.
+        Takes at most slightly longer than `config.leave_timeout`, plus up to 9 s if a store hangs.
         Operations continue during the migration.
         A second call returns the same result. Cancelling the call that migrates stops the node like `abort`.
         The node first writes its dump if no other member stays, or if all tasks of the loop are cancelled.
