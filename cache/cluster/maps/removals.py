@@ -374,12 +374,12 @@ class Removals:
         """
         name, number = message.map, message.operation + ownership.partition
         keys, starts = self._keys(ownership, message), key_starts(message.prefix)
-        listed_at = self._replication.next_timestamp()
+        listed_at, written = self._replication.next_timestamp(), set[bytes]()
         if (store := self._stores.through.get(name)) is not None:
             # An intent may carry a later record than the replica has.
-            if written := await self._through.finish_writes(ownership, name, starts, deadline):
+            if written := set(await self._through.finish_writes(ownership, name, starts, deadline)):
                 # Add the new keys whose writes were stored. The steps also delete keys that have expired.
-                keys = sorted({*keys, *set(written).intersection(self._keys(ownership, message))})
+                keys = sorted({*keys, *written.intersection(self._keys(ownership, message))})
         self._check_current(ownership, message, attempt)
         unconfirmed = _unconfirmed(ownership, name, self._clock.monotonic())
         attempt.confirmations += unconfirmed
@@ -401,7 +401,10 @@ class Removals:
                     if record.resume_after:
                         ownership.replica.operations.keep_for_rollback(record)
                     count = sum(
-                        not self._is_deleted(ownership, name, key, listed_at) for key in step
+                        not self._is_deleted(
+                            ownership, name, key, 0 if key in written else listed_at
+                        )
+                        for key in step
                     )
                     record = _advanced(record, count, b"" if is_last else step[-1])
                     await self._delete(ownership, message, _Removal(record, step, []), deadline)
@@ -422,7 +425,7 @@ class Removals:
         return self._through.locked(name, [(ownership.partition, key) for key in keys], deadline)
 
     def _is_deleted(self, ownership: Ownership, name: str, key: bytes, since: int) -> bool:
-        """Return whether a write has deleted the row of a key after the timestamp `since`.
+        """Return whether a write that began after the timestamp `since` has deleted the row of a key.
 
         Expiry and invalidation leave a tombstone, too, but only a write-through call finishes an intent.
         """

@@ -283,7 +283,7 @@ class PartitionService:
         return any(one.id == member for one in self._membership.members())
 
     def has_seen_failure(self, since: float) -> bool:
-        """Return whether this member has stalled, or has seen a sign of a split, after an instant."""
+        """Return whether this member has resumed from a stall or seen a failure after an instant."""
         return max(self.stalls.checked_at, self._membership.failure_noted_at) > since
 
     def replica_count(self) -> int:

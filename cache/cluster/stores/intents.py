@@ -59,10 +59,19 @@ def decided(intent: Entry) -> tuple[Entry, list[OperationRecord]]:
     """
     assert intent.value is not None, "a finished intent has no content"
     write = _decode(intent.value)
-    ends_at = intent.expires_at - INTENT_LIFETIME + write.lifetime
+    ends_at = decided_at(intent) + write.lifetime
     return Entry(write.value, intent.hlc, intent.origin, ends_at), write.operations
 
 
-def finished(map_name: str, key: bytes, timestamp: int, origin: int, now: float) -> Change:
-    """Return the tombstone of an intent, which also removes it from replicas that catch up later."""
-    return intents_of(map_name), key, Entry(None, timestamp, origin, now + INTENT_LIFETIME)
+def decided_at(intent: Entry) -> float:
+    """Return the instant at which the write of a live intent was decided."""
+    return intent.expires_at - INTENT_LIFETIME
+
+
+def finished(map_name: str, key: bytes, version: tuple[int, int], now: float) -> Change:
+    """Return the tombstone of the intent with `version`. It also reaches replicas that catch up later.
+
+    The tombstone has the next version, so that a merge keeps the intent of another owner's later write.
+    """
+    hlc, origin = version
+    return intents_of(map_name), key, Entry(None, hlc, origin + 1, now + INTENT_LIFETIME)

@@ -340,7 +340,7 @@ class Stores:
     def is_overdue(self, deadline: float) -> bool:
         """Return whether the request that got this result of `deadline()` must not start a write.
 
-        A failure during the wait shortens the deadline to `WRITE_AGE_MAX`, which is too short for a failover.
+        A failure during the wait shortens the deadline to `WRITE_AGE_MAX`. No failover completes sooner.
         Otherwise a write could take effect twice:
 
         1. It waits for a store or a backup, and the other members replace this owner.
@@ -410,7 +410,10 @@ class Stores:
             assert intent is not None, "a listed key has an entry"
             entry, operations = decided(intent)
             if not self.discard_stale(map_name, ownership, key, intent):
-                changes = [*self.changes(map_name, key, entry), self.finished(map_name, key)]
+                changes = [
+                    *self.changes(map_name, key, entry),
+                    self.finished(map_name, key, intent),
+                ]
                 self._commits.commit(ownership, changes, operations)
                 self._leases.outdate((ownership.partition, map_name, key))
         return bool(keys)
@@ -419,13 +422,12 @@ class Stores:
         """Remove an intent if the map or its queue has that write or a later one; return whether it did."""
         held = (ownership.replica.entry(*place) for place in self.keys(map_name, key))
         if is_stale := any(one is not None and one.version >= intent.version for one in held):
-            self._commits.commit(ownership, [self.finished(map_name, key)])
+            self._commits.commit(ownership, [self.finished(map_name, key, intent)])
         return is_stale
 
-    def finished(self, map_name: str, key: bytes) -> Change:
-        """Return the change that removes the intent of a key."""
-        timestamp, origin = self._replication.next_timestamp(), self._replication.origin
-        return finished(map_name, key, timestamp, origin, self._replication.clock.monotonic())
+    def finished(self, map_name: str, key: bytes, intent: Entry) -> Change:
+        """Return the change that removes an intent of a key."""
+        return finished(map_name, key, intent.version, self._replication.clock.monotonic())
 
     def check_memory(self, map_name: str, ownership: Ownership, key: bytes, entry: Entry) -> None:
         """Raise `OverloadedError` if the map's queue or intents are too full for a decided write.

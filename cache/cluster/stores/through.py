@@ -29,7 +29,7 @@ from cache.cluster.replication.messages import OperationRecord
 from cache.cluster.replication.ownership import Change, Ownership, PendingWrite, after
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.service import ReplicationService
-from cache.cluster.stores.intents import decided, intended, intents_of
+from cache.cluster.stores.intents import decided, decided_at, intended, intents_of
 from cache.cluster.stores.retries import Place
 from cache.cluster.stores.stores import Stores, queue_of, storing
 from cache.cluster.transport.failures import failure_to_exception
@@ -261,7 +261,7 @@ class WriteThrough:
         now, groups = self._now(), [writes] if as_one else [[one] for one in writes]
         # No await may separate the decision from its intents, so commit them outside the task.
         intents = self._replicate(
-            groups, lambda one: intended(map_name, one.key, one.entry, one.operations, now)
+            groups, lambda one: [intended(map_name, one.key, one.entry, one.operations, now)]
         )
 
         async def store_and_commit() -> list[ReplyOrAwaitable | CacheError]:
@@ -272,21 +272,18 @@ class WriteThrough:
                 self._invalidate(map_name, writes)
                 raise
             except Exception:
-                removals = self._replicate(
-                    groups, lambda one: self._stores.finished(map_name, one.key)
-                )
-                await removals.confirmed()
+                await self._replicate(groups, partial(self._intent_removal, map_name)).confirmed()
                 raise
             return [self._commit(map_name, one) for one in writes]
 
         return await self._stores.complete(map_name, writes[0].key, store_and_commit)
 
     def _replicate(
-        self, groups: Sequence[Sequence[Decided]], change: Callable[[Decided], Change]
+        self, groups: Sequence[Sequence[Decided]], changes: Callable[[Decided], list[Change]]
     ) -> _Replicating:
         """Commit the changes of each group as one write, if its partition is still served here."""
         pending = [
-            self._commits.commit(group[0].ownership, [change(one) for one in group])
+            self._commits.commit(group[0].ownership, [c for one in group for c in changes(one)])
             for group in groups
             if self._serves(group[0].ownership)
         ]
@@ -311,31 +308,45 @@ class WriteThrough:
         ownership, key, entry, reply, operations = write
         if not self._serves(ownership):
             return IndeterminateError(MOVED)
+        # This change comes first, because a stalled backup tells writes apart by their first timestamp.
+        changes = self._intent_removal(map_name, write)
+        held = ownership.replica.entry(map_name, key)
         # A later write may have been evicted since, but the tombstone of its intent remains.
-        held, intent = (_version(ownership, name, key) for name in (map_name, intents_of(map_name)))
-        is_overtaken = max(held, intent) > entry.version
+        is_overtaken = not changes or (held is not None and held.version >= entry.version)
         if not is_overtaken:
-            entry = self._above_removal(ownership, entry)
-        # The tombstone comes first, because a stalled backup tells writes apart by their first timestamp.
-        changes = [self._stores.finished(map_name, key)]
-        if held < entry.version:
+            entry = self._above_removal(map_name, write)
+        if not is_overtaken or (held is not None and held.version < entry.version):
             changes.append((map_name, key, entry))
         waiting = ownership.replica.entry(queue_of(map_name), key)
         if waiting is not None and waiting.value is not None and waiting.version < entry.version:
             ends_at = self._now() + self._replication.config.tombstone_lifetime
             changes.append((queue_of(map_name), key, Entry(None, *entry.version, ends_at)))
         pending = self._commits.commit(ownership, changes, operations)
-        if is_overtaken and held != entry.version:
+        if is_overtaken and held is not None and held.version != entry.version:
             self._invalidate(map_name, [write])
         self._leases.outdate((ownership.partition, map_name, key))
         return reply if pending is None else after(reply, pending)
 
-    def _above_removal(self, ownership: Ownership, entry: Entry) -> Entry:
-        """Return `entry` with a version that the retry of an earlier removal spares.
+    def _intent_removal(self, map_name: str, write: Decided) -> list[Change]:
+        """Return the removal of the write's intent, or nothing if another owner has begun a later write."""
+        intent = write.ownership.replica.entry(intents_of(map_name), write.key)
+        removal = _, _, tombstone = self._stores.finished(map_name, write.key, write.entry)
+        if intent is None or intent.version <= tombstone.version:
+            return [removal]
+        # `Sender` gives an intent a new timestamp if a backup has a later one.
+        is_own = intent.origin == self._replication.origin
+        return [self._stores.finished(map_name, write.key, intent)] if is_own else []
 
-        The current time would not do, because another owner may have acknowledged later writes by now.
+    def _above_removal(self, map_name: str, write: Decided) -> Entry:
+        """Return the write's entry, with a version that the retry of an earlier removal spares.
+
+        After a failure, the version stays, because another owner may have acknowledged later writes.
         """
-        if entry.hlc > ownership.removed_at:
+        ownership, entry = write.ownership, write.entry
+        intent = ownership.replica.entry(intents_of(map_name), write.key)
+        if entry.hlc > ownership.removed_at or intent is None or intent.value is None:
+            return entry
+        if self._replication.partitions.has_seen_failure(since=decided_at(intent)):
             return entry
         timestamp = min(ownership.removed_at + 1, self._replication.next_timestamp())
         return Entry(entry.value, timestamp, self._replication.origin, entry.expires_at)
@@ -471,12 +482,6 @@ class WriteThrough:
                     logger.warning("store.unfinished map=%s error=%s", map_name, error)
                     await asyncio.sleep(CHECK_INTERVAL)
             await asyncio.sleep(CHECK_INTERVAL)
-
-
-def _version(ownership: Ownership, map_name: str, key: bytes) -> tuple[int, int]:
-    """Return the version of a key's entry or tombstone, or the lowest version if it has neither."""
-    held = ownership.replica.entry(map_name, key)
-    return (0, 0) if held is None else held.version
 
 
 def _check_confirmed(map_name: str, writes: Sequence[Decided]) -> None:

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import pytest
 
-from cache.cluster import DistributedMap, MapStore, Node, StoreConfig
+from cache.cluster import DistributedMap, MapPolicy, MapStore, Node, StoreConfig
 from cache.cluster.stores.stores import WAIT_MAX
 from cache.keys import Key
 from cache.testing import RecordingStore, TestCluster, run_cluster
@@ -147,8 +147,14 @@ def test_an_increment_whose_load_outlasts_a_substitute_counts_once(
     run_on_workers(scenario, tmp_path, operation_timeout=20.0, stores=stores)
 
 
-def test_an_invalidation_during_a_store_call_does_not_lift_the_write_above_later_ones() -> None:
+@pytest.mark.parametrize("is_isolated", [False, True], ids=["before the cut", "during the split"])
+def test_an_invalidation_during_a_store_call_does_not_lift_the_write_above_later_ones(
+    *, is_isolated: bool
+) -> None:
     rows = RecordingStore(compares=True)
+
+    async def invalidate(node: Node) -> None:
+        await node.map("users").invalidate_tags("all")
 
     async def scenario(cluster: TestCluster) -> None:
         (key,), users = _owned_keys(cluster, 1), cluster.member(CALLER).map("users")
@@ -157,10 +163,13 @@ def test_an_invalidation_during_a_store_call_does_not_lift_the_write_above_later
         first = asyncio.ensure_future(users.set(key, "old"))
         await cluster.sleep(0.1)
         rows.before = 0.0
-        await cluster.member(CALLER).run(lambda node: node.map("users").invalidate_tags("all"))
+        if not is_isolated:
+            await cluster.member(OWNER).run(invalidate)
         cluster.isolate(OWNER)
         await first
         await users.set(key, "new")
+        if is_isolated:
+            await cluster.member(OWNER).run(invalidate)
         await cluster.sleep(SLOW)
         cluster.heal()
         await cluster.wait_for_convergence()
@@ -169,3 +178,74 @@ def test_an_invalidation_during_a_store_call_does_not_lift_the_write_above_later
 
     stores = {"users": StoreConfig(store=rows, timeout=10.0)}
     run_cluster(scenario, size=3, partition_count=6, operation_timeout=20.0, stores=stores)
+
+
+def test_a_replaced_owner_does_not_remove_the_intent_of_a_later_write() -> None:
+    """The store has the second increment, but its response times out after the merge."""
+    rows = RecordingStore(compares=True)
+
+    async def scenario(cluster: TestCluster) -> None:
+        (key,), users = _owned_keys(cluster, 1), cluster.member(CALLER).map("users")
+        await users.set(key, 0)
+        rows.before = SLOW
+        first = asyncio.ensure_future(users.incr(key))
+        await cluster.sleep(0.1)
+        rows.before = 0.0
+        cluster.isolate(OWNER)
+        assert 1 == await first
+        rows.after = 60.0
+        second = asyncio.ensure_future(users.incr(key))
+        await cluster.sleep(0.1)
+        rows.after = 0.0
+        await cluster.sleep(SLOW)
+        cluster.heal()
+
+        assert 2 == await second == rows.rows[key] == await users.get(key)
+
+    stores = {"users": StoreConfig(store=rows, timeout=10.0)}
+    run_cluster(scenario, size=3, partition_count=6, operation_timeout=20.0, stores=stores)
+
+
+@pytest.mark.parametrize("read", [True, False])
+def test_a_slow_store_call_does_not_take_the_place_of_an_evicted_later_write(
+    tmp_path: Path, *, read: bool
+) -> None:
+    rows = RecordingStore(compares=True)
+
+    async def scenario(cluster: TestCluster) -> None:
+        (key, *others), users = _owned_keys(cluster, 60), cluster.member(CALLER).map("users")
+        rows.before = 15.0
+        first = asyncio.ensure_future(users.set(key, "old"))
+        await cluster.sleep(0.1)
+        rows.before = 0.0
+        await cluster.pause(OWNER)
+        await first
+        await users.set(key, "new")
+        await cluster.remove_member(CALLER)
+        await cluster.resume(OWNER)
+        await cluster.sleep(5.0)
+        users = cluster.member(OWNER).map("users")
+        for other in others * 2:
+            await users.set(other, 1)
+        await cluster.sleep(15.0)
+
+        assert ("new" if read else None) == await users.get(key)
+
+    stores = {"users": StoreConfig(store=rows, read=read, timeout=20.0)}
+    run_on_workers(scenario, tmp_path, maps={"users": MapPolicy(max_entries=12)}, stores=stores)
+
+
+def test_the_failure_of_a_lite_member_interrupts_no_write() -> None:
+    rows = RecordingStore()
+    rows.before = 1.9
+
+    async def scenario(cluster: TestCluster) -> None:
+        lite = await cluster.add_member(data=False)
+        counting = asyncio.ensure_future(cluster.member(CALLER).map("users").incr("ada"))
+        await cluster.sleep(0.1)
+
+        await cluster.kill(lite.index)
+
+        assert 1 == await counting == len(rows.loads)
+
+    run_cluster(scenario, size=2, partition_count=6, stores={"users": StoreConfig(store=rows)})

@@ -42,7 +42,7 @@ def test_a_write_that_is_finished_leaves_no_intent_on_copies_that_missed_it() ->
     """It has a later version, and lasts as long as an intent would."""
     replica = PartitionReplica(tombstone_lifetime=600.0)
     begun = intended("users", b"ada", Entry(b"value", 9, 3, math.inf), [], now=100.0)
-    replica.apply(*finished("users", b"ada", 10, 3, now=101.0))
+    replica.apply(*finished("users", b"ada", (9, 3), now=101.0))
 
     replica.apply(*begun)
 
