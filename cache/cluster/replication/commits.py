@@ -84,6 +84,7 @@ class Commits:
         dropping: Sequence[KeyVersion] = (),
         plain: int = 0,
         needs_quorum: bool = True,
+        waits_for_all: bool = False,
         bundled: bool = False,
     ) -> PendingWrite | None:
         """Apply `changes` to the owner's replica and send them to every holder.
@@ -98,6 +99,7 @@ class Commits:
             plain: the operation number of a plain write, which has no result to record.
             needs_quorum: False lets the write succeed although the partition has fewer replicas than the
                 write quorum. It then waits for all holders.
+            waits_for_all: wait for all holders, even beyond the write quorum.
             bundled: the caller commits many such writes at once, so they should share messages.
 
         Returns:
@@ -105,9 +107,8 @@ class Commits:
         """
         self._writes.value += len(changes)
         replica, replication = ownership.replica, self._replication
-        unsent = (
-            self._take_unsent(ownership, changes, operations) if replica.operations.unsent else ()
-        )
+        has_unsent = replica.operations.unsent
+        unsent = self._take_unsent(ownership, changes, operations) if has_unsent else ()
         try:
             before = _apply(replica, changes, plain)
             if operations:
@@ -142,7 +143,7 @@ class Commits:
         if unsent:
             pending.carried = unsent
         if not pending.waits_for_all:
-            pending.waits_for_all = not self._lag.try_count(pending)
+            pending.waits_for_all = waits_for_all or not self._lag.try_count(pending)
         is_plain = len(changes) == 1 and not operations and not evicted and not merging
         replication.unconfirmed_count += 1
         replication.unconfirmed[pending] = ownership.pending[pending] = None

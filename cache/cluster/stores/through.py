@@ -3,7 +3,8 @@
 The owner decides the write, replicates an intent, calls the store, and commits. If it fails in between, the
 intent remains and blocks other writes of the key. The caller's retry, the key's next write or the owner's
 background task then finishes the write as decided. Only a rejection of its first attempt cancels a write.
-The owner then removes the intent from all replicas before it responds.
+The owner then removes the intent from all replicas before it responds. If one has failed, the outcome is
+unknown, because that replica may finish the write on the other side of a split.
 
 A write-behind map has intents only if it inherits them. `Stores.queue_intents` finishes those.
 """
@@ -17,10 +18,13 @@ from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Any, Final, NamedTuple
 
+from msgspec.structs import replace
+
 from cache.cluster.hlc import loaded_above
 from cache.cluster.loads.leases import Leases
 from cache.cluster.maps.messages import Execute, Modify, discards_value
 from cache.cluster.owner.committed import check_committed, once_committed
+from cache.cluster.owner.operations import pack_reply
 from cache.cluster.owner.replies import ReplyOrAwaitable, confirmed, outcomes
 from cache.cluster.partitions.table import Table
 from cache.cluster.replication.commits import Commits
@@ -32,7 +36,7 @@ from cache.cluster.replication.service import ReplicationService
 from cache.cluster.stores.intents import decided, decided_at, intended, intents_of
 from cache.cluster.stores.retries import Place
 from cache.cluster.stores.stores import Stores, queue_of, storing
-from cache.cluster.transport.failures import failure_to_exception
+from cache.cluster.transport.failures import exception_to_failure, failure_to_exception
 from cache.cluster.wire.messages import Done, Failure
 from cache.cluster.wire.registry import Reply
 from cache.errors import (
@@ -51,6 +55,10 @@ MOVED: Final = (
 )
 
 BLOCKED: Final = "an earlier write with an unknown outcome blocks its key, and its retry failed"
+
+INTENT_LEFT: Final = (
+    "the store rejected the write, but a backup that failed meanwhile may repeat it"
+)
 
 CHECK_INTERVAL: Final = 0.25
 """Seconds between checks for unfinished writes."""
@@ -259,6 +267,7 @@ class WriteThrough:
         if self._stores.is_paused:
             raise UnavailableError("the key's owner is stopping")
         now, groups = self._now(), [writes] if as_one else [[one] for one in writes]
+        holders = {one.ownership: one.ownership.held_by for one in writes}
         # No await may separate the decision from its intents, so commit them outside the task.
         intents = self._replicate(
             groups, lambda one: [intended(map_name, one.key, one.entry, one.operations, now)]
@@ -271,19 +280,40 @@ class WriteThrough:
             except (IndeterminateError, asyncio.CancelledError):
                 self._invalidate(map_name, writes)
                 raise
-            except Exception:
-                await self._replicate(groups, partial(self._intent_removal, map_name)).confirmed()
+            except Exception as error:
+                removal = partial(self._intent_removal, map_name)
+                await self._replicate(groups, removal, waits_for_all=True).confirmed()
+                has_lost_holder = any(held - one.holders.keys() for one, held in holders.items())
+                if has_lost_holder and self._replication.partitions.has_seen_failure(since=now):
+                    self._record_unknown([] if as_one else writes)  # A `clear` may delete again.
+                    raise IndeterminateError(INTENT_LEFT) from error
                 raise
             return [self._commit(map_name, one) for one in writes]
 
         return await self._stores.complete(map_name, writes[0].key, store_and_commit)
 
+    def _record_unknown(self, writes: Sequence[Decided]) -> None:
+        """Give the retries of these writes an error, because a dropped backup may finish their intents."""
+        result = pack_reply(exception_to_failure(IndeterminateError(INTENT_LEFT)))
+        for write in writes:
+            if self._serves(write.ownership):
+                records = [replace(one, result=result) for one in write.operations]
+                self._commits.commit(write.ownership, [], records)
+
     def _replicate(
-        self, groups: Sequence[Sequence[Decided]], changes: Callable[[Decided], list[Change]]
+        self,
+        groups: Sequence[Sequence[Decided]],
+        changes: Callable[[Decided], list[Change]],
+        *,
+        waits_for_all: bool = False,
     ) -> _Replicating:
         """Commit the changes of each group as one write, if its partition is still served here."""
         pending = [
-            self._commits.commit(group[0].ownership, [c for one in group for c in changes(one)])
+            self._commits.commit(
+                group[0].ownership,
+                [c for one in group for c in changes(one)],
+                waits_for_all=waits_for_all,
+            )
             for group in groups
             if self._serves(group[0].ownership)
         ]
@@ -412,17 +442,6 @@ class WriteThrough:
     def _with_intents(self, map_name: str) -> list[Place]:
         name, now, owned = intents_of(map_name), self._now(), self._replication.owned.values()
         return [(one.partition, key) for one in owned for key in one.replica.keys(name, now)]
-
-    def below_intent(self, ownership: Ownership, invalidation: Change) -> Change:
-        """Return `invalidation` with a version below the key's unfinished write, if there is one.
-
-        A later version would discard that write although the store may have it. Its retry would count twice.
-        """
-        map_name, key, tombstone = invalidation
-        if ownership.replica.peek(intents_of(map_name), key, self._now()) is None:
-            return invalidation
-        version = loaded_above(ownership.replica.version(map_name, key), *tombstone.version)
-        return map_name, key, Entry(None, *version, tombstone.expires_at)
 
     def _invalidate(self, map_name: str, writes: Sequence[Decided]) -> None:
         """Invalidate keys whose writes may or may not be in the store.
