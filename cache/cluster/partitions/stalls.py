@@ -68,7 +68,7 @@ class Stalls:
         self.outliving_seconds = lifetime - min(MERGE_SECONDS, lifetime / 2)
         """The length of a stall after which the tombstones of missed deletes may be gone at the merge."""
         self.checked_at = -math.inf
-        """The instant at which the last stall ended."""
+        """The instant at which the table check after the last stall ended."""
         self._holds_data = config.data
         self._now = now
         self._running_since = self._seen_at = now()

@@ -107,8 +107,8 @@ class Commits:
         """
         self._writes.value += len(changes)
         replica, replication = ownership.replica, self._replication
-        has_unsent = replica.operations.unsent
-        unsent = self._take_unsent(ownership, changes, operations) if has_unsent else ()
+        held_back = replica.operations.unsent
+        unsent = self._take_unsent(ownership, changes, operations) if held_back else ()
         try:
             before = _apply(replica, changes, plain)
             if operations:

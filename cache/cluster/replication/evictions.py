@@ -12,6 +12,7 @@ from typing import Final
 from xxhash import xxh3_64_intdigest
 
 from cache.cluster.config.maps import HIDDEN
+from cache.cluster.replication.entries import Entry, is_loaded
 from cache.cluster.replication.messages import Evictions, KeyVersion
 from cache.cluster.replication.replica import PartitionReplica
 
@@ -22,10 +23,24 @@ KEPT_MAX: Final = 16_384
 def evictions_of(replica: PartitionReplica) -> Iterator[Evictions]:
     """Yield the evictions of a complete replica."""
     for mark in replica.watermarks():
-        kept = [xxh3_64_intdigest(key) for key in old_keys(replica, mark.map, mark.hlc)]
-        count = len(kept) // KEPT_MAX + 1
-        for part in range(count):
-            yield Evictions(mark.map, mark.hlc, part, count, [h for h in kept if h % count == part])
+        keys, entries = old_keys(replica, mark.map, mark.hlc), replica.entries(mark.map)
+        parts: list[list[int]] = [[] for _ in range(len(keys) // KEPT_MAX + 1)]
+        for key in keys:
+            hashed, entry = xxh3_64_intdigest(key), entries[key]
+            parts[hashed % len(parts)].append(
+                _loaded_hash(key, entry) if is_loaded(entry) else hashed
+            )
+        for part, kept in enumerate(parts):
+            yield Evictions(mark.map, mark.hlc, part, len(parts), kept)
+
+
+def _loaded_hash(key: bytes, entry: Entry) -> int:
+    """Return a hash that keeps only the entries of `key` with this timestamp.
+
+    A row that is loaded after an eviction has a lower version than the overwritten values, so it cannot
+    replace them in a merge.
+    """
+    return xxh3_64_intdigest(key, seed=entry.hlc + 1)
 
 
 def victims_of(evictions: Evictions, replica: PartitionReplica) -> list[KeyVersion]:
@@ -34,7 +49,9 @@ def victims_of(evictions: Evictions, replica: PartitionReplica) -> list[KeyVersi
     victims = [KeyVersion(name, b"", evictions.hlc, 0)]
     for key in old_keys(replica, name, evictions.hlc):
         hashed = xxh3_64_intdigest(key)
-        if hashed % evictions.part_count == evictions.part and hashed not in kept:
+        if hashed % evictions.part_count != evictions.part or hashed in kept:
+            continue
+        if _loaded_hash(key, replica.entries(name)[key]) not in kept:
             victims.append(KeyVersion(name, key, *replica.version(name, key)))
     return victims
 

@@ -262,7 +262,7 @@ class Evictions(WireMessage, frozen=True):
     part_count: Annotated[int, msgspec.Meta(ge=1)]
     """The message covers the keys whose hash modulo `part_count` is `part`."""
     kept: list[int]
-    """Hashes of keys."""
+    """Hashes of keys. The hash of a loaded value also covers its timestamp."""
 
 
 class Offer(WireMessage, frozen=True, tag=50):

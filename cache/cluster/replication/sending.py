@@ -180,7 +180,7 @@ class Sender:
     def send(self, pending: PendingWrite, *, is_plain: bool) -> None:
         """Send a write to every holder it waits for. A plain write is one new entry and nothing else."""
         may_join = is_plain and (self._is_due or self._in_flight or not self._was_unbatched)
-        if may_join and (size := len(pending.changes[0][2].value or b"")) < BATCH_BYTES_MAX:
+        if may_join and (size := self._size_in_batch(pending)) is not None:
             self._add(pending, pending.waiting, pending.changes[0][0], 1, size)
         else:
             self._send(pending, pending.waiting)
@@ -208,10 +208,16 @@ class Sender:
             is_plain = len(write.changes) == 1 and not (
                 write.operations or write.evicted or write.merging
             )
-            if is_plain and (size := len(write.changes[0][2].value or b"")) < BATCH_BYTES_MAX:
+            if is_plain and (size := self._size_in_batch(write)) is not None:
                 self._add(write, (holder,), write.changes[0][0], 1, size)
             else:
                 self._send(write, (holder,))
+
+    def _size_in_batch(self, plain: PendingWrite) -> int | None:
+        """Return the bytes of a write's value; None if it is too large, or lacks the origin of a batch."""
+        entry = plain.changes[0][2]
+        size = len(entry.value or b"")
+        return size if size < BATCH_BYTES_MAX and entry.origin == self._replication.origin else None
 
     # -- gathered writes -------------------------------------------------------------------------
 

@@ -426,7 +426,7 @@ class Stores:
         return is_stale
 
     def finished(self, map_name: str, key: bytes, intent: Entry) -> Change:
-        """Return the change that removes an intent of a key."""
+        """Return the change that removes an intent. The entry of its write has the same version."""
         return finished(map_name, key, intent.version, self._replication.clock.monotonic())
 
     def check_memory(self, map_name: str, ownership: Ownership, key: bytes, entry: Entry) -> None:

@@ -338,7 +338,8 @@ class WriteThrough:
         ownership, key, entry, reply, operations = write
         if not self._serves(ownership):
             return IndeterminateError(MOVED)
-        # This change comes first, because a stalled backup tells writes apart by their first timestamp.
+        # This change comes first, because `_above_removal` may give several keys the same timestamp.
+        # A stalled backup recognizes a write by its first one.
         changes = self._intent_removal(map_name, write)
         held = ownership.replica.entry(map_name, key)
         # A later write may have been evicted since, but the tombstone of its intent remains.

@@ -249,3 +249,28 @@ def test_the_failure_of_a_lite_member_interrupts_no_write() -> None:
         assert 1 == await counting == len(rows.loads)
 
     run_cluster(scenario, size=2, partition_count=6, stores={"users": StoreConfig(store=rows)})
+
+
+def test_a_dumped_row_replaces_the_value_that_an_evicted_write_has_overwritten(
+    tmp_path: Path,
+) -> None:
+    """The row was loaded for an absent key, so its version is below that of the old value."""
+    rows = RecordingStore(compares=True)
+
+    async def scenario(cluster: TestCluster) -> None:
+        (key, *others), users = _owned_keys(cluster, 100), cluster.member(CALLER).map("users")
+        await users.set(key, "old")
+        await cluster.pause(OWNER)
+        await cluster.sleep(6.0)
+        for one in (key, *others):
+            await users.set(one, "new")
+        assert ("new", [[key]]) == (await users.get(key), rows.loads)
+
+        await cluster.remove_member(CALLER)
+        await cluster.resume(OWNER)
+        await cluster.sleep(RECOVERY_SECONDS)
+
+        assert "new" == await cluster.member(OWNER).map("users").get(key)
+
+    stores = {"users": StoreConfig(store=rows)}
+    run_on_workers(scenario, tmp_path, maps={"users": MapPolicy(max_entries=12)}, stores=stores)

@@ -17,6 +17,7 @@ from cache.codec import encode_key
 from cache.errors import NotOwnerError, StoreError, UnavailableError, WrongTypeError
 from cache.keys import Key
 from cache.testing import RecordingStore, TestCluster, run_cluster
+from tests.integration.inside import node_of
 
 pytestmark = pytest.mark.sim
 
@@ -634,3 +635,19 @@ def test_a_member_writes_to_its_stores_again_while_it_waits_for_a_late_successor
     stores = {"users": StoreConfig(store=slow), "visits": StoreConfig(store=queued, write="behind")}
     options: dict[str, Any] = {"dump_dir": str(tmp_path), "stores": stores}  # Any: settings
     run_cluster(scenario, size=1, partition_count=1, leave_timeout=1.5, **options)
+
+
+def test_rejected_writes_leave_equal_replicas() -> None:
+    """The removals of their intents are sent together, and a plain batch would lose their origins."""
+    rows = RecordingStore()
+    rows.is_down = True
+
+    async def scenario(cluster: TestCluster) -> None:
+        writes = (cluster.member(0).map("users").set(key, 1) for key in range(8))
+
+        await asyncio.gather(*writes, return_exceptions=True)
+
+        one, other = (node_of(cluster, n)._services.replication.replicas[0] for n in range(2))
+        assert one.digest() == other.digest()
+
+    run_cluster(scenario, size=2, partition_count=1, stores={"users": StoreConfig(store=rows)})
