@@ -105,7 +105,7 @@ class MembershipService:
     """Maintains the member list: joins the cluster, detects failures and leaves."""
 
     failure_noted_at = -math.inf
-    """The instant of the last event in `FAILURES` about a member with data."""
+    """The instant of the last event in `FAILURES`."""
 
     def __init__(
         self,
@@ -412,13 +412,13 @@ class MembershipService:
                 self._metrics.counter(event).add()
                 level = logging.WARNING if event in WARNINGS else logging.INFO
                 logger.log(level, "%s member=%s by=%s", event, member, self.local().id)
-                self._update_doubt(event, member)
+                self._update_doubt(event)
                 for listener in self.note_listeners:
                     listener(event, member)
 
-    def _update_doubt(self, event: str, member: MemberId) -> None:
+    def _update_doubt(self, event: str) -> None:
         """Keep this member in doubt while it suspects another one, and shortly after every failure."""
-        if event in FAILURES and ((record := self.member(member)) is None or record.holds_data):
+        if event in FAILURES:
             self.failure_noted_at = self._clock.monotonic()
         if event in FAILURES or self._is_suspecting:
             self._is_suspecting = bool(self._swim.view.suspicions)

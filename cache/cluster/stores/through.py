@@ -3,8 +3,8 @@
 The owner decides the write, replicates an intent, calls the store, and commits. If it fails in between, the
 intent remains and blocks other writes of the key. The caller's retry, the key's next write or the owner's
 background task then finishes the write as decided. Only a rejection of its first attempt cancels a write.
-The owner then removes the intent from all replicas before it responds. If one has failed, the outcome is
-unknown, because that replica may finish the write on the other side of a split.
+The owner then removes the intent from all replicas before it responds. If a replica is gone by then, the
+owner must finish the write after all, because that replica may store it after a split or from a dump.
 
 A write-behind map has intents only if it inherits them. `Stores.queue_intents` finishes those.
 """
@@ -13,18 +13,16 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from msgspec.structs import replace
-
 from cache.cluster.hlc import loaded_above
+from cache.cluster.ids import MemberId
 from cache.cluster.loads.leases import Leases
 from cache.cluster.maps.messages import Execute, Modify, discards_value
 from cache.cluster.owner.committed import check_committed, once_committed
-from cache.cluster.owner.operations import pack_reply
 from cache.cluster.owner.replies import ReplyOrAwaitable, confirmed, outcomes
 from cache.cluster.partitions.table import Table
 from cache.cluster.replication.commits import Commits
@@ -36,7 +34,7 @@ from cache.cluster.replication.service import ReplicationService
 from cache.cluster.stores.intents import decided, decided_at, intended, intents_of
 from cache.cluster.stores.retries import Place
 from cache.cluster.stores.stores import Stores, queue_of, storing
-from cache.cluster.transport.failures import exception_to_failure, failure_to_exception
+from cache.cluster.transport.failures import failure_to_exception
 from cache.cluster.wire.messages import Done, Failure
 from cache.cluster.wire.registry import Reply
 from cache.errors import (
@@ -57,7 +55,7 @@ MOVED: Final = (
 BLOCKED: Final = "an earlier write with an unknown outcome blocks its key, and its retry failed"
 
 INTENT_LEFT: Final = (
-    "the store rejected the write, but a backup that failed meanwhile may repeat it"
+    "the rejected write will be retried, because a former backup may still store it"
 )
 
 CHECK_INTERVAL: Final = 0.25
@@ -281,24 +279,28 @@ class WriteThrough:
                 self._invalidate(map_name, writes)
                 raise
             except Exception as error:
-                removal = partial(self._intent_removal, map_name)
-                await self._replicate(groups, removal, waits_for_all=True).confirmed()
-                has_lost_holder = any(held - one.holders.keys() for one, held in holders.items())
-                if has_lost_holder and self._replication.partitions.has_seen_failure(since=now):
-                    self._record_unknown([] if as_one else writes)  # A `clear` may delete again.
-                    raise IndeterminateError(INTENT_LEFT) from error
-                raise
+                if await self._cancel(map_name, groups, holders):
+                    raise
+                self._replicate(groups, lambda one: _restored_intent(map_name, one, now))
+                self._invalidate(map_name, writes)
+                raise IndeterminateError(f"{INTENT_LEFT}: {error}") from error
             return [self._commit(map_name, one) for one in writes]
 
         return await self._stores.complete(map_name, writes[0].key, store_and_commit)
 
-    def _record_unknown(self, writes: Sequence[Decided]) -> None:
-        """Give the retries of these writes an error, because a dropped backup may finish their intents."""
-        result = pack_reply(exception_to_failure(IndeterminateError(INTENT_LEFT)))
-        for write in writes:
-            if self._serves(write.ownership):
-                records = [replace(one, result=result) for one in write.operations]
-                self._commits.commit(write.ownership, [], records)
+    async def _cancel(
+        self,
+        map_name: str,
+        groups: Sequence[Sequence[Decided]],
+        holders: Mapping[Ownership, Sequence[MemberId]],
+    ) -> bool:
+        """Remove the intents of rejected writes; return whether all their `holders` have confirmed that."""
+        removal = partial(self._intent_removal, map_name)
+        try:
+            await self._replicate(groups, removal, waits_for_all=True).confirmed()
+        except IndeterminateError:
+            return False
+        return all(one in owned.holders for owned, before in holders.items() for one in before)
 
     def _replicate(
         self,
@@ -502,6 +504,15 @@ class WriteThrough:
                     logger.warning("store.unfinished map=%s error=%s", map_name, error)
                     await asyncio.sleep(CHECK_INTERVAL)
             await asyncio.sleep(CHECK_INTERVAL)
+
+
+def _restored_intent(map_name: str, write: Decided, now: float) -> list[Change]:
+    """Return the intent of a write that was decided at `now`, to replace its tombstone if it has one."""
+    held, entry = write.ownership.replica.entry(intents_of(map_name), write.key), write.entry
+    if held is None or held.value is not None or held.hlc != entry.hlc:
+        return []
+    above = Entry(entry.value, held.hlc, held.origin + 1, entry.expires_at)
+    return [intended(map_name, write.key, above, write.operations, now)]
 
 
 def _check_confirmed(map_name: str, writes: Sequence[Decided]) -> None:

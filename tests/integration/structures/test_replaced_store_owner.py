@@ -235,9 +235,10 @@ def test_a_slow_store_call_does_not_take_the_place_of_an_evicted_later_write(
     run_on_workers(scenario, tmp_path, maps={"users": MapPolicy(max_entries=12)}, stores=stores)
 
 
-def test_the_failure_of_a_lite_member_interrupts_no_write() -> None:
+def test_the_failure_of_a_lite_member_makes_a_waiting_write_retry() -> None:
+    """An isolated owner may suspect only lite members until the others have replaced it."""
     rows = RecordingStore()
-    rows.before = 1.9
+    rows.before = 1.5
 
     async def scenario(cluster: TestCluster) -> None:
         lite = await cluster.add_member(data=False)
@@ -246,7 +247,7 @@ def test_the_failure_of_a_lite_member_interrupts_no_write() -> None:
 
         await cluster.kill(lite.index)
 
-        assert 1 == await counting == len(rows.loads)
+        assert (1, 2) == (await counting, len(rows.loads))
 
     run_cluster(scenario, size=2, partition_count=6, stores={"users": StoreConfig(store=rows)})
 

@@ -8,7 +8,6 @@ from typing import Any
 import pytest
 
 from cache.cluster import StoreConfig
-from cache.errors import IndeterminateError
 from cache.testing import RecordingStore, TestCluster, run_cluster
 
 pytestmark = pytest.mark.sim
@@ -24,7 +23,9 @@ async def _owner_and_backup(cluster: TestCluster) -> tuple[int, int]:
 @pytest.mark.parametrize(
     "settings", [{}, {"write_quorum": 1}, {"replica_count": 3, "write_quorum": 2}], ids=str
 )
-def test_a_write_that_the_backup_may_finish_is_neither_rejected_nor_repeated(
+@pytest.mark.parametrize("ending", ["heals", "dies"])
+def test_the_owner_finishes_a_rejected_write_that_the_backup_may_store(
+    ending: str,
     settings: dict[str, Any],  # Any: fields of `ClusterConfig`
 ) -> None:
     """The store rejects the owner's call, and the backup still has the intent."""
@@ -41,13 +42,14 @@ def test_a_write_that_the_backup_may_finish_is_neither_rejected_nor_repeated(
         await cluster.sleep(0.1)
         rows.is_down = False
 
-        with pytest.raises(IndeterminateError, match="backup"):
-            await counting
-
+        assert 101 == await counting
+        await cluster.sleep(5.0)
+        if ending == "dies":
+            await cluster.kill(backup)
         cluster.heal()
         await cluster.wait_for_convergence()
-        assert [{"ada": 100}, {"ada": 101}] == rows.writes
-        assert 101 == await users.get("ada")
+
+        assert 101 == rows.rows["ada"] == await users.get("ada")
 
     stores = {"users": StoreConfig(store=rows)}
     run_cluster(scenario, size=3, partition_count=1, stores=stores, **settings)
