@@ -467,6 +467,7 @@ class Ownership:
     """State of one partition on its owner."""
 
     __slots__ = (
+        "dropped_count",
         "epoch",
         "fence",
         "former_owner",
@@ -522,6 +523,8 @@ class Ownership:
         replica.pending = self.pending
         self.overdue_count = 0
         """Number of pending writes that have timed out."""
+        self.dropped_count = 0
+        """How often a member has stopped being one of the `holders`."""
         self.removed_at = 0
         """The latest timestamp of a `clear` or `invalidate_tags` that has found keys here."""
         self.store_calls = 0
@@ -634,8 +637,8 @@ class Ownership:
         self.held_by = tuple(self.holders)
         if self.retiring:
             self.retiring = tuple(backup for backup in self.retiring if backup in row.holders)
-        if self.pending:
-            for holder in [one for one in before if one not in self.holders]:
+        for holder in before:
+            if holder not in self.holders:
                 self.release(holder)
 
     def mark_retiring(self, backup: MemberId) -> None:
@@ -657,7 +660,8 @@ class Ownership:
             self.release(holder)
 
     def release(self, holder: MemberId) -> None:
-        """Stop waiting for `holder` in every pending write."""
+        """Count a dropped holder, and stop waiting for it in every pending write."""
+        self.dropped_count += 1
         for pending in self.writes():
             pending.release(holder)
             if not pending.waiting:

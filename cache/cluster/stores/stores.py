@@ -340,7 +340,7 @@ class Stores:
     def is_overdue(self, deadline: float) -> bool:
         """Return whether the request that got this result of `deadline()` must not start a write.
 
-        A failure during the wait shortens the deadline to `WRITE_AGE_MAX`. No failover completes sooner.
+        A failure during the wait shortens the deadline to `WRITE_AGE_MAX`, as for a write in transit.
         Otherwise a write could take effect twice:
 
         1. It waits for a store or a backup, and the other members replace this owner.

@@ -13,13 +13,12 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Any, Final, NamedTuple
 
 from cache.cluster.hlc import loaded_above
-from cache.cluster.ids import MemberId
 from cache.cluster.loads.leases import Leases
 from cache.cluster.maps.messages import Execute, Modify, discards_value
 from cache.cluster.owner.committed import check_committed, once_committed
@@ -265,7 +264,7 @@ class WriteThrough:
         if self._stores.is_paused:
             raise UnavailableError("the key's owner is stopping")
         now, groups = self._now(), [writes] if as_one else [[one] for one in writes]
-        holders = {one.ownership: one.ownership.held_by for one in writes}
+        dropped_count = _dropped_count(writes)
         # No await may separate the decision from its intents, so commit them outside the task.
         intents = self._replicate(
             groups, lambda one: [intended(map_name, one.key, one.entry, one.operations, now)]
@@ -279,7 +278,7 @@ class WriteThrough:
                 self._invalidate(map_name, writes)
                 raise
             except Exception as error:
-                if await self._cancel(map_name, groups, holders):
+                if await self._cancel(map_name, groups) and dropped_count == _dropped_count(writes):
                     raise
                 self._replicate(groups, lambda one: _restored_intent(map_name, one, now))
                 self._invalidate(map_name, writes)
@@ -288,19 +287,14 @@ class WriteThrough:
 
         return await self._stores.complete(map_name, writes[0].key, store_and_commit)
 
-    async def _cancel(
-        self,
-        map_name: str,
-        groups: Sequence[Sequence[Decided]],
-        holders: Mapping[Ownership, Sequence[MemberId]],
-    ) -> bool:
-        """Remove the intents of rejected writes; return whether all their `holders` have confirmed that."""
+    async def _cancel(self, map_name: str, groups: Sequence[Sequence[Decided]]) -> bool:
+        """Remove the intents of rejected writes; return whether all remaining holders have confirmed that."""
         removal = partial(self._intent_removal, map_name)
         try:
             await self._replicate(groups, removal, waits_for_all=True).confirmed()
         except IndeterminateError:
             return False
-        return all(one in owned.holders for owned, before in holders.items() for one in before)
+        return True
 
     def _replicate(
         self,
@@ -341,7 +335,7 @@ class WriteThrough:
         if not self._serves(ownership):
             return IndeterminateError(MOVED)
         # This change comes first, because `_above_removal` may give several keys the same timestamp.
-        # A stalled backup recognizes a write by its first one.
+        # A stalled backup identifies a write by the timestamp of its first change.
         changes = self._intent_removal(map_name, write)
         held = ownership.replica.entry(map_name, key)
         # A later write may have been evicted since, but the tombstone of its intent remains.
@@ -504,6 +498,11 @@ class WriteThrough:
                     logger.warning("store.unfinished map=%s error=%s", map_name, error)
                     await asyncio.sleep(CHECK_INTERVAL)
             await asyncio.sleep(CHECK_INTERVAL)
+
+
+def _dropped_count(writes: Sequence[Decided]) -> int:
+    """Return a number that rises whenever a partition of these writes loses a holder."""
+    return sum(one.ownership.dropped_count for one in writes)
 
 
 def _restored_intent(map_name: str, write: Decided, now: float) -> list[Change]:

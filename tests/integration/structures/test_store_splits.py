@@ -80,3 +80,24 @@ def test_a_row_that_is_loaded_after_an_invalidation_loses_to_a_write(write: str)
 
     stores = {"users": StoreConfig(store=rows, write=write)}
     run_cluster(scenario, size=3, partition_count=1, stores=stores)
+
+
+def test_a_write_is_not_rejected_after_its_intent_was_copied_to_a_lost_backup() -> None:
+    rows = RecordingStore(compares=True)
+
+    async def scenario(cluster: TestCluster) -> None:
+        users = cluster.member(0).map("users")
+        await users.set("ada", 100)
+        rows.before, rows.is_down = 0.6, True
+        counting = asyncio.ensure_future(users.incr("ada"))
+        await cluster.sleep(0.01)
+        backup = await cluster.add_member()
+        await cluster.sleep(0.4)
+        cluster.isolate(backup.index)
+        await cluster.sleep(0.4)
+        rows.before, rows.is_down = 0.0, False
+
+        assert 101 == await counting == rows.rows["ada"]
+        cluster.heal()
+
+    run_cluster(scenario, size=1, partition_count=1, stores={"users": StoreConfig(store=rows)})
