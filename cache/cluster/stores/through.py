@@ -186,12 +186,14 @@ class WriteThrough:
 
         Raises:
             StoreError, IndeterminateError: an earlier write of one of the keys cannot be finished yet.
-            UnavailableError: the replicas have yet to confirm the intent of such a write.
+            UnavailableError, NoQuorumError: enough replicas have yet to confirm the intent of such a write.
             OverloadedError: `deadline` has passed.
         """
         async with self._stores.locked(map_name, [key for _, key in places], deadline):
             if begun := self._begun(map_name, places):
                 _check_confirmed(map_name, begun)
+                for one in begun:  # An intent that has missed its quorum is no longer pending.
+                    self._replication.check_write_quorum(one.ownership)
                 finish = partial(self._finish_begun, map_name, begun, deadline)
                 await self._stores.complete(map_name, begun[0].key, finish)
             self._stores.check_deadline(map_name, deadline)

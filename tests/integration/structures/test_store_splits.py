@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from cache.cluster import StoreConfig
+from cache.errors import IndeterminateError
 from cache.testing import RecordingStore, TestCluster, run_cluster
 
 pytestmark = pytest.mark.sim
@@ -101,3 +102,34 @@ def test_a_write_is_not_rejected_after_its_intent_was_copied_to_a_lost_backup() 
         cluster.heal()
 
     run_cluster(scenario, size=1, partition_count=1, stores={"users": StoreConfig(store=rows)})
+
+
+@pytest.mark.parametrize("replica_count", [2, 3])
+def test_an_isolated_owner_stores_no_write_that_has_missed_its_quorum(replica_count: int) -> None:
+    rows = RecordingStore(compares=True)
+
+    async def scenario(cluster: TestCluster) -> None:
+        owner = await cluster.owner_of(0)
+        users = cluster.member(owner).map("users")
+        await users.set("ada", "old")
+        cluster.isolate(owner)
+
+        with pytest.raises(IndeterminateError):
+            await users.set("ada", "new")
+        await cluster.sleep(10.0)
+
+        assert [{"ada": "old"}] == rows.writes
+        cluster.heal()
+        await cluster.wait_for_convergence()
+        await cluster.sleep(1.0)
+        assert rows.rows["ada"] == await users.get("ada")
+
+    stores = {"users": StoreConfig(store=rows)}
+    run_cluster(
+        scenario,
+        size=3,
+        partition_count=1,
+        replica_count=replica_count,
+        write_quorum=2,
+        stores=stores,
+    )
