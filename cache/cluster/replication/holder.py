@@ -35,6 +35,7 @@ from cache.cluster.replication.messages import (
     FetchEntries,
     FetchKeyVersions,
     FetchVersions,
+    KeyVersion,
     KeyVersions,
     OperationRecord,
     OperationsFinished,
@@ -65,6 +66,9 @@ from cache.metrics import Metrics
 
 M = TypeVar("M")
 
+WriteId = KeyVersion | None
+"""The first change of a write, if it has one. Loads and invalidations repeat earlier timestamps."""
+
 OUTDATED_TTL: Final = "{} was stalled, so the times to live in this request may be out of date"
 OUTDATED_EPOCH: Final = "{} was stalled, so another backup may have replaced the owner"
 OUT_OF_ORDER: Final = "{} waits for an earlier write that it rejected"
@@ -92,8 +96,8 @@ class Holder:
         self._bytes_max = payload_bytes_max(replication.config.limits)
         self._fences: dict[int, int] = {}
         """Latest accepted epoch of each partition. Requests with an older epoch are rejected."""
-        self._awaited: dict[tuple[int, int], int] = {}
-        """For each (partition, epoch): the timestamp of the rejected write that must come next."""
+        self._awaited: dict[tuple[int, int], WriteId] = {}
+        """For each (partition, epoch): the rejected write that must come next."""
         self._awaits_until = -math.inf
         """The instant at which `_awaited` ends, because the owner may have rolled the write back."""
         self._fenced = metrics.counter("replication.fenced")
@@ -120,7 +124,7 @@ class Holder:
         self._check_partition(partition)
         if self._awaited or replication.stalled:
             expires = any(is_expiring(record.value, record.ttl) for record in entries)
-            first = entries[0].hlc if entries else -1
+            first = next((KeyVersion(e.map, e.key, e.hlc, e.origin) for e in entries), None)
             self._check_order(partition, message.epoch, first, expires=expires)
         self._check_epoch(partition, message.epoch, peer)
         self._raise_fence(partition, message.epoch)
@@ -210,23 +214,24 @@ class Holder:
         ttls = for_each(message.ttls, len(message.keys))
         columns = (message.partitions, message.epochs, message.hlcs, message.values, ttls)
         for place, (partition, epoch, hlc, value, ttl) in enumerate(zip(*columns, strict=True)):
+            write = KeyVersion(message.map, message.keys[place], hlc, message.origin)
             try:
-                self._check_order(partition, epoch, hlc, expires=is_expiring(value, ttl))
+                self._check_order(partition, epoch, write, expires=is_expiring(value, ttl))
                 if not self._replication.hlc.observe(hlc, wall):
                     raise RemoteProtocolError(DAMAGED)
             except CacheError as error:
                 rejected[place] = exception_to_failure(error)
         return rejected
 
-    def _check_order(self, partition: int, epoch: int, hlc: int, *, expires: bool) -> None:
+    def _check_order(self, partition: int, epoch: int, write: WriteId, *, expires: bool) -> None:
         """Reject a write whose time to live or epoch may be outdated, or that would overtake such a write."""
         replication, now = self._replication, self._replication.clock.monotonic()
         if now > self._awaits_until:
             self._awaited.clear()
-        if self._awaited.get((partition, epoch), hlc) != hlc:
+        if self._awaited.get((partition, epoch), write) != write:
             raise OverloadedError(OUT_OF_ORDER.format(replication.member))
         if replication.stalled and (expires or self._has_third_sibling(partition)):
-            self._awaited[partition, epoch], self._awaits_until = hlc, now + CONFIRM_TIMEOUT
+            self._awaited[partition, epoch], self._awaits_until = write, now + CONFIRM_TIMEOUT
             reason = OUTDATED_TTL if expires else OUTDATED_EPOCH
             raise OverloadedError(reason.format(replication.member))
         self._awaited.pop((partition, epoch), None)
@@ -249,7 +254,7 @@ class Holder:
         if self._replication.member in row.replicas:  # A joining member restarts instead.
             if self._replication.stalled and self._has_third_sibling(message.partition):
                 raise OverloadedError(OUTDATED_EPOCH.format(self._replication.member))
-            self._check_order(message.partition, message.epoch, -1, expires=False)
+            self._check_order(message.partition, message.epoch, None, expires=False)
         self._check_epoch(message.partition, message.epoch, peer)
         self._raise_fence(message.partition, message.epoch)
         if not self._replication.hlc.observe(max(message.hlcs), self._replication.clock.wall()):

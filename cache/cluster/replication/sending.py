@@ -214,7 +214,7 @@ class Sender:
                 self._send(write, (holder,))
 
     def _size_in_batch(self, plain: PendingWrite) -> int | None:
-        """Return the bytes of a write's value; None if it is too large, or lacks the origin of a batch."""
+        """Return the bytes of a write's value; None if it is too large, or has a foreign origin."""
         entry = plain.changes[0][2]
         size = len(entry.value or b"")
         return size if size < BATCH_BYTES_MAX and entry.origin == self._replication.origin else None

@@ -191,9 +191,7 @@ class WriteThrough:
         """
         async with self._stores.locked(map_name, [key for _, key in places], deadline):
             if begun := self._begun(map_name, places):
-                _check_confirmed(map_name, begun)
-                for one in begun:  # An intent that has missed its quorum is no longer pending.
-                    self._replication.check_write_quorum(one.ownership)
+                _check_confirmed(self._replication, map_name, begun)
                 finish = partial(self._finish_begun, map_name, begun, deadline)
                 await self._stores.complete(map_name, begun[0].key, finish)
             self._stores.check_deadline(map_name, deadline)
@@ -336,8 +334,6 @@ class WriteThrough:
         ownership, key, entry, reply, operations = write
         if not self._serves(ownership):
             return IndeterminateError(MOVED)
-        # This change comes first, because `_above_removal` may give several keys the same timestamp.
-        # A stalled backup identifies a write by the timestamp of its first change.
         changes = self._intent_removal(map_name, write)
         held = ownership.replica.entry(map_name, key)
         # A later write may have been evicted since, but the tombstone of its intent remains.
@@ -516,8 +512,10 @@ def _restored_intent(map_name: str, write: Decided, now: float) -> list[Change]:
     return [intended(map_name, write.key, above, write.operations, now)]
 
 
-def _check_confirmed(map_name: str, writes: Sequence[Decided]) -> None:
-    """Raise `UnavailableError` if the replicas have yet to confirm the intent of one of `writes`.
+def _check_confirmed(
+    replication: ReplicationService, map_name: str, writes: Sequence[Decided]
+) -> None:
+    """Raise a `RejectedError` if enough replicas have yet to confirm the intent of one of `writes`.
 
     The store must not receive such a write, because the map would then keep the old value:
 
@@ -526,6 +524,10 @@ def _check_confirmed(map_name: str, writes: Sequence[Decided]) -> None:
     """
     if any(one.ownership.last_write(intents_of(map_name), one.key) for one in writes):
         raise UnavailableError("a backup has yet to confirm an earlier write of the key")
+    # An intent that has missed its quorum is no longer pending. An inherited one has reached a backup.
+    for one in writes:
+        if one.entry.origin == replication.origin:
+            replication.check_write_quorum(one.ownership)
 
 
 def _expired_intents(replica: PartitionReplica, map_name: str, now: float) -> list[bytes]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -651,3 +651,53 @@ def test_rejected_writes_leave_equal_replicas() -> None:
         assert one.digest() == other.digest()
 
     run_cluster(scenario, size=2, partition_count=1, stores={"users": StoreConfig(store=rows)})
+
+
+def test_a_stalled_backup_does_not_take_an_invalidation_for_the_write_that_it_awaits() -> None:
+    """Both have one timestamp. The backup would get the second increment without the first one's record."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        client, owner = await cluster.client(), await cluster.owner_of(0)
+        plain, backup = client.map("plain"), 1 - owner
+        await plain.set("sum", 0)
+        cluster.link(backup, owner, latency=0.02)
+
+        async def start(call: Awaitable[object], seconds: float) -> asyncio.Future[object]:
+            running = asyncio.ensure_future(call)
+            await cluster.sleep(seconds)
+            return running
+
+        await cluster.pause(backup)
+        await cluster.sleep(1.1)
+        awaited = await start(client.map("users").set("ada", 1, ttl=600, tags=["all"]), 0.01)
+        first = await start(plain.incr("sum"), 0.01)
+        await cluster.resume(backup)
+        removal = await start(
+            client.run(lambda one: one.map("users").invalidate_tags("all")), 0.001
+        )
+        second = await start(plain.incr("sum"), 0.01)
+        await cluster.kill(owner)
+        await asyncio.gather(awaited, removal)
+
+        assert {1, 2} == {await first, await second}
+
+    stores = {"users": StoreConfig(store=RecordingStore(), write="behind")}
+    run_cluster(scenario, size=2, partition_count=1, stores=stores)
+
+
+def test_a_new_owner_finishes_a_stored_write_below_the_write_quorum() -> None:
+    rows = RecordingStore()
+
+    async def scenario(cluster: TestCluster) -> None:
+        owner, rows.after = await cluster.owner_of(0), 0.5
+        users = cluster.member(1 - owner).map("users")
+        writing = asyncio.ensure_future(users.set("ada", 1))
+        await cluster.sleep(0.1)
+
+        await cluster.kill(owner)
+        await asyncio.gather(writing, cluster.sleep(5.0), return_exceptions=True)
+
+        assert 1 == await users.get("ada")
+
+    stores = {"users": StoreConfig(store=rows, read=False)}
+    run_cluster(scenario, size=2, partition_count=1, write_quorum=2, stores=stores)
