@@ -313,6 +313,7 @@ class MapOwner:
         entry, reply, records = decide(message, ownership)
         if entry is None:
             return reply
+        self.stores.check_frame(message.map, message.key, entry)
         self.stores.check_memory(message.map, ownership, message.key, entry)
         changes = self.stores.changes(message.map, message.key, entry)
         touched = ownership.replica.entry(message.map, message.key) if is_touch(message) else None

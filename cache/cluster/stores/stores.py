@@ -31,6 +31,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from cache.asyncio_cleanup import FutureWaiters, mark_retrieved, shielded, time_limit
 from cache.cluster.config.cluster import OPERATION_TIMEOUT_MAX
+from cache.cluster.config.limits import payload_bytes_max
 from cache.cluster.config.maps import QUEUE
 from cache.cluster.config.stores import BEHIND, THROUGH, StoreConfig, overrides
 from cache.cluster.loads.leases import Lease, LeaseKey, LeaseQuery, Leases
@@ -428,6 +429,16 @@ class Stores:
     def finished(self, map_name: str, key: bytes, intent: Entry) -> Change:
         """Return the change that removes an intent. The entry of its write has the same version."""
         return finished(map_name, key, intent.version, self._replication.clock.monotonic())
+
+    def check_frame(self, map_name: str, key: bytes, entry: Entry) -> None:
+        """Raise `StoreError` if a write and its queue entry exceed a frame."""
+        if map_name in self.behind and not is_loaded(entry):
+            size = len(map_name.encode()) + len(key) + len(entry.value or b"")
+            if size > (size_max := payload_bytes_max(self._replication.config.limits) // 2):
+                raise StoreError(
+                    f"an entry of the write-behind map {map_name!r} has {size} bytes, over the limit of"
+                    f" {size_max}; raise limits.frame_bytes_max, which must hold it twice"
+                )
 
     def check_memory(self, map_name: str, ownership: Ownership, key: bytes, entry: Entry) -> None:
         """Raise `OverloadedError` if the map's queue or intents are too full for a decided write.

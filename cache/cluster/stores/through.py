@@ -18,6 +18,7 @@ from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Any, Final, NamedTuple
 
+from cache.cluster.config.limits import payload_bytes_max
 from cache.cluster.hlc import loaded_above
 from cache.cluster.loads.leases import Leases
 from cache.cluster.maps.messages import Execute, Modify, discards_value
@@ -27,6 +28,7 @@ from cache.cluster.partitions.table import Table
 from cache.cluster.replication.commits import Commits
 from cache.cluster.replication.entries import Entry, is_loaded
 from cache.cluster.replication.messages import OperationRecord
+from cache.cluster.replication.operations import fitted
 from cache.cluster.replication.ownership import Change, Ownership, PendingWrite, after
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.service import ReplicationService
@@ -99,6 +101,7 @@ class WriteThrough:
         self._commits = commits
         self._stores = stores
         self._leases = leases
+        self._bytes_max = payload_bytes_max(replication.config.limits)
         self._serves = replication.serves
         self._now = replication.clock.monotonic
 
@@ -176,7 +179,9 @@ class WriteThrough:
             changes = [(message.map, message.key, entry)]
             pending = self._commits.commit(ownership, changes, operations, merging=True)
             return reply if pending is None else after(reply, pending)
-        return Decided(ownership, message.key, entry, reply, operations)
+        # The intent holds the value and the result, and must fit into a frame.
+        space = self._bytes_max - len(message.key) - len(entry.value or b"")
+        return Decided(ownership, message.key, entry, reply, fitted([*operations], (), space))
 
     @asynccontextmanager
     async def locked(
@@ -483,6 +488,7 @@ class WriteThrough:
 
     async def _run(self, map_name: str) -> None:
         """Finish abandoned writes, each in its own call, so that a rejected row blocks no other."""
+        warned = ""
         while places := self._with_intents(map_name):
             places = [one for one in places if not self._stores.is_locked(map_name, one[1])]
             # An intent may expire before its turn comes, and the old value must not outlive it.
@@ -493,7 +499,9 @@ class WriteThrough:
                     async with self.locked(map_name, [place], self._stores.deadline()):
                         pass
                 except CacheError as error:
-                    logger.warning("store.unfinished map=%s error=%s", map_name, error)
+                    if str(error) != warned:
+                        logger.warning("store.unfinished map=%s error=%s", map_name, error)
+                    warned = str(error)
                     await asyncio.sleep(CHECK_INTERVAL)
             await asyncio.sleep(CHECK_INTERVAL)
 
