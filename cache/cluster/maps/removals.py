@@ -29,11 +29,10 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from cache.cluster.entry_events.owner import EventOwner
-from cache.cluster.hlc import creation_timestamp, is_before, is_certainly_before, loaded_above
+from cache.cluster.hlc import creation_timestamp, is_before, is_certainly_before
 from cache.cluster.loads.leases import Leases
 from cache.cluster.maps.messages import ClearEntries, Counted, InvalidateTags
 from cache.cluster.replication.commits import Commits
-from cache.cluster.replication.entries import Entry
 from cache.cluster.replication.messages import OperationRecord
 from cache.cluster.replication.ownership import Change, Ownership, PendingWrite, after
 from cache.cluster.replication.service import ReplicationService
@@ -80,17 +79,6 @@ class _Result(NamedTuple):
     def covers(self, version: tuple[int, int]) -> bool:
         """Return whether a retry removes an entry with this version."""
         return is_before(*version, self.timestamp, max(self.timestamp, self.loaded_until))
-
-
-def _below_writes(ownership: Ownership, invalidation: Change) -> Change:
-    """Return `invalidation` with the version of a load, which loses to every write after the removed entry.
-
-    Such a write may be on its way to the store, here or on the other side of a split. A later version would
-    discard it, and so would the row that is loaded next.
-    """
-    map_name, key, tombstone = invalidation
-    version = loaded_above(ownership.replica.version(map_name, key), *tombstone.version)
-    return map_name, key, Entry(None, *version, tombstone.expires_at)
 
 
 def _advanced(record: OperationRecord, key_count: int, resume_after: bytes) -> OperationRecord:
@@ -308,7 +296,7 @@ class Removals:
         return [
             (*place, held)
             for key, entry in replica.entries(done.map).items()
-            if entry.value is None and not is_certainly_before(*entry.version, timestamp)
+            if entry.value is None and entry.hlc > timestamp
             for place in self._stores.keys(done.map, key)
             if (held := replica.entry(*place)) is not None
         ]
@@ -347,8 +335,8 @@ class Removals:
             # A write-through owner also queues the deletes when it finishes a write-behind owner's `clear`.
             if message.map in self._stores.writing:
                 gone = [change for one in gone for change in (one, queued(*one))]
-        elif message.map in self._stores.writing:
-            gone = [_below_writes(ownership, change) for change in gone]
+        elif message.map in self._stores.through:
+            gone = [self._through.below_intent(ownership, change) for change in gone]
         operations = [done]  # Sent with the first keys; replicas receive writes in order.
         with self._events.invalidating() if isinstance(message, InvalidateTags) else nullcontext():
             for changes, is_repeated in ((removed, True), (gone, False)):

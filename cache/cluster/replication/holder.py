@@ -67,7 +67,7 @@ from cache.metrics import Metrics
 M = TypeVar("M")
 
 WriteId = KeyVersion | None
-"""The first change of a write, if it has one. Loads and invalidations repeat earlier timestamps."""
+"""The first change of a write, if it has one. Loads and finished intents repeat earlier timestamps."""
 
 OUTDATED_TTL: Final = "{} was stalled, so the times to live in this request may be out of date"
 OUTDATED_EPOCH: Final = "{} was stalled, so another backup may have replaced the owner"

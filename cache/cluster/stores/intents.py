@@ -24,6 +24,10 @@ from cache.cluster.wire.messages import exact_decoder
 INTENT_LIFETIME: Final = 2 * OPERATION_TIMEOUT_MAX
 """Time to live of an intent, in seconds. The elapsed part is the age of the write."""
 
+FINISHED: Final = 1
+RESTORED: Final = 2
+"""Added to an intent's origin: for its tombstone, and for an intent that undoes that tombstone."""
+
 
 class _Intent(msgspec.Struct, array_like=True, frozen=True):
     value: bytes | None
@@ -74,4 +78,4 @@ def finished(map_name: str, key: bytes, version: tuple[int, int], now: float) ->
     The tombstone has the next version, so that a merge keeps the intent of another owner's later write.
     """
     hlc, origin = version
-    return intents_of(map_name), key, Entry(None, hlc, origin + 1, now + INTENT_LIFETIME)
+    return intents_of(map_name), key, Entry(None, hlc, origin + FINISHED, now + INTENT_LIFETIME)

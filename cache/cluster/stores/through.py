@@ -32,7 +32,7 @@ from cache.cluster.replication.operations import fitted
 from cache.cluster.replication.ownership import Change, Ownership, PendingWrite, after
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.service import ReplicationService
-from cache.cluster.stores.intents import decided, decided_at, intended, intents_of
+from cache.cluster.stores.intents import RESTORED, decided, decided_at, intended, intents_of
 from cache.cluster.stores.retries import Place
 from cache.cluster.stores.stores import Stores, queue_of, storing
 from cache.cluster.transport.failures import failure_to_exception
@@ -256,6 +256,7 @@ class WriteThrough:
         for write in writes:
             try:
                 self._stores.check_deadline(map_name, deadline)
+                self._replication.check_write_quorum(write.ownership)
                 responses += await self._write_together(map_name, [self._restamped(write)])
             except CacheError as error:
                 if not responses:
@@ -355,6 +356,8 @@ class WriteThrough:
         if is_overtaken and held is not None and held.version != entry.version:
             self._invalidate(map_name, [write])
         self._leases.outdate((ownership.partition, map_name, key))
+        if len(ownership.row.replicas) < (self._replication.config.write_quorum or 1):
+            return IndeterminateError("the partition fell below write_quorum during the write")
         return reply if pending is None else after(reply, pending)
 
     def _intent_removal(self, map_name: str, write: Decided) -> list[Change]:
@@ -443,6 +446,17 @@ class WriteThrough:
         name, now, owned = intents_of(map_name), self._now(), self._replication.owned.values()
         return [(one.partition, key) for one in owned for key in one.replica.keys(name, now)]
 
+    def below_intent(self, ownership: Ownership, invalidation: Change) -> Change:
+        """Return `invalidation` with a version below the key's unfinished write, if there is one.
+
+        A later version would discard that write although the store may have it. Its retry would count twice.
+        """
+        map_name, key, tombstone = invalidation
+        if ownership.replica.peek(intents_of(map_name), key, self._now()) is None:
+            return invalidation
+        version = loaded_above(ownership.replica.version(map_name, key), *tombstone.version)
+        return map_name, key, Entry(None, *version, tombstone.expires_at)
+
     def _invalidate(self, map_name: str, writes: Sequence[Decided]) -> None:
         """Invalidate keys whose writes may or may not be in the store.
 
@@ -516,7 +530,7 @@ def _restored_intent(map_name: str, write: Decided, now: float) -> list[Change]:
     held, entry = write.ownership.replica.entry(intents_of(map_name), write.key), write.entry
     if held is None or held.value is not None or held.hlc != entry.hlc:
         return []
-    above = Entry(entry.value, held.hlc, held.origin + 1, entry.expires_at)
+    above = Entry(entry.value, entry.hlc, entry.origin + RESTORED, entry.expires_at)
     return [intended(map_name, write.key, above, write.operations, now)]
 
 
@@ -532,10 +546,8 @@ def _check_confirmed(
     """
     if any(one.ownership.last_write(intents_of(map_name), one.key) for one in writes):
         raise UnavailableError("a backup has yet to confirm an earlier write of the key")
-    # An intent that has missed its quorum is no longer pending. An inherited one has reached a backup.
-    for one in writes:
-        if one.entry.origin == replication.origin:
-            replication.check_write_quorum(one.ownership)
+    for one in writes:  # An intent that has missed its quorum, or is inherited, is not pending.
+        replication.check_write_quorum(one.ownership)
 
 
 def _expired_intents(replica: PartitionReplica, map_name: str, now: float) -> list[bytes]:

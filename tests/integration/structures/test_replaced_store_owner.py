@@ -9,11 +9,11 @@ from typing import Any, Final
 
 import pytest
 
-from cache.cluster import DistributedMap, MapPolicy, MapStore, Node, StoreConfig
+from cache.cluster import DistributedMap, MapPolicy, Node, StoreConfig
 from cache.cluster.stores.stores import WAIT_MAX
-from cache.keys import Key
 from cache.testing import RecordingStore, TestCluster, run_cluster
 from tests.integration.inside import node_of
+from tests.integration.structures.single_rows import SingleRows
 from tests.simulations.reloads.blocked import RECOVERY_SECONDS, run_on_workers
 
 pytestmark = pytest.mark.sim
@@ -22,22 +22,6 @@ OWNER, CALLER = 1, 0
 
 SLOW: Final = WAIT_MAX - 0.1
 """Seconds of a store call that outlasts a failover, but not the deadline of its request."""
-
-
-class SingleRows(MapStore):
-    """Gives `rows` one call per key, so that a batch takes many steps."""
-
-    def __init__(self, rows: RecordingStore) -> None:
-        self._rows = rows
-
-    async def load(self, key: Key) -> object:
-        return await self._rows.load(key)
-
-    async def store(self, key: Key, value: object, version: int) -> None:
-        await self._rows.store(key, value, version)
-
-    async def delete(self, key: Key, version: int) -> None:
-        await self._rows.delete(key, version)
 
 
 def _owned_keys(cluster: TestCluster, count: int) -> list[int]:

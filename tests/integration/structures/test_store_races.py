@@ -653,7 +653,7 @@ def test_rejected_writes_leave_equal_replicas() -> None:
     run_cluster(scenario, size=2, partition_count=1, stores={"users": StoreConfig(store=rows)})
 
 
-def test_a_stalled_backup_does_not_take_an_invalidation_for_the_write_that_it_awaits() -> None:
+def test_a_stalled_backup_does_not_take_a_persist_for_the_write_that_it_awaits() -> None:
     """Both have one timestamp. The backup would get the second increment without the first one's record."""
 
     async def scenario(cluster: TestCluster) -> None:
@@ -669,35 +669,15 @@ def test_a_stalled_backup_does_not_take_an_invalidation_for_the_write_that_it_aw
 
         await cluster.pause(backup)
         await cluster.sleep(1.1)
-        awaited = await start(client.map("users").set("ada", 1, ttl=600, tags=["all"]), 0.01)
+        awaited = await start(client.map("users").set("ada", 1, ttl=600), 0.01)
         first = await start(plain.incr("sum"), 0.01)
         await cluster.resume(backup)
-        removal = await start(
-            client.run(lambda one: one.map("users").invalidate_tags("all")), 0.001
-        )
+        persist = await start(client.run(lambda one: one.map("users").persist("ada")), 0.001)
         second = await start(plain.incr("sum"), 0.01)
         await cluster.kill(owner)
-        await asyncio.gather(awaited, removal)
+        await asyncio.gather(awaited, persist)
 
         assert {1, 2} == {await first, await second}
 
     stores = {"users": StoreConfig(store=RecordingStore(), write="behind")}
     run_cluster(scenario, size=2, partition_count=1, stores=stores)
-
-
-def test_a_new_owner_finishes_a_stored_write_below_the_write_quorum() -> None:
-    rows = RecordingStore()
-
-    async def scenario(cluster: TestCluster) -> None:
-        owner, rows.after = await cluster.owner_of(0), 0.5
-        users = cluster.member(1 - owner).map("users")
-        writing = asyncio.ensure_future(users.set("ada", 1))
-        await cluster.sleep(0.1)
-
-        await cluster.kill(owner)
-        await asyncio.gather(writing, cluster.sleep(5.0), return_exceptions=True)
-
-        assert 1 == await users.get("ada")
-
-    stores = {"users": StoreConfig(store=rows, read=False)}
-    run_cluster(scenario, size=2, partition_count=1, write_quorum=2, stores=stores)

@@ -8,8 +8,9 @@ from typing import Any
 import pytest
 
 from cache.cluster import StoreConfig
-from cache.errors import IndeterminateError
+from cache.errors import BatchError, IndeterminateError
 from cache.testing import RecordingStore, TestCluster, run_cluster
+from tests.integration.structures.single_rows import SingleRows
 
 pytestmark = pytest.mark.sim
 
@@ -54,33 +55,6 @@ def test_the_owner_finishes_a_rejected_write_that_the_backup_may_store(
 
     stores = {"users": StoreConfig(store=rows)}
     run_cluster(scenario, size=3, partition_count=1, stores=stores, **settings)
-
-
-@pytest.mark.parametrize("write", ["through", "behind"])
-def test_a_row_that_is_loaded_after_an_invalidation_loses_to_a_write(write: str) -> None:
-    rows = RecordingStore(compares=True)
-
-    async def scenario(cluster: TestCluster) -> None:
-        owner, backup = map(cluster.member, await _owner_and_backup(cluster))
-        await owner.map("users").set("ada", "old", tags=["all"])
-        await cluster.sleep(2.0)
-        cluster.isolate(backup.index)
-        await cluster.sleep(6.0)
-        rows.before = 0.1
-        writing = asyncio.ensure_future(owner.map("users").set("ada", "new"))
-        await cluster.sleep(0.02)
-        rows.before = 0.0
-
-        assert 1 == await backup.run(lambda node: node.map("users").invalidate_tags("all"))
-        assert "old" == await backup.map("users").get("ada")
-        await asyncio.gather(writing, cluster.sleep(2.0))
-        cluster.heal()
-        await cluster.wait_for_convergence()
-
-        assert "new" == rows.rows["ada"] == await backup.map("users").get("ada")
-
-    stores = {"users": StoreConfig(store=rows, write=write)}
-    run_cluster(scenario, size=3, partition_count=1, stores=stores)
 
 
 def test_a_write_is_not_rejected_after_its_intent_was_copied_to_a_lost_backup() -> None:
@@ -133,3 +107,68 @@ def test_an_isolated_owner_stores_no_write_that_has_missed_its_quorum(replica_co
         write_quorum=2,
         stores=stores,
     )
+
+
+def test_an_isolated_owner_does_not_store_a_rejected_write_that_its_backup_has_cancelled() -> None:
+    rows = RecordingStore(compares=True)
+    rows.before, rows.is_down = 0.05, True
+
+    async def scenario(cluster: TestCluster) -> None:
+        owner, backup = await _owner_and_backup(cluster)
+        writing = asyncio.ensure_future(cluster.member(owner).map("users").set("ada", 1))
+        await cluster.sleep(0.02)
+        cluster.cut(backup, owner)
+        await cluster.sleep(0.1)
+        cluster.isolate(owner)
+        rows.is_down = False
+
+        with pytest.raises(IndeterminateError):
+            await writing
+        await cluster.sleep(10.0)
+
+        assert [] == rows.writes
+        cluster.heal()
+
+    stores = {"users": StoreConfig(store=rows)}
+    run_cluster(scenario, size=3, partition_count=1, write_quorum=2, stores=stores)
+
+
+def test_an_isolated_backup_stores_no_inherited_write_below_the_write_quorum() -> None:
+    rows = RecordingStore()
+    rows.after = 0.05
+
+    async def scenario(cluster: TestCluster) -> None:
+        owner, backup = await _owner_and_backup(cluster)
+        writing = asyncio.ensure_future(cluster.member(owner).map("users").set("ada", 1))
+        await cluster.sleep(0.02)
+
+        cluster.isolate(backup)
+        await asyncio.gather(writing, cluster.sleep(10.0))
+
+        assert [{"ada": 1}] == rows.writes
+        cluster.heal()
+
+    stores = {"users": StoreConfig(store=rows)}
+    run_cluster(scenario, size=3, partition_count=1, write_quorum=2, stores=stores)
+
+
+def test_a_batch_stops_when_its_partition_loses_the_write_quorum() -> None:
+    """The backup dies during the first store call, so that write is stored but not acknowledged."""
+    rows = RecordingStore()
+    rows.after = 0.5
+
+    async def scenario(cluster: TestCluster) -> None:
+        owner, backup = await _owner_and_backup(cluster)
+        users = cluster.member(owner).map("users")
+        writing = asyncio.ensure_future(users.set_many({"ada": 1, "bob": 2}))
+        await cluster.sleep(0.02)
+
+        await cluster.kill(backup)
+
+        with pytest.raises(BatchError) as raised:
+            await writing
+        assert {"ada", "bob"} == set(raised.value.failed)
+        assert [{"ada": 1}] == rows.writes
+
+    stores = {"users": StoreConfig(store=SingleRows(rows))}
+    run_cluster(scenario, size=2, partition_count=1, write_quorum=2, stores=stores)
