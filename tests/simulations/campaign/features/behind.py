@@ -9,6 +9,7 @@
 
 After the faults, the queues soon empty and the store equals the map. Each key has its last acknowledged value
 or one with an unknown outcome. A store that ignores versions must match only in runs without stall or split.
+In the other runs, an old write may restore a deleted row of such a store, and a read then loads it.
 """
 
 from __future__ import annotations
@@ -56,6 +57,9 @@ class Database(RecordingStore):
         self.rows.update(dict.fromkeys(ROWS, "constant"))
         self.brought: dict[Key, dict[Any, int]] = {}  # Any: values of the map
         """The lowest version with which each value of a key arrived."""
+        self.restored: list[tuple[Key, object]] = []
+        """Each key and value that arrived after a delete with a higher version."""
+        self._deleted: dict[Key, int] = {}
 
     async def store_many(self, items: Mapping[Key, Any], versions: Mapping[Key, int]) -> None:
         """See `MapStore`."""
@@ -64,6 +68,13 @@ class Database(RecordingStore):
         for key, value in items.items():
             known = self.brought.setdefault(key, {})
             known[value] = min(versions[key], known.get(value, versions[key]))
+
+    def _put(self, key: Key, value: object, version: int) -> None:
+        super()._put(key, value, version)
+        if value is None:
+            self._deleted[key] = max(version, self._deleted.get(key, 0))
+        elif version < self._deleted.get(key, 0):
+            self.restored.append((key, value))
 
 
 def draw_store(seed: int) -> tuple[Database, StoreConfig]:
@@ -212,10 +223,12 @@ class Behind(Feature):
                 await self._note(operation, member.map(MAP).get(key))
                 assert operation.outcome is Outcome.OK, f"{key} cannot be read through {member}"
                 finals[key] = operation.result
-        history = replace(self.history, operations=self.operations)
+        is_ordered = self.database.compares or not (self.history.stalls or self.history.divided)
+        excused = [] if is_ordered else self.database.restored
+        judged = [o for o in self.operations if o.name != GET or (o.key, o.result) not in excused]
+        history = replace(self.history, operations=judged)
         violations = [*self.violations, *check_reads(history), *check_receipts(history)]
-        calm = not self.history.stalls and not self.history.divided
-        if self.database.compares or calm:
+        if is_ordered:
             violations += check_rows(finals, self.database.rows)
         return violations + check_brought(self.database.brought, history)
 
