@@ -698,7 +698,8 @@ class Stores:
         """
         place = (request.partition, request.key)
         found = await self.load(request.map, [place], deadline)
-        self.check_deadline(request.map, deadline)
+        if isinstance(request, Modify | Execute):
+            self.check_deadline(request.map, deadline)
         if self.needs_load(request) and found[place] is not None:
             raise UnavailableError(
                 f"a value loaded into {request.map!r} was removed before its use"

@@ -191,7 +191,7 @@ class WriteThrough:
 
         Raises:
             StoreError, IndeterminateError: an earlier write of one of the keys cannot be finished yet.
-            UnavailableError, NoQuorumError: enough replicas have yet to confirm the intent of such a write.
+            UnavailableError, NoQuorumError: too few replicas have confirmed the intent of such a write.
             OverloadedError: `deadline` has passed.
         """
         async with self._stores.locked(map_name, [key for _, key in places], deadline):
@@ -379,6 +379,8 @@ class WriteThrough:
         intent = ownership.replica.entry(intents_of(map_name), write.key)
         if entry.hlc > ownership.removed_at or intent is None or intent.value is None:
             return entry
+        if intent.version != entry.version:  # A later write of the key follows in this batch.
+            return entry
         if self._replication.partitions.has_seen_failure(since=decided_at(intent)):
             return entry
         timestamp = min(ownership.removed_at + 1, self._replication.next_timestamp())
@@ -502,7 +504,7 @@ class WriteThrough:
 
     async def _run(self, map_name: str) -> None:
         """Finish abandoned writes, each in its own call, so that a rejected row blocks no other."""
-        warned = ""
+        warned: set[type] = set()
         while places := self._with_intents(map_name):
             places = [one for one in places if not self._stores.is_locked(map_name, one[1])]
             # An intent may expire before its turn comes, and the old value must not outlive it.
@@ -513,9 +515,9 @@ class WriteThrough:
                     async with self.locked(map_name, [place], self._stores.deadline()):
                         pass
                 except CacheError as error:
-                    if str(error) != warned:
+                    if type(error) not in warned:
                         logger.warning("store.unfinished map=%s error=%s", map_name, error)
-                    warned = str(error)
+                    warned.add(type(error))
                     await asyncio.sleep(CHECK_INTERVAL)
             await asyncio.sleep(CHECK_INTERVAL)
 
@@ -537,7 +539,7 @@ def _restored_intent(map_name: str, write: Decided, now: float) -> list[Change]:
 def _check_confirmed(
     replication: ReplicationService, map_name: str, writes: Sequence[Decided]
 ) -> None:
-    """Raise a `RejectedError` if enough replicas have yet to confirm the intent of one of `writes`.
+    """Raise a `RejectedError` if too few replicas have confirmed the intent of one of `writes`.
 
     The store must not receive such a write, because the map would then keep the old value:
 

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from cache.cluster import LimitsConfig, MapStore, Node, StoreConfig
+from cache.cluster import ClusterClient, LimitsConfig, MapStore, Node, StoreConfig
 from cache.cluster.maps.messages import GetMany
 from cache.cluster.owner.replies import confirmed
 from cache.codec import encode_key
@@ -681,3 +681,43 @@ def test_a_stalled_backup_does_not_take_a_persist_for_the_write_that_it_awaits()
 
     stores = {"users": StoreConfig(store=RecordingStore(), write="behind")}
     run_cluster(scenario, size=2, partition_count=1, stores=stores)
+
+
+def test_the_last_write_of_a_key_in_a_batch_wins_despite_an_invalidation() -> None:
+    """A client gathers its concurrent writes into one batch, even those of one key."""
+    rows = RecordingStore()
+
+    async def scenario(cluster: TestCluster) -> None:
+        client = await cluster.client()
+        await client.map("users").set("bob", 0, tags=["all"])
+        rows.after = 0.05
+
+        async def write(user: ClusterClient) -> None:
+            await asyncio.gather(*map(user.map("users").set, ("cy", "ada", "ada"), (0, 1, 2)))
+
+        writing = asyncio.ensure_future(client.run(write))
+        await cluster.sleep(0.02)
+        await client.run(lambda user: user.map("users").invalidate_tags("all"))
+        await writing
+
+        assert 2 == rows.rows["ada"] == await client.map("users").get("ada")
+
+    stores = {"users": StoreConfig(store=rows, read=False)}
+    run_cluster(scenario, size=1, partition_count=1, stores=stores)
+
+
+def test_a_failure_of_another_member_does_not_repeat_the_load_of_a_read() -> None:
+    rows = RecordingStore()
+    rows.before = 1.5
+
+    async def scenario(cluster: TestCluster) -> None:
+        lite = await cluster.add_member(data=False)
+        read = cluster.member(0).run(lambda node: node.map("users").get_entry("ada"))
+        reading = asyncio.ensure_future(read)
+        await cluster.sleep(0.1)
+
+        await cluster.kill(lite.index)
+
+        assert (None, [["ada"]]) == (await reading, rows.loads)
+
+    run_cluster(scenario, size=1, partition_count=1, stores={"users": StoreConfig(store=rows)})
