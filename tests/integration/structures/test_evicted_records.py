@@ -8,7 +8,7 @@ import pytest
 
 from cache.cluster import MapPolicy, StoreConfig
 from cache.testing import RecordingStore, TestCluster, run_cluster
-from tests.integration.inside import node_of
+from tests.integration.inside import replicas_of_first
 
 pytestmark = pytest.mark.sim
 
@@ -23,9 +23,7 @@ def test_an_increment_counts_once_if_only_the_second_backup_has_it(max_entries: 
     rows.rows.update(dict.fromkeys(("sum", *range(200)), 100))
 
     async def scenario(cluster: TestCluster) -> None:
-        members = {one.id: one for one in cluster.members}
-        row = node_of(cluster, 0).partition_table().rows[0]
-        owner, lagging, _ = (members[one] for one in row.replicas)
+        owner, lagging, _ = map(cluster.member, replicas_of_first(cluster))
         await lagging.map("users").get(0)
         cluster.cut(owner.index, lagging.index)
         counting = asyncio.ensure_future(lagging.map("users").incr("sum"))

@@ -29,6 +29,17 @@ def _owned_keys(cluster: TestCluster, count: int) -> list[int]:
     return [key for key in range(200) if owner.map("users").owner_of(key) == owner.id][:count]
 
 
+async def _start_slowly(
+    cluster: TestCluster, rows: RecordingStore, seconds: float, call: Awaitable[object]
+) -> asyncio.Future[object]:
+    """Start `call`, whose first store calls take `seconds`. Later ones take no time."""
+    rows.before = seconds
+    running = asyncio.ensure_future(call)
+    await cluster.sleep(0.1)
+    rows.before = 0.0
+    return running
+
+
 async def _pipeline(users: DistributedMap[Any], keys: list[int]) -> None:
     async with users.pipeline() as pipeline:
         for key in keys:
@@ -58,10 +69,7 @@ def test_an_isolated_owner_does_not_continue_a_batch(batch: str) -> None:
             await BATCHES[batch](node.map("users"), keys)
             await node.map("users").set_many(later)
 
-        rows.before = SLOW
-        writing = asyncio.ensure_future(caller.run(write))
-        await cluster.sleep(0.1)
-        rows.before = 0.0
+        writing = await _start_slowly(cluster, rows, SLOW, caller.run(write))
         cluster.isolate(OWNER)
         await asyncio.gather(writing, cluster.sleep(9.0))
         cluster.heal()
@@ -82,10 +90,7 @@ def test_the_map_equals_the_row_after_a_store_call_that_outlasts_a_split(
 
     async def scenario(cluster: TestCluster) -> None:
         (key,), users = _owned_keys(cluster, 1), cluster.member(CALLER).map("users")
-        rows.before = 15.0
-        first = asyncio.ensure_future(users.set(key, "old"))
-        await cluster.sleep(0.1)
-        rows.before = 0.0
+        first = await _start_slowly(cluster, rows, 15.0, users.set(key, "old"))
         if fault == "cut":
             cluster.isolate(OWNER)
         else:
@@ -114,10 +119,7 @@ def test_an_increment_whose_load_outlasts_a_substitute_counts_once(
 
     async def scenario(cluster: TestCluster) -> None:
         (key,), users = _owned_keys(cluster, 1), cluster.member(CALLER).map("users")
-        rows.before = SLOW
-        first = asyncio.ensure_future(users.incr(key))
-        await cluster.sleep(0.1)
-        rows.before = 0.0
+        first = await _start_slowly(cluster, rows, SLOW, users.incr(key))
         await cluster.pause(OWNER)
         assert [1, 2] == [await first, await users.incr(key)]
         await cluster.sleep(0.9)  # The substitute discards the records of its finished calls.
@@ -143,10 +145,7 @@ def test_an_invalidation_during_a_store_call_does_not_lift_the_write_above_later
     async def scenario(cluster: TestCluster) -> None:
         (key,), users = _owned_keys(cluster, 1), cluster.member(CALLER).map("users")
         await users.set(key, "tagged", tags=["all"])
-        rows.before = SLOW
-        first = asyncio.ensure_future(users.set(key, "old"))
-        await cluster.sleep(0.1)
-        rows.before = 0.0
+        first = await _start_slowly(cluster, rows, SLOW, users.set(key, "old"))
         if not is_isolated:
             await cluster.member(OWNER).run(invalidate)
         cluster.isolate(OWNER)
@@ -171,10 +170,7 @@ def test_a_replaced_owner_does_not_remove_the_intent_of_a_later_write() -> None:
     async def scenario(cluster: TestCluster) -> None:
         (key,), users = _owned_keys(cluster, 1), cluster.member(CALLER).map("users")
         await users.set(key, 0)
-        rows.before = SLOW
-        first = asyncio.ensure_future(users.incr(key))
-        await cluster.sleep(0.1)
-        rows.before = 0.0
+        first = await _start_slowly(cluster, rows, SLOW, users.incr(key))
         cluster.isolate(OWNER)
         assert 1 == await first
         rows.after = 60.0
@@ -198,10 +194,7 @@ def test_a_slow_store_call_does_not_take_the_place_of_an_evicted_later_write(
 
     async def scenario(cluster: TestCluster) -> None:
         (key, *others), users = _owned_keys(cluster, 60), cluster.member(CALLER).map("users")
-        rows.before = 15.0
-        first = asyncio.ensure_future(users.set(key, "old"))
-        await cluster.sleep(0.1)
-        rows.before = 0.0
+        first = await _start_slowly(cluster, rows, 15.0, users.set(key, "old"))
         await cluster.pause(OWNER)
         await first
         await users.set(key, "new")

@@ -1,4 +1,4 @@
-"""A backup is cut off and serves a map with a store, while the owner continues to serve it."""
+"""An owner and its backup lose contact during a write-through."""
 
 from __future__ import annotations
 
@@ -10,16 +10,10 @@ import pytest
 from cache.cluster import StoreConfig
 from cache.errors import BatchError, IndeterminateError
 from cache.testing import RecordingStore, TestCluster, run_cluster
+from tests.integration.inside import replicas_of_first
 from tests.integration.structures.single_rows import SingleRows
 
 pytestmark = pytest.mark.sim
-
-
-async def _owner_and_backup(cluster: TestCluster) -> tuple[int, int]:
-    owner = await cluster.owner_of(0)
-    await cluster.member(owner).map("plain").set("probe", 1)
-    await cluster.sleep(0.1)
-    return owner, next(one for one in await cluster.copies("plain", "probe") if one != owner)
 
 
 @pytest.mark.parametrize(
@@ -34,7 +28,7 @@ def test_the_owner_finishes_a_rejected_write_that_the_backup_may_store(
     rows = RecordingStore(compares=True)
 
     async def scenario(cluster: TestCluster) -> None:
-        owner, backup = await _owner_and_backup(cluster)
+        owner, backup, *_ = replicas_of_first(cluster)
         users = cluster.member(owner).map("users")
         await users.set("ada", 100)
         rows.before, rows.is_down = 0.05, True
@@ -114,7 +108,7 @@ def test_an_isolated_owner_does_not_store_a_rejected_write_that_its_backup_has_c
     rows.before, rows.is_down = 0.05, True
 
     async def scenario(cluster: TestCluster) -> None:
-        owner, backup = await _owner_and_backup(cluster)
+        owner, backup, *_ = replicas_of_first(cluster)
         writing = asyncio.ensure_future(cluster.member(owner).map("users").set("ada", 1))
         await cluster.sleep(0.02)
         cluster.cut(backup, owner)
@@ -138,7 +132,7 @@ def test_an_isolated_backup_stores_no_inherited_write_below_the_write_quorum() -
     rows.after = 0.05
 
     async def scenario(cluster: TestCluster) -> None:
-        owner, backup = await _owner_and_backup(cluster)
+        owner, backup, *_ = replicas_of_first(cluster)
         writing = asyncio.ensure_future(cluster.member(owner).map("users").set("ada", 1))
         await cluster.sleep(0.02)
 
@@ -158,7 +152,7 @@ def test_a_batch_stops_when_its_partition_loses_the_write_quorum() -> None:
     rows.after = 0.5
 
     async def scenario(cluster: TestCluster) -> None:
-        owner, backup = await _owner_and_backup(cluster)
+        owner, backup, *_ = replicas_of_first(cluster)
         users = cluster.member(owner).map("users")
         writing = asyncio.ensure_future(users.set_many({"ada": 1, "bob": 2}))
         await cluster.sleep(0.02)
