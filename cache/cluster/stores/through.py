@@ -376,8 +376,10 @@ class WriteThrough:
         After a failure, the version stays, because another owner may have acknowledged later writes.
         """
         ownership, entry = write.ownership, write.entry
+        if entry.hlc > ownership.removed_at:
+            return entry
         intent = ownership.replica.entry(intents_of(map_name), write.key)
-        if entry.hlc > ownership.removed_at or intent is None or intent.value is None:
+        if intent is None or intent.value is None:
             return entry
         if intent.version != entry.version:  # A later write of the key follows in this batch.
             return entry
