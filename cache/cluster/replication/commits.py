@@ -7,14 +7,16 @@ The owner then gives its value a still later timestamp, because the write that i
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
+from functools import partial
 
 from xxhash import xxh3_64_intdigest
 
 from cache.cluster.config.limits import payload_bytes_max
 from cache.cluster.ids import MemberId
-from cache.cluster.replication.budget import Placed
+from cache.cluster.replication.budget import EVICTED_MAX, Placed
 from cache.cluster.replication.digest import seed_of
 from cache.cluster.replication.entries import Entry
 from cache.cluster.replication.lag import LagLimit
@@ -29,6 +31,7 @@ from cache.cluster.replication.ownership import (
     Unconfirmed,
     apart,
 )
+from cache.cluster.replication.pins import Pins
 from cache.cluster.replication.replica import PartitionReplica, apply_plain
 from cache.cluster.replication.sending import Sender
 from cache.cluster.replication.service import ReplicationService
@@ -119,8 +122,7 @@ class Commits:
                 _apply(replica, changes, plain)
                 replication.remember(replica, operations)
             raise
-        if unsent:
-            operations = (*operations, *unsent)
+        operations = (*operations, *unsent) if unsent else operations
         may_evict = dropping or self._has_limit or replica.bookkeeping
         evicted = self._evict(ownership, changes, dropping) if may_evict else ()
         if not ownership.holders:
@@ -140,16 +142,17 @@ class Commits:
             evicted,
             plain,
         )
-        if unsent:
-            pending.carried = unsent
+        pending.carried = unsent
+        if may_evict and (operations or plain):
+            self._pin(pending)
         if not pending.waits_for_all:
             pending.waits_for_all = waits_for_all or not self._lag.try_count(pending)
-        is_plain = len(changes) == 1 and not operations and not evicted and not merging
         replication.unconfirmed_count += 1
         replication.unconfirmed[pending] = ownership.pending[pending] = None
         if bundled:
             self.sender.send_bundled(pending)
         else:
+            is_plain = len(changes) == 1 and not operations and not evicted and not merging
             self.sender.send(pending, is_plain=is_plain)
         return pending
 
@@ -193,6 +196,30 @@ class Commits:
             names = {name: None for name, _ in written} if replica.bookkeeping else ()
             return [*dropping, *self._evict_excess(ownership, names, written)]
         return dropping
+
+    def _pin(self, write: PendingWrite) -> None:
+        """Pin the keys of a write that has an operation record; see `pins.py`.
+
+        A single change for a single holder needs no pin, because that holder has all of it or nothing.
+        """
+        ownership, replica = write.ownership, write.ownership.replica
+        if len(write.changes) > 1 or len(ownership.holders) > 1:
+            if replica.pins is None:
+                replica.pins = Pins(partial(self._trim_soon, ownership.partition))
+            replica.pins.add(write, [(name, key) for name, key, _ in write.changes])
+
+    def _trim_soon(self, partition: int) -> None:
+        asyncio.get_running_loop().call_soon(self._trim_unpinned, partition)
+
+    def _trim_unpinned(self, partition: int) -> None:
+        """Evict the excess that pins have kept, in bounded steps. The sweeps would take too long."""
+        ownership, count = self._replication.owned.get(partition), 0
+        if ownership is None or not self._replication.serves(ownership):
+            return
+        while evicted := self.trim(ownership, tuple(ownership.replica.bookkeeping)):
+            if (count := count + evicted) >= EVICTED_MAX:
+                self._trim_soon(partition)
+                return
 
     def trim(self, ownership: Ownership, names: Iterable[str]) -> int:
         """Recount a partition and its maps `names`, and evict some excess. Return the number evicted."""
@@ -241,18 +268,16 @@ class Commits:
             RejectedError: this member accepts no writes at the moment.
         """
         replication = self._replication
-        wall = self._clock.wall()  # Before `admit_batch`; see `replication.next_timestamp`.
-        replication.admit_batch()
-        timestamps = replication.hlc.next_timestamps(wall, len(keys))
+        timestamps = self._admit_batch(len(keys))
         origin, serving, owned = replication.origin, replication.serving, replication.owned
         written, count, seed = Written(len(keys)), len(serving), seed_of(map_name)
         batches: dict[tuple[MemberId, ...], PendingBatch] = {}
-        unbatched, may_batch = written.unbatched, self._begin(first, len(keys), finished_below)
+        may_batch = self._begin(map_name, first, len(keys), finished_below)
         columns = enumerate(zip(partitions, keys, values, timestamps, strict=True))
         try:
             for place, (partition, key, value, timestamp) in columns:
                 if not 0 <= partition < count or (replica := serving[partition]) is None:
-                    unbatched[place] = replication.not_served(partition)
+                    written.unbatched[place] = replication.not_served(partition)
                     continue
                 ownership, entry = owned[partition], Entry(value, timestamp, origin, expires_at)
                 done = replica.operations
@@ -266,7 +291,8 @@ class Commits:
                     or len(value) >= BATCH_BYTES_MAX
                 ):
                     self._send_batches(batches)
-                    unbatched[place] = self._try_put(ownership, map_name, key, entry, first + place)
+                    outcome = self._try_put(ownership, map_name, key, entry, first + place)
+                    written.unbatched[place] = outcome
                     continue
                 before = apply_plain(replica, map_name, key, entry, seed, xxh3_64_intdigest)
                 if before is False:
@@ -288,14 +314,22 @@ class Commits:
             raise
         finally:  # Applied writes must be sent even if a later one raises.
             self._send_batches(batches)
-        self._writes.value += len(keys) - len(unbatched)
+        self._writes.value += len(keys) - len(written.unbatched)
         return written
 
-    def _begin(self, first: int, count: int, finished_below: int) -> bool:
+    def _admit_batch(self, count: int) -> Sequence[int]:
+        """Admit `count` writes, and return their timestamps."""
+        wall = self._clock.wall()  # Before `admit_batch`; see `replication.next_timestamp`.
+        self._replication.admit_batch()
+        return self._replication.hlc.next_timestamps(wall, count)
+
+    def _begin(self, map_name: str, first: int, count: int, finished_below: int) -> bool:
         """Prepare the records for the operations of one `put_each`; return whether they may form batches."""
         replication = self._replication
         replication.callers.advance(finished_below)
         replication.unsorted.sort_from(first, count)
+        if self._budget.usage.policies.of(map_name).bounded:
+            return False  # Batches neither evict nor pin.
         return self._may_batch and first >= replication.callers.lowest(first)
 
     def _record_applied(

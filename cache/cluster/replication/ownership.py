@@ -244,7 +244,7 @@ class PendingWrite:
             self.needed -= 1  # A joining replica does not count, because it may be discarded.
         self.settle()
         if not self.waiting:
-            self.ownership.pending.pop(self, None)
+            self.ownership.discard(self)
 
     def release(self, holder: MemberId) -> None:
         """Stop waiting for `holder`, which no longer holds a replica."""
@@ -665,7 +665,13 @@ class Ownership:
         for pending in self.writes():
             pending.release(holder)
             if not pending.waiting:
-                del self.pending[pending]
+                self.discard(pending)
+
+    def discard(self, write: PendingWrite) -> None:
+        """Remove a write from `pending`, and end its pins."""
+        self.pending.pop(write, None)
+        if self.replica.pins is not None:
+            self.replica.pins.discard(write)
 
     def writes(self) -> list[PendingWrite]:
         """Split all pending batches, and return the pending writes."""
@@ -733,7 +739,8 @@ class Ownership:
             if is_revocable:
                 self._undo(pending)
             pending.fail(error)
-        self.pending.clear()
+        for pending in self.writes():
+            self.discard(pending)
 
     def roll_back(self) -> list[PendingWrite]:
         """Roll back the unacknowledged writes, and return them without notifying their waiters.
@@ -749,7 +756,7 @@ class Ownership:
         ]
         for pending in writes:
             self._undo(pending)
-            del self.pending[pending]
+            self.discard(pending)
         for merge in (one for one in self.writes() if one.is_imported):
             merge.rebase(writes)
             merge.records_before = [one for one in merge.records_before if operations.get(one.id)]

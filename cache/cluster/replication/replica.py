@@ -43,6 +43,7 @@ from cache.cluster.replication.entries import (
 from cache.cluster.replication.expiry import NO_END, ExpiryWheel
 from cache.cluster.replication.messages import EntryRecord, KeyVersion
 from cache.cluster.replication.operations import Operations, Unsorted
+from cache.cluster.replication.pins import Pins
 from cache.cluster.replication.recent import RecentReads
 from cache.cluster.replication.usage import Usage
 from cache.codec import has_tag, total_size
@@ -81,6 +82,7 @@ class PartitionReplica:
         "listener",
         "operations",
         "pending",
+        "pins",
         "readable",
         "recent",
         "size_bytes",
@@ -126,6 +128,8 @@ class PartitionReplica:
         """Set while an entry may be cached or in shared memory. Call its `discard` before a change."""
         self.pending: Sized = ()
         """The owner's unconfirmed writes. While there are any, reads take the path that can wait."""
+        self.pins: Pins | None = None
+        """The keys that the owner must not evict yet. None until a write pins one."""
         self.listener: Listener | None = None
         """Called synchronously for each change that a reader can see."""
 
@@ -401,11 +405,14 @@ class PartitionReplica:
 
     def _evictable(self, name: str) -> Iterable[tuple[bytes, Entry]]:
         """Return the entries that a map may lose, oldest first. Hidden maps lose only released locks."""
+        items: Iterable[tuple[bytes, Entry]]
         if name[:1] != HIDDEN:
-            return self.entries(name).items()
-        if name.startswith(LOCKS) and self._tombstones.get(name):
-            return (item for item in self._maps[name].items() if item[1].value is None)
-        return ()
+            items = self.entries(name).items()
+        elif name.startswith(LOCKS) and self._tombstones.get(name):
+            items = (item for item in self._maps[name].items() if item[1].value is None)
+        else:
+            return ()
+        return items if self.pins is None else self.pins.until_pinned(name, items)
 
     def victim(self, name: str, protected: Collection[tuple[str, bytes]]) -> KeyVersion | None:
         """Choose the entry of a map to evict, which is never one of `protected`.

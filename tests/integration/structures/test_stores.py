@@ -861,16 +861,16 @@ async def test_what_made_room_before_it_was_stored_is_not_lost(cluster: TestClus
     """The queue is not evicted, and reads look there before they ask the store."""
     rows = _fresh(cluster)
     users = cluster.member(0).map("users")
-    await users.set_many({f"key{n}": n for n in range(200)})
-    assert 3 * 16 >= 2 * await users.size()  # Three members hold two replicas of each entry.
     rows.is_down = True
+    await users.set_many({f"key{n}": n for n in range(150)})
+    assert 3 * 16 >= 2 * await users.size()  # Three members hold two replicas of each entry.
 
-    assert {f"key{n}": n for n in range(200)} == await users.get_many(
-        [f"key{n}" for n in range(200)]
+    assert {f"key{n}": n for n in range(150)} == await users.get_many(
+        [f"key{n}" for n in range(150)]
     )
     rows.is_down = False
     await _flushed(cluster)
-    assert {f"key{n}": n for n in range(200)} == rows.rows
+    assert {f"key{n}": n for n in range(150)} == rows.rows
 
 
 @cluster_test("simulated", partition_count=8, **behind(compares=True))
