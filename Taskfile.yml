@@ -149,6 +149,7 @@ tasks:
       - "{{.PYTHON}} -m tests.simulations.campaign --load severed --seeds {{div (int .SEEDS) 30}} --jobs {{.JOBS}}"
       - "{{.PYTHON}} -m tests.simulations.campaign --load impatient --seeds {{div (int .SEEDS) 30}} --jobs {{.JOBS}}"
       - "{{.PYTHON}} -m tests.simulations.campaign --load tight --seeds {{div (int .SEEDS) 30}} --jobs {{.JOBS}}"
+      - "{{.PYTHON}} -m tests.simulations.campaign --load rows --seeds {{div (int .SEEDS) 30}} --jobs {{.JOBS}}"
       - "{{.PYTHON}} -m tests.simulations.campaign --load pipelines --seeds {{div (int .SEEDS) 30}} --jobs {{.JOBS}}"
       - "{{.PYTHON}} -m tests.simulations.campaign --load consistent --seeds {{div (int .SEEDS) 10}} --jobs {{.JOBS}}"
 

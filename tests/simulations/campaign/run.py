@@ -31,7 +31,14 @@ from cache.testing.cluster import TestCluster
 from cache.testing.running import run_cluster
 from tests.simulations.campaign.checkers import check_digests
 from tests.simulations.campaign.clients import Clients
-from tests.simulations.campaign.features import CROWDS, NAMES, PIPELINES, Features, draw_features
+from tests.simulations.campaign.features import (
+    CROWDS,
+    NAMES,
+    PIPELINES,
+    ROWS,
+    Features,
+    draw_features,
+)
 from tests.simulations.campaign.groups.run import run_groups, settings_of
 from tests.simulations.campaign.groups.schedule import CONSISTENT, draw_groups
 from tests.simulations.campaign.history import History
@@ -158,7 +165,7 @@ LOADS: Final[Mapping[str, Callable[[Schedule], Work]]] = MappingProxyType(
         CONSISTENT: _consistent,
         NEAR: lambda schedule: _on_cluster(run_near, schedule.config),
         RAFT: lambda _: run_raft,
-        **{name: partial(_only, (name,)) for name in (*NAMES, CROWDS, PIPELINES)},
+        **{name: partial(_only, (name,)) for name in (*NAMES, CROWDS, PIPELINES, ROWS)},
     }
 )
 """Factories of `Work`, by load name. "features" draws a mix of features; "consistent" uses Raft groups."""
@@ -176,7 +183,7 @@ def draw_for(load: str, seed: int) -> Schedule:
     if draw_own := own.get(load):
         return draw_own(seed)
     drawn = replace(draw(seed), load=load)
-    return drawn.undivided() if load in (CROWDS, PIPELINES) else drawn
+    return drawn.undivided() if load in (CROWDS, PIPELINES, ROWS) else drawn
 
 
 REPEATED_PART: Final = 100
@@ -230,8 +237,9 @@ async def _run(bind: Bind, cluster: TestCluster, result: Result) -> None:
     await _wait_for_equal_copies(cluster)
     result.violations += await load.check()
     config = result.schedule.config
-    if config.get("write_quorum") not in (None, config.get("replica_count")):
-        # A check may write, and a quorum acknowledges a write before the other backups have it.
+    has_lower_quorum = config.get("write_quorum") not in (None, config.get("replica_count"))
+    if has_lower_quorum or result.schedule.load == ROWS:
+        # A check may write or load. A quorum's write and a load return before all backups have them.
         await _wait_for_equal_copies(cluster)
     result.violations += await compare_copies(cluster)
     result.violations += await _check_losses(cluster, nemesis)

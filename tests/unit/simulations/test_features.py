@@ -27,6 +27,7 @@ from tests.simulations.campaign.features.locks import (
     check_waits,
 )
 from tests.simulations.campaign.features.pipelines import Appended, check_list
+from tests.simulations.campaign.features.rows import Read, check_read
 from tests.simulations.campaign.features.topics import (
     ROOMY,
     SMALL,
@@ -320,3 +321,11 @@ def test_items_that_a_pipeline_calls_refused_are_not_there() -> None:
 
     assert [] == check_list([failed], ["a"]) == check_list([refused], [])
     assert 1 == len(check_list([failed], ["a", "b"])) == len(check_list([refused], ["a"]))
+
+
+def test_a_read_of_a_row_has_the_acknowledged_items_and_no_undone_one() -> None:
+    final = ["a", "b", "c"]
+
+    assert [] == check_read(Read("list", ["a"], ["a", "b"]), final)
+    assert 1 == len(check_read(Read("list", ["a", "b"], ["a"]), final))
+    assert 1 == len(check_read(Read("list", ["a"], ["a", "c"]), final))

@@ -4,8 +4,9 @@ from tests.simulations.campaign.features.load import (
     CROWDS,
     NAMES,
     PIPELINES,
+    ROWS,
     Features,
     draw_features,
 )
 
-__all__ = ["CROWDS", "NAMES", "PIPELINES", "Features", "draw_features"]
+__all__ = ["CROWDS", "NAMES", "PIPELINES", "ROWS", "Features", "draw_features"]

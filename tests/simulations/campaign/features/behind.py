@@ -16,6 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import replace
+from functools import partial
 from itertools import pairwise
 from random import Random
 from typing import Any, Final
@@ -93,6 +94,22 @@ def draw_store(seed: int) -> tuple[Database, StoreConfig]:
     return database, config
 
 
+async def disturb(database: RecordingStore, cluster: TestCluster, rng: Random) -> None:
+    """Let the store fail, be slow or be healthy for a while."""
+    match rng.randrange(4):
+        case 0:
+            database.is_down = True
+        case 1:
+            database.before = rng.uniform(0.0, 0.3)
+        case 2:
+            database.after = rng.uniform(0.0, 0.3)
+        case _:
+            pass  # The store is healthy.
+    await cluster.sleep(rng.uniform(0.0, TROUBLE_MAX))
+    database.is_down = False
+    database.before = database.after = 0.0
+
+
 class Behind(Feature):
     """Clients of a write-behind map, and their results."""
 
@@ -119,7 +136,10 @@ class Behind(Feature):
         """See `Feature`."""
         acts: dict[str, Act] = {f"behind writer{n}": self._writing(n) for n in range(WRITERS)}
         acts |= {f"behind reader{n}": self._read for n in range(READERS)}
-        return acts | {"database": self._trouble, "queue": self._look}
+        return acts | {
+            "database": partial(disturb, self.database, self.cluster),
+            "queue": self._look,
+        }
 
     def names(self) -> list[str]:
         """See `Feature`."""
@@ -172,21 +192,6 @@ class Behind(Feature):
                 f"{key}, which the store has, reads {operation.result} through {member} "
                 f"at {operation.started_at:.3f}"
             )
-
-    async def _trouble(self, rng: Random) -> None:
-        database = self.database
-        match rng.randrange(4):
-            case 0:
-                database.is_down = True
-            case 1:
-                database.before = rng.uniform(0.0, 0.3)
-            case 2:
-                database.after = rng.uniform(0.0, 0.3)
-            case _:
-                pass  # The store is healthy.
-        await self.cluster.sleep(rng.uniform(0.0, TROUBLE_MAX))
-        database.is_down = False
-        database.before = database.after = 0.0
 
     async def _look(self, rng: Random) -> None:
         await self.cluster.sleep(SAMPLE_INTERVAL)

@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from cache.testing.cluster import TestCluster
 from cache.testing.members import MemberHandle
+from cache.testing.store import RecordingStore
 from tests.simulations.campaign.features.base import Feature
 from tests.simulations.campaign.features.behind import MAP as BEHIND_MAP
 from tests.simulations.campaign.features.behind import Behind, draw_store
@@ -21,6 +22,7 @@ from tests.simulations.campaign.features.crowds import Crowds
 from tests.simulations.campaign.features.events import Events
 from tests.simulations.campaign.features.locks import Locks
 from tests.simulations.campaign.features.pipelines import Pipelines, draw_limits
+from tests.simulations.campaign.features.rows import Rows, draw_rows
 from tests.simulations.campaign.features.topics import Topics
 from tests.simulations.campaign.history import History
 from tests.simulations.campaign.schedule import Fault
@@ -33,6 +35,9 @@ CROWDS: Final = "crowds"
 
 PIPELINES: Final = "pipelines"
 """A load that runs alone, because others would reach its small limits, too."""
+
+ROWS: Final = "rows"
+"""A load that runs alone, because it needs a schedule without splits."""
 
 
 class Features:
@@ -49,11 +54,14 @@ class Features:
         self._faults = faults
         self._seed = seed
         self._database, self._store = draw_store(seed)
+        self._rows = RecordingStore(compares=True)
         self._features: dict[str, Feature] = {}
         self._targets: Callable[[], list[MemberHandle]] = list
 
     def settings(self) -> dict[str, Any]:
         """Return the `ClusterConfig` fields that the features need."""
+        if ROWS in self._names:
+            return draw_rows(self._seed, self._rows)
         if PIPELINES in self._names:
             return draw_limits(self._seed)
         return {"stores": {BEHIND_MAP: self._store}} if "behind" in self._names else {}
@@ -86,6 +94,8 @@ class Features:
                 return Crowds(*given, faults=self._faults)
             case name if name == PIPELINES:
                 return Pipelines(*given)
+            case name if name == ROWS:
+                return Rows(*given, database=self._rows)
             case _:
                 return Behind(*given, database=self._database, config=self._store)
 

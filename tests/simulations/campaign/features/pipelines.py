@@ -32,9 +32,6 @@ LISTS: Final = 4
 LIFETIME: Final = 20
 """Pipelines after which new lists begin, so that none grows long."""
 
-LENGTHS: Final = (2, 5, 12)
-"""Items that one pipeline appends to a list."""
-
 
 @dataclass(slots=True)
 class Appended:
@@ -52,6 +49,8 @@ class Pipelines(Feature):
     """Clients that send pipelines, and their results."""
 
     appended: list[Appended]
+    lengths: Sequence[int] = (2, 5, 12)
+    """Items that one pipeline appends to a list."""
 
     def clients(self) -> Mapping[str, Act]:
         """See `Feature`."""
@@ -78,7 +77,7 @@ class Pipelines(Feature):
         return tally("pipelined", outcomes)
 
     async def _append(self, rng: Random, number: int, member: MemberHandle) -> None:
-        generation, length = number // LIFETIME, rng.choice(LENGTHS)
+        generation, length = number // LIFETIME, rng.choice(self.lengths)
         lists = rng.sample(range(LISTS), rng.randint(1, 2))
         calls = [
             Appended(f"list{generation}-{one}", [f"{number}-{place}" for place in range(length)])
