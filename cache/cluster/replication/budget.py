@@ -294,6 +294,8 @@ class _Account:
 def _load(replica: PartitionReplica, name: str | None, *, is_count: bool) -> int:
     """Return the live entries or the bytes of a map in a replica, or all its bytes for None."""
     if name is None:
-        return replica.memory_bytes
+        if replica.pins is None:
+            return replica.memory_bytes
+        return max(0, replica.memory_bytes - replica.pins.bounded_bytes)
     bookkeeping = replica.bookkeeping.get(name)
     return 0 if bookkeeping is None else bookkeeping.live if is_count else bookkeeping.size_bytes

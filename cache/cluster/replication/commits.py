@@ -16,9 +16,9 @@ from xxhash import xxh3_64_intdigest
 
 from cache.cluster.config.limits import payload_bytes_max
 from cache.cluster.ids import MemberId
-from cache.cluster.replication.budget import EVICTED_MAX, Placed
+from cache.cluster.replication.budget import Placed
 from cache.cluster.replication.digest import seed_of
-from cache.cluster.replication.entries import Entry
+from cache.cluster.replication.entries import Entry, weight
 from cache.cluster.replication.lag import LagLimit
 from cache.cluster.replication.messages import KeyVersion, OperationRecord
 from cache.cluster.replication.operations import in_chunks, key_written_by, size_of
@@ -31,7 +31,7 @@ from cache.cluster.replication.ownership import (
     Unconfirmed,
     apart,
 )
-from cache.cluster.replication.pins import Pins
+from cache.cluster.replication.pins import Pin, Pins
 from cache.cluster.replication.replica import PartitionReplica, apply_plain
 from cache.cluster.replication.sending import Sender
 from cache.cluster.replication.service import ReplicationService
@@ -124,6 +124,8 @@ class Commits:
             raise
         operations = (*operations, *unsent) if unsent else operations
         may_evict = dropping or self._has_limit or replica.bookkeeping
+        may_pin = (operations or plain) if may_evict else operations and self._needed is not None
+        pin = self._pin(ownership, changes) if may_pin else None
         evicted = self._evict(ownership, changes, dropping) if may_evict else ()
         if not ownership.holders:
             return None
@@ -142,9 +144,7 @@ class Commits:
             evicted,
             plain,
         )
-        pending.carried = unsent
-        if may_evict and (operations or plain):
-            self._pin(pending)
+        pending.carried, pending.pin = unsent, pin
         if not pending.waits_for_all:
             pending.waits_for_all = waits_for_all or not self._lag.try_count(pending)
         replication.unconfirmed_count += 1
@@ -197,29 +197,43 @@ class Commits:
             return [*dropping, *self._evict_excess(ownership, names, written)]
         return dropping
 
-    def _pin(self, write: PendingWrite) -> None:
+    def _pin(self, ownership: Ownership, changes: Sequence[Change]) -> Pin | None:
         """Pin the keys of a write that has an operation record; see `pins.py`.
 
+        Limits respect pins. So does the capacity of a topic, which needs them only under a write quorum.
         A single change for a single holder needs no pin, because that holder has all of it or nothing.
         """
-        ownership, replica = write.ownership, write.ownership.replica
-        if len(write.changes) > 1 or len(ownership.holders) > 1:
-            if replica.pins is None:
-                replica.pins = Pins(partial(self._trim_soon, ownership.partition))
-            replica.pins.add(write, [(name, key) for name, key, _ in write.changes])
+        if len(changes) * len(ownership.holders) <= 1:
+            return None
+        replica, keys, size = ownership.replica, [], 0
+        for name, key, entry in changes:
+            keys.append((name, key))
+            if name in replica.bookkeeping and replica.bookkeeping[name].rules.bounded:
+                size += weight(key, entry)
+        if replica.pins is None:
+            replica.pins = Pins(partial(self._trim_soon, ownership.partition))
+        replica.pins.add(pin := Pin(keys, size))
+        return pin
 
     def _trim_soon(self, partition: int) -> None:
-        asyncio.get_running_loop().call_soon(self._trim_unpinned, partition)
+        with suppress(RuntimeError):  # A process that exits rolls its writes back without a loop.
+            asyncio.get_running_loop().call_soon(self._trim_unpinned, partition)
 
     def _trim_unpinned(self, partition: int) -> None:
-        """Evict the excess that pins have kept, in bounded steps. The sweeps would take too long."""
-        ownership, count = self._replication.owned.get(partition), 0
-        if ownership is None or not self._replication.serves(ownership):
+        """Evict the excess that ended pins have kept. The work is proportional to their keys."""
+        replica = self._replication.replicas.get(partition)
+        if replica is None or (pins := replica.pins) is None:
             return
-        while evicted := self.trim(ownership, tuple(ownership.replica.bookkeeping)):
-            if (count := count + evicted) >= EVICTED_MAX:
-                self._trim_soon(partition)
-                return
+        ownership = self._replication.owned.get(partition)
+        if ownership is None or not self._replication.serves(ownership):
+            pins.mark_trimmed()
+            return
+        written = [name for pin in pins.ended for name, _ in pin.keys]
+        names, left = dict.fromkeys(written), len(written)
+        while left > 0 and (evicted := self.trim(ownership, names)):
+            left -= evicted
+        if pins.mark_trimmed() and self._has_limit:
+            self.trim(ownership, ())
 
     def trim(self, ownership: Ownership, names: Iterable[str]) -> int:
         """Recount a partition and its maps `names`, and evict some excess. Return the number evicted."""

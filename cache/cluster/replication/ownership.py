@@ -30,6 +30,7 @@ from cache.cluster.replication.differences import Key
 from cache.cluster.replication.entries import Entry
 from cache.cluster.replication.messages import KeyVersion, OperationRecord
 from cache.cluster.replication.operations import key_written_by, with_keys
+from cache.cluster.replication.pins import Pin
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.settling import Settling
 from cache.errors import CacheError, IndeterminateError, NoQuorumError, UnavailableError
@@ -89,6 +90,7 @@ class PendingWrite:
         "operation",
         "operations",
         "ownership",
+        "pin",
         "records_before",
         "repeats",
         "waiting",
@@ -122,6 +124,7 @@ class PendingWrite:
         self.deadline = deadline
         self.repeats = 0
         self.evicted = evicted
+        self.pin: Pin | None = None
         self.merging = merging
         self.is_imported = False
         """Whether the changes are from a replica or a dump. Another owner may have acknowledged them."""
@@ -244,7 +247,7 @@ class PendingWrite:
             self.needed -= 1  # A joining replica does not count, because it may be discarded.
         self.settle()
         if not self.waiting:
-            self.ownership.discard(self)
+            self.ownership.remove_pending(self)
 
     def release(self, holder: MemberId) -> None:
         """Stop waiting for `holder`, which no longer holds a replica."""
@@ -665,13 +668,14 @@ class Ownership:
         for pending in self.writes():
             pending.release(holder)
             if not pending.waiting:
-                self.discard(pending)
+                self.remove_pending(pending)
 
-    def discard(self, write: PendingWrite) -> None:
-        """Remove a write from `pending`, and end its pins."""
+    def remove_pending(self, write: PendingWrite) -> None:
+        """Remove a write from `pending`, and end its pin."""
         self.pending.pop(write, None)
-        if self.replica.pins is not None:
-            self.replica.pins.discard(write)
+        if write.pin is not None and self.replica.pins is not None:
+            pin, write.pin = write.pin, None
+            self.replica.pins.remove(pin)
 
     def writes(self) -> list[PendingWrite]:
         """Split all pending batches, and return the pending writes."""
@@ -740,7 +744,7 @@ class Ownership:
                 self._undo(pending)
             pending.fail(error)
         for pending in self.writes():
-            self.discard(pending)
+            self.remove_pending(pending)
 
     def roll_back(self) -> list[PendingWrite]:
         """Roll back the unacknowledged writes, and return them without notifying their waiters.
@@ -756,7 +760,7 @@ class Ownership:
         ]
         for pending in writes:
             self._undo(pending)
-            self.discard(pending)
+            self.remove_pending(pending)
         for merge in (one for one in self.writes() if one.is_imported):
             merge.rebase(writes)
             merge.records_before = [one for one in merge.records_before if operations.get(one.id)]

@@ -541,7 +541,7 @@ class Sender:
         # `_reconcile` may send a write that is no longer pending. No table would end its resending.
         if isinstance(error, UNSENDABLE) or pending not in ownership.pending:
             # The partition keeps accepting writes, because the repair might never succeed.
-            ownership.discard(pending)
+            ownership.remove_pending(pending)
             pending.fail(IndeterminateError(f"the replica on {holder} did not confirm: {error}"))
             self._replication.request_repair(ownership.partition)
             return

@@ -65,6 +65,11 @@ class _Open:
     readers: dict[LongPoll, ReadTopic] = field(default_factory=dict)
     is_waking: bool = False
 
+    def is_pinned(self, place: Place) -> bool:
+        """Return whether a message must stay, because a backup beyond the quorum lacks it."""
+        pins = self.ownership.replica.pins
+        return pins is not None and (map_of(self.topic), message_key(place)) in pins
+
 
 class TopicOwner:
     """Serves the reliable topics of partitions that this member owns."""
@@ -183,7 +188,7 @@ class TopicOwner:
         map_name, key = map_of(message.topic), message_key(place)
         changes = [(map_name, key, appended)]
         dropping: list[KeyVersion] = []
-        if removed := opened.ring.evict(message.capacity, message.capacity_bytes):
+        if removed := opened.ring.evict(message.capacity, message.capacity_bytes, opened.is_pinned):
             self._overwritten.add(len(removed))
             floors = pack_floors(opened.ring.floors())
             entry = stamper.live(floors, appended.expires_at)

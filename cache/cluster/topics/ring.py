@@ -16,7 +16,7 @@ Rules:
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -136,8 +136,13 @@ class Ring:
         """Make a message visible, because the replicas have it."""
         self._segment(place[:2]).unconfirmed.pop(place[2], None)
 
-    def evict(self, capacity: int, capacity_bytes: int) -> list[Place]:
-        """Evict the oldest confirmed messages beyond the capacity; return their places.
+    def evict(
+        self,
+        capacity: int,
+        capacity_bytes: int,
+        is_pinned: Callable[[Place], bool] = lambda _: False,
+    ) -> list[Place]:
+        """Evict the oldest confirmed messages beyond the capacity, up to a pinned one; return their places.
 
         The ring keeps `CURSOR_MAX` segments, because a cursor cannot hold more. The oldest of them keeps only
         its floor, so that a reader from an earlier segment learns that it has missed messages.
@@ -149,10 +154,10 @@ class Ring:
                 index < excess or self.count > capacity or self.size_bytes > capacity_bytes
             ):
                 number = segment.sizes.peekitem(0)[0]
-                if self.count == 1 or number in segment.unconfirmed:
+                place = (*name, number)
+                if self.count == 1 or number in segment.unconfirmed or is_pinned(place):
                     return removed
                 segment.floor = max(segment.floor, number)
-                place = (*name, number)
                 self.remove(place)
                 removed.append(place)
         self._discard_segments()

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
 
-from cache.cluster import MapPolicy, StoreConfig
+from cache.cluster import LimitsConfig, MapPolicy, StoreConfig
 from cache.testing import RecordingStore, TestCluster, run_cluster
 from cache.testing.members import MemberHandle
-from tests.integration.inside import replicas_of_first
+from tests.integration.inside import node_of, replicas_of_first
 
 pytestmark = pytest.mark.sim
 
@@ -83,3 +85,64 @@ def test_the_owner_evicts_a_burst_as_soon_as_its_backups_have_it(write_quorum: i
         assert LIMIT == await users.size()
 
     run_cluster(scenario, write_quorum=write_quorum, **SETTINGS)
+
+
+@pytest.mark.parametrize(("count", "size"), [(1000, 20_000), (100, 200_000)])
+def test_a_burst_into_a_bounded_map_evicts_no_other_map(count: int, size: int) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        sessions, pages = map(cluster.member(0).map, ("sessions", "pages"))
+        await sessions.set_many(FILLERS)
+
+        await asyncio.gather(*(pages.set(key, bytes(size)) for key in range(count)))
+        await cluster.sleep(1.0)
+
+        assert len(FILLERS) == await sessions.size()
+
+    run_cluster(
+        scenario,
+        size=3,
+        replica_count=3,
+        limits=LimitsConfig(memory_bytes_max=8 * 2**20),
+        maps={"pages": MapPolicy(max_bytes=2**20)},
+    )
+
+
+def test_a_full_topic_appends_a_retried_message_once() -> None:
+    def publish(member: MemberHandle) -> Awaitable[object]:
+        return member.run(lambda node: node.topic("news", reliable=True, capacity=2).publish("x"))
+
+    async def scenario(cluster: TestCluster) -> None:
+        owner, lagging, other = map(cluster.member, replicas_of_first(cluster))
+        await publish(lagging)
+        cluster.cut(owner.index, lagging.index)
+        retried = asyncio.ensure_future(publish(lagging))
+        await cluster.sleep(0.02)
+        for _ in range(4):
+            await publish(other)
+        assert 6 == (await owner.inspect("stats"))["topics.appended"]
+
+        await cluster.kill(owner.index)
+        cluster.set_cuts([])
+        await retried
+
+        assert 0 == (await lagging.inspect("stats"))["topics.appended"]
+
+    run_cluster(scenario, size=3, replica_count=3, write_quorum=2, partition_count=1)
+
+
+def test_an_exit_rolls_back_a_burst_without_an_event_loop() -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        owner, lagging, _ = map(cluster.member, replicas_of_first(cluster))
+        cluster.cut(owner.index, lagging.index)
+        burst = asyncio.ensure_future(owner.map("users").set_many(FILLERS))
+        await cluster.sleep(0.02)
+        ownership = node_of(cluster, owner.index)._services.replication.owned[0]
+
+        with ThreadPoolExecutor() as without_loop:
+            undone = without_loop.submit(ownership.roll_back).result()
+
+        assert len(FILLERS) == len(undone)
+        await cluster.kill(owner.index)
+        await asyncio.gather(burst, return_exceptions=True)
+
+    run_cluster(scenario, **SETTINGS)
