@@ -32,12 +32,13 @@ from cache.cluster.replication.comparing import (
     Unequal,
 )
 from cache.cluster.replication.copying import Copier
-from cache.cluster.replication.differences import by_map, difference
+from cache.cluster.replication.differences import Key, by_map, difference
 from cache.cluster.replication.evictions import victims_of
 from cache.cluster.replication.merger import Merger
 from cache.cluster.replication.merges import MergeReport, Merges
-from cache.cluster.replication.messages import Evictions, Offer
+from cache.cluster.replication.messages import Evictions, KeyVersion, Offer
 from cache.cluster.replication.ownership import Ownership, after
+from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.replication.settler import Settler
 from cache.cluster.transport.rpc import Peer
@@ -234,6 +235,7 @@ class Repair:
                 if self.merges.is_merging:
                     self.merges.compare(mine, theirs)
                 await send(ownership, by_map(later), address, round_trip)
+                fetch += _evicted_meanwhile(replica, later, theirs)
                 await self.merger.fetch(ownership, fetch, address)
 
     # -- anti-entropy ------------------------------------------------------------------------
@@ -436,6 +438,19 @@ class Repair:
         if self._replication.hlc.observe(evictions.hlc, self._clock.wall()):
             writes = self.merger.drop(ownership, victims_of(evictions, ownership.replica))
             await asyncio.gather(*(write.future for write in writes if write is not None))
+
+
+def _evicted_meanwhile(
+    replica: PartitionReplica, listed: Sequence[Key], theirs: Sequence[KeyVersion]
+) -> list[Key]:
+    """Return those of the keys `listed` for a transfer whose outdated entries the recipient may still have.
+
+    A transfer skips an evicted entry, and an eviction removes only its own version. A fetch turns the
+    outdated entry into a tombstone, see `PartitionReplica.screen`.
+    """
+    outdated = {(one.map, one.key): (one.hlc, one.origin) for one in theirs}
+    held = ((key, replica.entry(*key)) for key in listed if key in outdated)
+    return [key for key, entry in held if entry is None or entry.version < outdated[key]]
 
 
 async def _wait_for_writes(ownership: Ownership) -> None:
