@@ -50,7 +50,7 @@ Placed = Iterable[tuple[int, PartitionReplica, Iterable[MemberId]]]
 """Partitions, each with its replica here and all members that hold it."""
 
 Evicted = dict[int, list[KeyVersion]]
-"""Evicted entries by partition."""
+"""Evicted entries by partition. A list is empty if all its evictions were deferred; see `pins.py`."""
 
 
 class MemoryBudget:
@@ -280,22 +280,31 @@ class _Account:
     def _take_turn(self, partition: int, pool: _Pool, goal: float, evicted: Evicted) -> bool:
         """Evict the oldest entries of one partition; return whether there were any."""
         replica = self._places[partition][0]
-        goal, before = max(goal, pool.load - TURN_SHARE * self._share), replica.entry_count
-        while pool.load > goal and before - replica.entry_count < EVICTED_MAX:
+        goal, count = max(goal, pool.load - TURN_SHARE * self._share), 0
+        while pool.load > goal and count < EVICTED_MAX:
             oldest = replica.oldest(self._name, self._protected)
             if oldest is None or (victim := replica.victim(oldest[1], self._protected)) is None:
                 break
-            replica.drop(victim)
-            evicted.setdefault(partition, []).append(victim)
+            dropped = evicted.setdefault(partition, [])
+            if replica.pins is not None and (victim.map, victim.key) in replica.pins:
+                replica.pins.defer(victim.map, victim.key, replica.entries(victim.map)[victim.key])
+            else:
+                replica.drop(victim)
+                dropped.append(victim)
             self.count(partition)
-        return replica.entry_count < before
+            count += 1
+        return count > 0
 
 
 def _load(replica: PartitionReplica, name: str | None, *, is_count: bool) -> int:
     """Return the live entries or the bytes of a map in a replica, or all its bytes for None."""
     if name is None:
-        if replica.pins is None:
-            return replica.memory_bytes
-        return max(0, replica.memory_bytes - replica.pins.bounded_bytes)
-    bookkeeping = replica.bookkeeping.get(name)
-    return 0 if bookkeeping is None else bookkeeping.live if is_count else bookkeeping.size_bytes
+        load = replica.memory_bytes
+    elif (bookkeeping := replica.bookkeeping.get(name)) is None:
+        return 0
+    else:
+        load = bookkeeping.live if is_count else bookkeeping.size_bytes
+    if replica.pins is not None and replica.pins.deferred:
+        # A deferred victim may have expired since.
+        return max(0, load - replica.pins.deferred_load(name, is_count=is_count))
+    return load

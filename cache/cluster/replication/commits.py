@@ -16,9 +16,9 @@ from xxhash import xxh3_64_intdigest
 
 from cache.cluster.config.limits import payload_bytes_max
 from cache.cluster.ids import MemberId
-from cache.cluster.replication.budget import Placed
+from cache.cluster.replication.budget import EVICTED_MAX, Placed
 from cache.cluster.replication.digest import seed_of
-from cache.cluster.replication.entries import Entry, weight
+from cache.cluster.replication.entries import Entry
 from cache.cluster.replication.lag import LagLimit
 from cache.cluster.replication.messages import KeyVersion, OperationRecord
 from cache.cluster.replication.operations import in_chunks, key_written_by, size_of
@@ -31,7 +31,7 @@ from cache.cluster.replication.ownership import (
     Unconfirmed,
     apart,
 )
-from cache.cluster.replication.pins import Pin, Pins
+from cache.cluster.replication.pins import Pins
 from cache.cluster.replication.replica import PartitionReplica, apply_plain
 from cache.cluster.replication.sending import Sender
 from cache.cluster.replication.service import ReplicationService
@@ -124,8 +124,6 @@ class Commits:
             raise
         operations = (*operations, *unsent) if unsent else operations
         may_evict = dropping or self._has_limit or replica.bookkeeping
-        may_pin = (operations or plain) if may_evict else operations and self._needed is not None
-        pin = self._pin(ownership, changes) if may_pin else None
         evicted = self._evict(ownership, changes, dropping) if may_evict else ()
         if not ownership.holders:
             return None
@@ -144,7 +142,9 @@ class Commits:
             evicted,
             plain,
         )
-        pending.carried, pending.pin = unsent, pin
+        pending.carried = unsent
+        if may_evict or (operations and needed is not None):  # The latter may append to a topic.
+            self._pin(pending)
         if not pending.waits_for_all:
             pending.waits_for_all = waits_for_all or not self._lag.try_count(pending)
         replication.unconfirmed_count += 1
@@ -189,6 +189,10 @@ class Commits:
         replica, budget = ownership.replica, self._budget
         for victim in dropping:
             replica.drop(victim)
+        if replica.pins is not None and replica.pins.deferred:
+            for name, key, _ in changes:
+                if replica.pins.deferred.get(name, {}).get(key) is not replica.entry(name, key):
+                    replica.pins.cancel(name, key)  # This write has replaced the victim.
         if changes and (
             budget.accounts or replica.bookkeeping or replica.memory_bytes > budget.share
         ):
@@ -197,43 +201,41 @@ class Commits:
             return [*dropping, *self._evict_excess(ownership, names, written)]
         return dropping
 
-    def _pin(self, ownership: Ownership, changes: Sequence[Change]) -> Pin | None:
-        """Pin the keys of a write that has an operation record; see `pins.py`.
+    def _pin(self, write: PendingWrite) -> None:
+        """Pin the keys of a write if it has an operation record; see `pins.py`.
 
-        Limits respect pins. So does the capacity of a topic, which needs them only under a write quorum.
         A single change for a single holder needs no pin, because that holder has all of it or nothing.
         """
-        if len(changes) * len(ownership.holders) <= 1:
-            return None
-        replica, keys, size = ownership.replica, [], 0
-        for name, key, entry in changes:
-            keys.append((name, key))
-            if name in replica.bookkeeping and replica.bookkeeping[name].rules.bounded:
-                size += weight(key, entry)
-        if replica.pins is None:
-            replica.pins = Pins(partial(self._trim_soon, ownership.partition))
-        replica.pins.add(pin := Pin(keys, size))
-        return pin
+        if len(write.changes) * len(write.waiting) > 1 and (write.operations or write.operation):
+            replica = write.ownership.replica
+            if replica.pins is None:
+                replica.pins = Pins(partial(self._drop_soon, write.ownership.partition))
+            write.pinned = [(name, key) for name, key, _ in write.changes]
+            replica.pins.add(write.pinned)
 
-    def _trim_soon(self, partition: int) -> None:
+    def _drop_soon(self, partition: int) -> None:
         with suppress(RuntimeError):  # A process that exits rolls its writes back without a loop.
-            asyncio.get_running_loop().call_soon(self._trim_unpinned, partition)
+            asyncio.get_running_loop().call_soon(self._drop_unpinned, partition)
 
-    def _trim_unpinned(self, partition: int) -> None:
-        """Evict the excess that ended pins have kept. The work is proportional to their keys."""
+    def _drop_unpinned(self, partition: int) -> None:
+        """Commit the deferred evictions that are due. After a move, the next owner evicts."""
         replica = self._replication.replicas.get(partition)
-        if replica is None or (pins := replica.pins) is None:
-            return
+        victims = [] if replica is None or replica.pins is None else replica.pins.take_due()
         ownership = self._replication.owned.get(partition)
-        if ownership is None or not self._replication.serves(ownership):
-            pins.mark_trimmed()
-            return
-        written = [name for pin in pins.ended for name, _ in pin.keys]
-        names, left = dict.fromkeys(written), len(written)
-        while left > 0 and (evicted := self.trim(ownership, names)):
-            left -= evicted
-        if pins.mark_trimmed() and self._has_limit:
-            self.trim(ownership, ())
+        if ownership is not None and self._replication.serves(ownership):
+            self._evicted.add(len(victims))
+            for victim in victims:
+                self._budget.usage.of(victim.map).evicted += 1
+            self.drop(ownership, victims)
+
+    def drop(
+        self, ownership: Ownership, victims: Sequence[KeyVersion]
+    ) -> list[PendingWrite | None]:
+        """Evict `victims` on all replicas."""
+        return [
+            self.commit(ownership, (), dropping=victims[start : start + EVICTED_MAX])
+            for start in range(0, len(victims), EVICTED_MAX)
+        ]
 
     def trim(self, ownership: Ownership, names: Iterable[str]) -> int:
         """Recount a partition and its maps `names`, and evict some excess. Return the number evicted."""
@@ -254,7 +256,7 @@ class Commits:
         )
         for other, victims in evicted.items():
             self._evicted.add(len(victims))
-            if other != partition:
+            if victims and other != partition:
                 # No caller waits for this write. The sender resends it as usual.
                 self.commit(self._replication.owned[other], (), dropping=victims)
         return evicted.get(partition, ())

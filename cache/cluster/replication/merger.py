@@ -9,7 +9,6 @@ from collections.abc import Sequence
 from typing import Final
 
 from cache.cluster.ids import Address
-from cache.cluster.replication.budget import EVICTED_MAX
 from cache.cluster.replication.commits import Commits
 from cache.cluster.replication.comparing import CALL_TIMEOUT
 from cache.cluster.replication.differences import Key
@@ -18,11 +17,10 @@ from cache.cluster.replication.messages import (
     Entries,
     EntryRecord,
     FetchEntries,
-    KeyVersion,
     OperationRecord,
 )
 from cache.cluster.replication.operations import without_keys
-from cache.cluster.replication.ownership import Ownership, PendingWrite
+from cache.cluster.replication.ownership import Ownership
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.replication.transit import TRANSIT_MAX, is_expiring
 from cache.errors import CodecError, UnavailableError
@@ -140,15 +138,6 @@ class Merger:
         )
         if pending is not None:
             pending.is_imported, pending.records_before = True, before
-
-    def drop(
-        self, ownership: Ownership, victims: Sequence[KeyVersion]
-    ) -> list[PendingWrite | None]:
-        """Evict `victims` on all replicas."""
-        return [
-            self._commits.commit(ownership, (), dropping=victims[start : start + EVICTED_MAX])
-            for start in range(0, len(victims), EVICTED_MAX)
-        ]
 
 
 def _versions_of(reply: Entries) -> list[tuple[str, bytes, int, int]]:

@@ -30,7 +30,6 @@ from cache.cluster.replication.differences import Key
 from cache.cluster.replication.entries import Entry
 from cache.cluster.replication.messages import KeyVersion, OperationRecord
 from cache.cluster.replication.operations import key_written_by, with_keys
-from cache.cluster.replication.pins import Pin
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.settling import Settling
 from cache.errors import CacheError, IndeterminateError, NoQuorumError, UnavailableError
@@ -90,7 +89,7 @@ class PendingWrite:
         "operation",
         "operations",
         "ownership",
-        "pin",
+        "pinned",
         "records_before",
         "repeats",
         "waiting",
@@ -124,7 +123,8 @@ class PendingWrite:
         self.deadline = deadline
         self.repeats = 0
         self.evicted = evicted
-        self.pin: Pin | None = None
+        self.pinned: Sequence[Key] = ()
+        """The keys that must not be evicted while this write is pending; see `pins.py`."""
         self.merging = merging
         self.is_imported = False
         """Whether the changes are from a replica or a dump. Another owner may have acknowledged them."""
@@ -671,11 +671,11 @@ class Ownership:
                 self.remove_pending(pending)
 
     def remove_pending(self, write: PendingWrite) -> None:
-        """Remove a write from `pending`, and end its pin."""
+        """Remove a write from `pending`, and end its pins."""
         self.pending.pop(write, None)
-        if write.pin is not None and self.replica.pins is not None:
-            pin, write.pin = write.pin, None
-            self.replica.pins.remove(pin)
+        if write.pinned and self.replica.pins is not None:
+            self.replica.pins.remove(write.pinned)
+            write.pinned = ()
 
     def writes(self) -> list[PendingWrite]:
         """Split all pending batches, and return the pending writes."""

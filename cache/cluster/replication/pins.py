@@ -6,73 +6,90 @@ two, and a write could take effect twice:
 1. An increment reaches the store and the second backup, while the first backup lags.
 2. The owner evicts the key, and so does the second backup. Then the owner dies.
 3. The first backup is promoted. It finds no entry to fetch, loads the row, and runs the retry again.
+
+A pin does not change the choice of victims. The eviction of a pinned victim is *deferred*: its entry stops
+counting toward the limits at once, and is dropped when the pin ends.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import NamedTuple
+from collections import Counter
+from collections.abc import Callable, Iterable
+from itertools import islice
 
 from cache.cluster.replication.differences import Key
-from cache.cluster.replication.entries import Entry
-
-
-class Pin(NamedTuple):
-    """The keys of one pending write."""
-
-    keys: Sequence[Key]
-    bounded_bytes: int
-    """Memory of its entries in maps that have their own limit."""
+from cache.cluster.replication.entries import Entry, weight
+from cache.cluster.replication.messages import KeyVersion
 
 
 class Pins:
-    """The keys of one partition that must not be evicted yet.
+    """The pinned keys of one partition, and their deferred evictions.
 
     Args:
-        trim_soon: called when `ended` gets its first pin. It schedules the postponed evictions.
+        on_due: called when the first eviction becomes due. It must schedule a call of `take_due`.
     """
 
-    __slots__ = ("_counts", "_trim_soon", "bounded_bytes", "ended")
+    __slots__ = ("_counts", "_due", "_loads", "_on_due", "deferred")
 
-    def __init__(self, trim_soon: Callable[[], None]) -> None:
-        self._trim_soon = trim_soon
+    def __init__(self, on_due: Callable[[], None]) -> None:
+        self._on_due = on_due
         self._counts: dict[Key, int] = {}
         """The number of writes that pin each key."""
-        self.bounded_bytes = 0
-        """Memory that the limits of maps may still free. The member's limit evicts no other map for it."""
-        self.ended: list[Pin] = []
-        """The pins that were removed since `mark_trimmed`. They still count in `bounded_bytes`."""
+        self.deferred: dict[str, dict[bytes, Entry]] = {}
+        """The victims of each map that are still stored."""
+        self._loads: Counter[tuple[str | None, bool]] = Counter()
+        self._due: list[Key] = []
 
     def __contains__(self, key: Key) -> bool:
         return key in self._counts
 
-    def add(self, pin: Pin) -> None:
-        """Keep the keys of `pin` until `remove`."""
-        self.bounded_bytes += pin.bounded_bytes
-        for key in pin.keys:
+    def add(self, keys: Iterable[Key]) -> None:
+        """Pin the keys of one write."""
+        for key in keys:
             self._counts[key] = self._counts.get(key, 0) + 1
 
-    def remove(self, pin: Pin) -> None:
-        """End a pin, and schedule the evictions that it may have postponed."""
-        for key in pin.keys:
-            if count := self._counts.pop(key) - 1:
-                self._counts[key] = count
-        self.ended.append(pin)
-        if len(self.ended) == 1:
-            self._trim_soon()
+    def remove(self, keys: Iterable[Key]) -> None:
+        """End the pins of one write."""
+        for name, key in keys:
+            if count := self._counts.pop((name, key)) - 1:
+                self._counts[name, key] = count
+            elif key in self.deferred.get(name, ()):
+                self._due.append((name, key))
+                if len(self._due) == 1:
+                    self._on_due()
 
-    def mark_trimmed(self) -> int:
-        """Let the entries of the ended pins count toward the member's limit; return their bytes."""
-        size = sum(pin.bounded_bytes for pin in self.ended)
-        self.bounded_bytes -= size
-        self.ended.clear()
-        return size
+    def defer(self, name: str, key: bytes, entry: Entry) -> None:
+        """Evict a pinned entry when its last pin ends."""
+        self.deferred.setdefault(name, {})[key] = entry
+        self._count(name, key, entry, 1)
 
-    def until_pinned(
-        self, map_name: str, entries: Iterable[tuple[bytes, Entry]]
-    ) -> Iterator[tuple[bytes, Entry]]:
-        """Yield the entries before the first pinned one. Skipping pins would take quadratic time."""
-        for item in entries:
-            if (map_name, item[0]) in self._counts:
-                return
-            yield item
+    def cancel(self, name: str, key: bytes) -> Entry | None:
+        """Cancel the deferred eviction of a key, and return its entry if it had one."""
+        if (entry := self.deferred.get(name, {}).pop(key, None)) is not None:
+            self._count(name, key, entry, -1)
+            if not self.deferred[name]:
+                del self.deferred[name], self._loads[name, True], self._loads[name, False]
+        return entry
+
+    def take_due(self) -> list[KeyVersion]:
+        """Return the victims whose pins have ended. They count toward the limits again."""
+        due, self._due = self._due, []
+        ended = [(key, self.cancel(*key)) for key in due if key not in self]
+        return [KeyVersion(*key, *entry.version) for key, entry in ended if entry is not None]
+
+    def deferred_load(self, name: str | None, *, is_count: bool) -> int:
+        """Return the live entries or the bytes of a map's deferred victims, or all their bytes for None."""
+        return self._loads[name, is_count]
+
+    def without_deferred(
+        self, name: str, entries: Iterable[tuple[bytes, Entry]]
+    ) -> Iterable[tuple[bytes, Entry]]:
+        """Skip the deferred victims in a map's order of eviction. Almost all of them are at its start."""
+        if (victims := self.deferred.get(name)) is None:
+            return entries
+        return (item for item in islice(entries, len(victims), None) if item[0] not in victims)
+
+    def _count(self, name: str, key: bytes, entry: Entry, sign: int) -> None:
+        self._loads[name, True] += sign * (entry.value is not None)
+        for scope in (name, None):
+            self._loads[scope, False] += sign * weight(key, entry)

@@ -436,7 +436,7 @@ class Repair:
 
     async def _evict(self, ownership: Ownership, evictions: Evictions) -> None:
         if self._replication.hlc.observe(evictions.hlc, self._clock.wall()):
-            writes = self.merger.drop(ownership, victims_of(evictions, ownership.replica))
+            writes = self._commits.drop(ownership, victims_of(evictions, ownership.replica))
             await asyncio.gather(*(write.future for write in writes if write is not None))
 
 

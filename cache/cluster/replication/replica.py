@@ -412,7 +412,7 @@ class PartitionReplica:
             items = (item for item in self._maps[name].items() if item[1].value is None)
         else:
             return ()
-        return items if self.pins is None else self.pins.until_pinned(name, items)
+        return items if self.pins is None else self.pins.without_deferred(name, items)
 
     def victim(self, name: str, protected: Collection[tuple[str, bytes]]) -> KeyVersion | None:
         """Choose the entry of a map to evict, which is never one of `protected`.

@@ -223,7 +223,7 @@ class Settler:
         # Merge first, because the new watermarks would reject the old entries that every replica kept.
         for records, operations, counted_from in settling.postponed:
             self._merger.merge(ownership, records, operations, counted_from)
-        self._merger.drop(ownership, settling.missed_evictions(ownership.replica))
+        self._commits.drop(ownership, settling.missed_evictions(ownership.replica))
         self._share_inherited(ownership, settling.unshared)
         ownership.settling, ownership.is_incomplete = None, False
         self._on_settled(ownership)

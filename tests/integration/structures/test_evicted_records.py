@@ -107,6 +107,42 @@ def test_a_burst_into_a_bounded_map_evicts_no_other_map(count: int, size: int) -
     )
 
 
+def test_loads_beside_unconfirmed_writes_evict_no_other_map() -> None:
+    rows = RecordingStore()
+    rows.rows.update(dict.fromkeys(range(1000, 2000), bytes(20_000)))
+
+    async def scenario(cluster: TestCluster) -> None:
+        owner, backup = map(cluster.member, replicas_of_first(cluster))
+        sessions, pages = map(owner.map, ("sessions", "pages"))
+        await sessions.set_many(FILLERS)
+        cluster.link(owner.index, backup.index, latency=0.05)
+
+        await asyncio.gather(pages.set_many(FILLERS), pages.get_many(range(1000, 2000)))
+
+        assert len(FILLERS) == await sessions.size()
+
+    run_cluster(
+        scenario,
+        size=2,
+        partition_count=1,
+        limits=LimitsConfig(memory_bytes_max=8 * 2**20),
+        maps={"pages": MapPolicy(max_bytes=2**20)},
+        stores={"pages": StoreConfig(store=rows, write="behind")},
+    )
+
+
+def test_the_latest_write_stays_after_its_confirmation_although_it_exceeds_its_share() -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        users = cluster.member(0).map("users")
+        await users.set("ada", bytes(900_000))
+        await cluster.sleep(1.0)
+
+        assert 1 == await users.size()
+
+    limits = LimitsConfig(memory_bytes_max=2 * 2**20)
+    run_cluster(scenario, size=3, replica_count=3, limits=limits, maps=SETTINGS["maps"])
+
+
 def test_a_full_topic_appends_a_retried_message_once() -> None:
     def publish(member: MemberHandle) -> Awaitable[object]:
         return member.run(lambda node: node.topic("news", reliable=True, capacity=2).publish("x"))
