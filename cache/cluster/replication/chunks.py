@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
-from cache.cluster.replication.differences import Key
+from cache.cluster.replication.differences import Key, splits_write
 from cache.cluster.replication.entries import Entry, remaining, to_record
 from cache.cluster.replication.messages import CopyEntries, EntryRecord, Offer
 from cache.cluster.replication.operations import (
@@ -52,6 +52,17 @@ def chunks(
             chunk, size, at = [], 0, now()
     if chunk:
         yield chunk
+
+
+def first_chunk(
+    replica: PartitionReplica, keys: Sequence[Key], chunk_bytes: int, bytes_max: int, now: float
+) -> list[EntryRecord]:
+    """Return the first of `chunks`, but keep an entry with its queue entry if both fit into `bytes_max`."""
+    chunk: list[EntryRecord] = next(chunks(replica, keys, chunk_bytes, lambda: now), [])
+    if not chunk or not splits_write(keys, count := keys.index((chunk[-1].map, chunk[-1].key)) + 1):
+        return chunk
+    longer = chunk + replica.records_for([keys[count]], now)
+    return longer if size_on_wire(longer) <= bytes_max else chunk[:-1] or chunk
 
 
 def size_on_wire(entries: Sequence[EntryRecord]) -> int:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
+from cache.cluster.config.maps import INTENTS, QUEUE
 from cache.cluster.replication.messages import KeyVersion
 
 VERSIONS_BATCH: Final = 2048
@@ -35,6 +36,34 @@ def by_map(keys: Iterable[Key]) -> dict[str, list[bytes]]:
     for name, key in keys:
         maps.setdefault(name, []).append(key)
     return maps
+
+
+def in_fetch_order(keys: Sequence[Key]) -> list[Key]:
+    """Move each key's queue entry and intent right behind it, because a fetch can end at any chunk.
+
+    Only the key's own entry carries the records of its writes. A retry would run again on an owner that has
+    only the queued value, or only the end of the intent.
+    """
+    groups: dict[Key, list[Key]] = {}
+    for name, key in sorted(keys, key=lambda one: _rank(one[0])):
+        own = name.removeprefix(QUEUE).removeprefix(INTENTS)
+        groups.setdefault((own, key), []).append((name, key))
+    return [key for group in groups.values() for key in group]
+
+
+def _rank(map_name: str) -> int:
+    return 1 if map_name.startswith(QUEUE) else 2 if map_name.startswith(INTENTS) else 0
+
+
+def splits_write(keys: Sequence[Key], count: int) -> bool:
+    """Return whether a cut after `count` keys separates an entry from its queue entry.
+
+    An owner that has only the entry would acknowledge a retry, but never store its write.
+    """
+    if count >= len(keys):
+        return False
+    name, key = keys[count - 1]
+    return keys[count] == (QUEUE + name, key)
 
 
 def batches(buckets: Sequence[int], entry_count: int) -> Iterator[list[int]]:

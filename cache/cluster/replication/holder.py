@@ -19,7 +19,7 @@ from typing import Final, TypeVar
 from xxhash import xxh3_64_intdigest
 
 from cache.cluster.config.limits import payload_bytes_max
-from cache.cluster.replication.chunks import chunks
+from cache.cluster.replication.chunks import first_chunk
 from cache.cluster.replication.digest import seed_of
 from cache.cluster.replication.entries import entries_of, for_each
 from cache.cluster.replication.handover import Handover
@@ -381,7 +381,7 @@ class Holder:
         self._check_partition(message.partition)
         replica = self._replication.replica_of(message.partition)
         chunk_bytes, now = self._replication.config.chunk_bytes, self._replication.clock.monotonic
-        entries: list[EntryRecord] = next(chunks(replica, message.keys, chunk_bytes, now), [])
+        entries = first_chunk(replica, message.keys, chunk_bytes, self._bytes_max, now())
         operations = self._operations(replica, entries)
         left = [one for one in operations if one.id > message.after_operation]
         left.sort(key=lambda one: one.id)

@@ -11,7 +11,7 @@ from typing import Final
 from cache.cluster.ids import Address
 from cache.cluster.replication.commits import Commits
 from cache.cluster.replication.comparing import CALL_TIMEOUT
-from cache.cluster.replication.differences import Key
+from cache.cluster.replication.differences import Key, in_fetch_order, splits_write
 from cache.cluster.replication.merges import Merges
 from cache.cluster.replication.messages import (
     Entries,
@@ -49,7 +49,10 @@ class Merger:
     async def fetch(self, ownership: Ownership, keys: Sequence[Key], address: Address) -> None:
         """Merge the entries of `keys` and their operations from the replica at `address`, chunk by chunk."""
         start, count, was_late = 0, FETCH_KEYS_FIRST, False
-        while requested := list(keys[start : start + count]):
+        keys = in_fetch_order(keys)
+        while requested := keys[start : start + count]:
+            if len(requested) > 1 and splits_write(keys, start + count):
+                requested.pop()
             message = FetchEntries(partition=ownership.partition, keys=requested)
             sent_at = self._clock.monotonic()
             try:
@@ -67,7 +70,7 @@ class Merger:
             last = response.entries[-1] if response.entries else None
             received = len(requested) if last is None else requested.index((last.map, last.key)) + 1
             start += received
-            count = min(2 * received, self._config.limits.batch_keys_max)
+            count = min(2 * received, max(2, self._config.limits.batch_keys_max))
 
     async def _entries(self, message: FetchEntries, address: Address) -> Entries:
         """Fetch one chunk of entries with all their operations, which may take several replies."""
