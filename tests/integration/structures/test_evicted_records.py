@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Awaitable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
@@ -10,6 +11,8 @@ from typing import Any
 import pytest
 
 from cache.cluster import LimitsConfig, MapPolicy, StoreConfig
+from cache.cluster.replication.entries import Entry
+from cache.errors import IndeterminateError
 from cache.testing import RecordingStore, TestCluster, run_cluster
 from cache.testing.members import MemberHandle
 from tests.integration.inside import node_of, replicas_of_first
@@ -180,5 +183,24 @@ def test_an_exit_rolls_back_a_burst_without_an_event_loop() -> None:
         assert len(FILLERS) == len(undone)
         await cluster.kill(owner.index)
         await asyncio.gather(burst, return_exceptions=True)
+
+    run_cluster(scenario, **SETTINGS)
+
+
+def test_an_owner_that_abandons_its_writes_keeps_no_pin() -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        owner = cluster.member(replicas_of_first(cluster)[0])
+        services = node_of(cluster, owner.index)._services
+        ownership, entry = services.replication.owned[0], Entry(b"", 1, 1, math.inf)
+
+        async def abandon(_: object) -> None:
+            services.commits.commit(ownership, [("users", b"ada", entry)], plain=1)
+            assert ("users", b"ada") in (ownership.replica.pins or ())
+
+            ownership.abandon(IndeterminateError("the partition moved"))
+
+            assert ("users", b"ada") not in (ownership.replica.pins or ())
+
+        await owner.run(abandon)
 
     run_cluster(scenario, **SETTINGS)
