@@ -7,6 +7,7 @@ awaited between listing the keys and taking the timestamp, because a retry remov
 
 A removal that needs several writes also records its request, so that the next owner finishes it before it
 admits a write. An `incr` or a `touch` would otherwise give an old value a timestamp that the retry spares.
+So does a removal that follows an unconfirmed eviction, because the next owner may still have the victim.
 
 An owner finishes a limited share of a large removal for each request, and the caller requests the remaining
 partitions. The backups thus keep up, and the caller can tell a long removal from an unresponsive owner.
@@ -284,7 +285,8 @@ class Removals:
         if keys and name in self._replication.config.stores:
             created = max(creation_timestamp(*replica.version(name, key)) for key in keys)
         request = b""
-        if len(keys) > self._batch // 2:
+        follows_eviction = ownership.last_discard(name, now=self._clock.monotonic()) is not None
+        if len(keys) > self._batch // 2 or follows_eviction:
             request = encode_message(replace(message, partitions=[]))
         result = _Result(len(keys), timestamp, created).pack()
         record = OperationRecord(number, name, b"", result, request=request)

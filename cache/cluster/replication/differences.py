@@ -41,8 +41,8 @@ def by_map(keys: Iterable[Key]) -> dict[str, list[bytes]]:
 def in_fetch_order(keys: Sequence[Key]) -> list[Key]:
     """Move each key's queue entry and intent right behind it, because a fetch can end at any chunk.
 
-    Only the key's own entry carries the records of its writes. A retry would run again on an owner that has
-    only the queued value, or only the end of the intent.
+    Neither a queue entry nor the tombstone of an intent carries the record of its write. A retry would run
+    again on an owner that has only one of those.
     """
     groups: dict[Key, list[Key]] = {}
     for name, key in sorted(keys, key=lambda one: _rank(one[0])):

@@ -5,7 +5,7 @@ The later version of a key wins. The owner commits the winners like a write, so 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
 from typing import Final
 
 from cache.cluster.ids import Address
@@ -19,7 +19,7 @@ from cache.cluster.replication.messages import (
     FetchEntries,
     OperationRecord,
 )
-from cache.cluster.replication.operations import without_keys
+from cache.cluster.replication.operations import size_of_entries, without_keys
 from cache.cluster.replication.ownership import Ownership
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.replication.transit import TRANSIT_MAX, is_expiring
@@ -28,6 +28,10 @@ from cache.metrics import Metrics
 
 FETCH_KEYS_FIRST: Final = 256
 """Keys in the first request of a fetch. Each later one has twice as many as the last reply covered."""
+
+TOGETHER_KEYS_MAX: Final = 4096
+TOGETHER_BYTES_MAX: Final = 8 * 2**20
+"""Limits of `Merger.fetch_together`. A larger burst of merges would delay the confirmations of backups."""
 
 
 class Merger:
@@ -48,6 +52,35 @@ class Merger:
 
     async def fetch(self, ownership: Ownership, keys: Sequence[Key], address: Address) -> None:
         """Merge the entries of `keys` and their operations from the replica at `address`, chunk by chunk."""
+        async for chunk, sent_at in self._chunks(ownership, keys, address):
+            self.merge(ownership, chunk.entries, chunk.operations, sent_at)
+
+    async def fetch_together(
+        self, ownership: Ownership, keys: Sequence[Key], address: Address
+    ) -> None:
+        """Like `fetch`, but merge nothing if the replica fails before the end, unless the entries are many.
+
+        A chunk can have the record of a transaction, or of a `set` of the same key in another map, without
+        its entries. The owner would acknowledge the retry of such a write, although it lacks the effect.
+        """
+        fetched: list[tuple[Entries, float]] = []
+        size = 0
+        async for chunk, sent_at in self._chunks(ownership, keys, address):
+            fetched.append((chunk, sent_at))
+            size += size_of_entries(chunk.entries)
+            if len(keys) > TOGETHER_KEYS_MAX or size > TOGETHER_BYTES_MAX:
+                self._merge_each(ownership, fetched)
+                fetched = []
+        self._merge_each(ownership, fetched)
+
+    def _merge_each(self, ownership: Ownership, fetched: Sequence[tuple[Entries, float]]) -> None:
+        for chunk, sent_at in fetched:
+            self.merge(ownership, chunk.entries, chunk.operations, sent_at)
+
+    async def _chunks(
+        self, ownership: Ownership, keys: Sequence[Key], address: Address
+    ) -> AsyncIterator[tuple[Entries, float]]:
+        """Yield each chunk of a fetch, with the instant at which it was requested."""
         start, count, was_late = 0, FETCH_KEYS_FIRST, False
         keys = in_fetch_order(keys)
         while requested := keys[start : start + count]:
@@ -66,7 +99,7 @@ class Merger:
             if is_first_delay and any(is_expiring(one.value, one.ttl) for one in response.entries):
                 continue  # It may have been a stall, which must not shorten the times to live.
             self._keys_fetched.add(len(response.entries))
-            self.merge(ownership, response.entries, response.operations, sent_at)
+            yield response, sent_at
             last = response.entries[-1] if response.entries else None
             received = len(requested) if last is None else requested.index((last.map, last.key)) + 1
             start += received

@@ -44,7 +44,7 @@ class OperationRecord(WireMessage, frozen=True):
     ttl: SecondsRemaining | None = None
     """Seconds for which a retry may still arrive. Only records for a new replica or a dump have them."""
     request: bytes = b""
-    """The encoded request of a removal that needs several writes. A new owner finishes that removal."""
+    """The encoded request of a removal that a new owner may have to finish; see `maps/removals.py`."""
     resume_after: bytes = b""
     """The last key of this step of a `clear`, if another step follows. That step replaces the record."""
 

@@ -7,7 +7,7 @@ two, and a write could take effect twice:
 2. The owner evicts the key, and so does the second backup. Then the owner dies.
 3. The first backup is promoted. It finds no entry to fetch, loads the row, and runs the retry again.
 
-A pin does not change the choice of victims. The eviction of a pinned victim is *deferred*: its entry stops
+A pin hardly changes the choice of victims. The eviction of a pinned victim is *deferred*: its entry stops
 counting toward the limits at once, and is dropped when the pin ends.
 """
 

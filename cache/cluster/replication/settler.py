@@ -201,7 +201,10 @@ class Settler:
             if self._is_witness(ownership, holder) and holder not in settling.witnesses:
                 watermarks = await self._comparer.watermarks(partition, address)
                 settling.witnesses[holder] = EvictionWitness(watermarks, outdated, written)
-            await self._merger.fetch(ownership, later, address)
+            if self._replication.has_lower_quorum or ownership.is_incomplete:
+                await self._merger.fetch(ownership, later, address)  # Each may be acknowledged.
+            else:
+                await self._merger.fetch_together(ownership, later, address)
             self._mark_queried(ownership, settling, holder)
 
     def _is_witness(self, ownership: Ownership, holder: MemberId) -> bool:

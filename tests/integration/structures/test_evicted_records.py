@@ -146,6 +146,26 @@ def test_the_latest_write_stays_after_its_confirmation_although_it_exceeds_its_s
     run_cluster(scenario, size=3, replica_count=3, limits=limits, maps=SETTINGS["maps"])
 
 
+def test_a_clear_removes_a_key_whose_eviction_the_promoted_backup_has_missed() -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        owner, lagging, other = map(cluster.member, replicas_of_first(cluster))
+        users = other.map("users")
+        await users.set_many(dict.fromkeys(("sum", *range(LIMIT - 1)), 100))
+        cluster.cut(owner.index, lagging.index)
+        evicting = asyncio.ensure_future(users.set("ada", 0))
+        await cluster.sleep(0.01)
+        clearing = asyncio.ensure_future(users.clear())
+        await cluster.sleep(0.01)
+
+        await cluster.kill(owner.index)
+        cluster.set_cuts([])
+        await asyncio.gather(lagging.map("users").incr("sum"), clearing, evicting)
+
+        assert await users.get("sum") in (1, None)
+
+    run_cluster(scenario, **SETTINGS)
+
+
 def test_a_full_topic_appends_a_retried_message_once() -> None:
     def publish(member: MemberHandle) -> Awaitable[object]:
         return member.run(lambda node: node.topic("news", reliable=True, capacity=2).publish("x"))
