@@ -366,14 +366,17 @@ class MapOwner:
         except ExecutionError as error:
             return Raised(error.packed)
         self._expire_idle(ownership, name, keys)
-        for key, one in zip(keys, entries, strict=True):
-            if one.was_deleted:
-                self._leases.outdate((message.partition, name, key))
+        deleted = [key for key, one in zip(keys, entries, strict=True) if one.was_deleted]
+        for key in deleted:
+            self._leases.outdate((message.partition, name, key))
         taken = zip(keys, (stored, *(entry.take() for entry in others)), strict=True)
         changes = [(name, key, entry) for key, entry in taken if entry is not None]
         reply = Value(result)
         if not changes:
             return reply
+        if ownership.last_discard(name, now=stamper.now):  # A backup may still have an absent key.
+            changed = {key for _, key, _ in changes}
+            changes += self._replication.tombstones(name, [k for k in deleted if k not in changed])
         record = OperationRecord(message.operation, name, b"", pack_reply(reply))
         pending = self._commits.commit(ownership, changes, [record])
         for _, key, _ in changes:

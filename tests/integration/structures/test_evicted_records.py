@@ -10,8 +10,13 @@ from typing import Any
 
 import pytest
 
-from cache.cluster import LimitsConfig, MapPolicy, StoreConfig
+from cache.cluster import LimitsConfig, MapPolicy, Node, StoreConfig
+from cache.cluster.maps.messages import Execute
+from cache.cluster.owner.processors import MutableEntry
 from cache.cluster.replication.entries import Entry
+from cache.cluster.transport.rpc import Peer
+from cache.cluster.wire.messages import NEVER
+from cache.codec import encode_key, encode_value
 from cache.errors import IndeterminateError
 from cache.testing import RecordingStore, TestCluster, run_cluster
 from cache.testing.members import MemberHandle
@@ -162,6 +167,36 @@ def test_a_clear_removes_a_key_whose_eviction_the_promoted_backup_has_missed() -
         await asyncio.gather(lagging.map("users").incr("sum"), clearing, evicting)
 
         assert await users.get("sum") in (1, None)
+
+    run_cluster(scenario, **SETTINGS)
+
+
+def test_a_transaction_deletes_a_key_whose_eviction_the_promoted_backup_has_missed() -> None:
+    def move(target: MutableEntry, source: MutableEntry) -> None:
+        target.set("moved")
+        source.delete()
+
+    async def transact(node: Node) -> None:
+        target, source = encode_key("ada"), encode_key("source")
+        node.register_processor("move", move)
+        request = Execute("users", 0, target, 1, "move", encode_value([]), NEVER, others=(source,))
+        node._rpc._handlers[Execute](request, Peer(None, None))
+
+    async def scenario(cluster: TestCluster) -> None:
+        owner, lagging, other = map(cluster.member, replicas_of_first(cluster))
+        users = other.map("users")
+        await users.set_many(dict.fromkeys(("source", *range(LIMIT - 1)), "old"))
+        cluster.cut(owner.index, lagging.index)
+        writes = asyncio.gather(users.set("ada", 0), users.delete(0))
+        await cluster.sleep(0.01)
+        await owner.run(transact)
+        await cluster.sleep(0.01)
+
+        await cluster.kill(owner.index)
+        cluster.set_cuts([])
+        await writes
+
+        assert {"ada": "moved"} == await users.get_many(["ada", "source"])
 
     run_cluster(scenario, **SETTINGS)
 

@@ -40,6 +40,7 @@ def test_each_increment_is_stored_once(
     write: Literal["behind", "through"], chunk_bytes: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(merger, "TOGETHER_KEYS_MAX", 0)  # As in a large fetch.
+    monkeypatch.setattr(merger, "FETCH_KEYS_FIRST", 255)  # It would split a pair.
     rows = RecordingStore(compares=True)
     rows.after = 0.1
 
