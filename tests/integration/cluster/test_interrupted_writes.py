@@ -73,6 +73,7 @@ def test_an_owner_keeps_an_entry_and_its_record_together_at_every_line(kind: str
         node = node_of(cluster, 0)
         replication, commits = node._services.replication, node._services.repair.merger._commits
         ownership = replication.owned[0]
+        replication.policies.of("shop")  # The first lookup has more lines than a whole later write.
 
         def write(key: bytes, number: int) -> object:
             if kind == "batch":
