@@ -489,7 +489,7 @@ class Dumps:
             self._has_warned_of_host = True
             logger.warning(
                 "dumps.awaits_host join_timeout=%g s: another host may have entries of the last run,"
-                " or must confirm the time after a reboot."
+                " or must confirm the time after a reboot. This is normal at a first start."
                 " Start the other hosts now; after the timeout, this member serves without their entries",
                 self._config.join_timeout,
             )
