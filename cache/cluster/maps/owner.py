@@ -60,7 +60,7 @@ from cache.cluster.replication.commits import Commits
 from cache.cluster.replication.entries import Entry, Stamper, expiry_of, is_loaded
 from cache.cluster.replication.merger import Merger
 from cache.cluster.replication.messages import OperationRecord
-from cache.cluster.replication.ownership import Ownership, after
+from cache.cluster.replication.ownership import Change, Ownership, after
 from cache.cluster.replication.replica import PartitionReplica, read_values
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.shared_reads.owner import SharedOwner
@@ -366,22 +366,33 @@ class MapOwner:
         except ExecutionError as error:
             return Raised(error.packed)
         self._expire_idle(ownership, name, keys)
-        deleted = [key for key, one in zip(keys, entries, strict=True) if one.was_deleted]
-        for key in deleted:
-            self._leases.outdate((message.partition, name, key))
+        for key, one in zip(keys, entries, strict=True):
+            if one.was_deleted:
+                self._leases.outdate((message.partition, name, key))
         taken = zip(keys, (stored, *(entry.take() for entry in others)), strict=True)
         changes = [(name, key, entry) for key, entry in taken if entry is not None]
         reply = Value(result)
         if not changes:
             return reply
-        if ownership.last_discard(name, now=stamper.now):  # A backup may still have an absent key.
-            changed = {key for _, key, _ in changes}
-            changes += self._replication.tombstones(name, [k for k in deleted if k not in changed])
+        if ownership.pending and replica.watermarks():
+            changes += self._repeated_evictions(ownership, name, keys, changes)
         record = OperationRecord(message.operation, name, b"", pack_reply(reply))
         pending = self._commits.commit(ownership, changes, [record])
         for _, key, _ in changes:
             self._leases.outdate((message.partition, name, key))
         return reply if pending is None else after(reply, pending)
+
+    def _repeated_evictions(
+        self, ownership: Ownership, name: str, keys: Iterable[bytes], changes: Iterable[Change]
+    ) -> list[Change]:
+        """Return tombstones for the unchanged keys of a transaction whose eviction is not confirmed yet.
+
+        A promoted backup could otherwise replay a result that calls a key absent, and keep its old value.
+        """
+        changed, entries = {key for _, key, _ in changes}, ownership.replica.entries(name)
+        absent = [key for key in keys if key not in changed and key not in entries]
+        evicted = [key for key in absent if ownership.last_discard(name, key, now=self._now())]
+        return self._replication.tombstones(name, evicted)
 
     def _execution(self, message: Execute, replica: PartitionReplica, stamper: Stamper) -> Outcome:
         held = replica.use(message.map, message.key, stamper.now)

@@ -143,7 +143,7 @@ class Commits:
             plain,
         )
         pending.carried = unsent
-        if may_evict or (operations and needed is not None):  # The latter may append to a topic.
+        if may_evict or (operations and needed is not None):
             self._pin(pending)
         if not pending.waits_for_all:
             pending.waits_for_all = waits_for_all or not self._lag.try_count(pending)
@@ -204,6 +204,7 @@ class Commits:
     def _pin(self, write: PendingWrite) -> None:
         """Pin the keys of a write if it has an operation record; see `pins.py`.
 
+        A topic evicts without a limit, so its appends also need pins under a write quorum.
         A single change for a single holder needs no pin, because that holder has all of it or nothing.
         """
         if len(write.changes) * len(write.waiting) > 1 and (write.operations or write.operation):

@@ -31,7 +31,7 @@ FETCH_KEYS_FIRST: Final = 256
 
 TOGETHER_KEYS_MAX: Final = 4096
 TOGETHER_BYTES_MAX: Final = 8 * 2**20
-"""Limits of `Merger.fetch_together`. A larger burst of merges would delay the confirmations of backups."""
+"""Limits of the entries that are merged together. More would delay the confirmations of backups."""
 
 
 class Merger:
@@ -50,16 +50,12 @@ class Merger:
         self._won = metrics.counter("repair.merge_won")
         self._lost = metrics.counter("repair.merge_lost")
 
-    async def fetch(self, ownership: Ownership, keys: Sequence[Key], address: Address) -> None:
-        """Merge the entries of `keys` and their operations from the replica at `address`, chunk by chunk."""
-        async for chunk, sent_at in self._chunks(ownership, keys, address):
-            self.merge(ownership, chunk.entries, chunk.operations, sent_at)
-
-    async def fetch_together(
-        self, ownership: Ownership, keys: Sequence[Key], address: Address
+    async def fetch(
+        self, ownership: Ownership, keys: Sequence[Key], address: Address, *, together: bool = False
     ) -> None:
-        """Like `fetch`, but merge nothing if the replica fails before the end, unless the entries are many.
+        """Merge the entries of `keys` and their operations from the replica at `address`, chunk by chunk.
 
+        With `together`, merge nothing if the replica fails before the end, unless the entries are many.
         A chunk can have the record of a transaction, or of a `set` of the same key in another map, without
         its entries. The owner would acknowledge the retry of such a write, although it lacks the effect.
         """
@@ -68,7 +64,7 @@ class Merger:
         async for chunk, sent_at in self._chunks(ownership, keys, address):
             fetched.append((chunk, sent_at))
             size += size_of_entries(chunk.entries)
-            if len(keys) > TOGETHER_KEYS_MAX or size > TOGETHER_BYTES_MAX:
+            if not together or len(keys) > TOGETHER_KEYS_MAX or size > TOGETHER_BYTES_MAX:
                 self._merge_each(ownership, fetched)
                 fetched = []
         self._merge_each(ownership, fetched)

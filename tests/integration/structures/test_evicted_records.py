@@ -171,10 +171,12 @@ def test_a_clear_removes_a_key_whose_eviction_the_promoted_backup_has_missed() -
     run_cluster(scenario, **SETTINGS)
 
 
-def test_a_transaction_deletes_a_key_whose_eviction_the_promoted_backup_has_missed() -> None:
+@pytest.mark.parametrize("deletes", [True, False])
+def test_an_evicted_key_that_a_transaction_found_absent_stays_absent(deletes: bool) -> None:
     def move(target: MutableEntry, source: MutableEntry) -> None:
         target.set("moved")
-        source.delete()
+        if deletes:
+            source.delete()
 
     async def transact(node: Node) -> None:
         target, source = encode_key("ada"), encode_key("source")
