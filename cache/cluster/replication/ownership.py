@@ -698,6 +698,14 @@ class Ownership:
                 return None if write.is_over else write
         return None
 
+    def last_merge(self, map_name: str, key: bytes) -> PendingWrite | None:
+        """Return the last unconfirmed merge or load of `key`, which `last_write` ignores."""
+        for write in reversed(self.pending):
+            if isinstance(write, PendingWrite) and write.merging and not write.is_over:
+                if any(change[:2] == (map_name, key) for change in write.changes):
+                    return write
+        return None
+
     def last_discard(
         self, map_name: str, key: bytes | None = None, *, now: float
     ) -> PendingWrite | None:

@@ -7,7 +7,7 @@ from functools import partial
 from typing import Any, Final
 
 from cache.cluster.config.cluster import OPERATION_TIMEOUT_MAX
-from cache.cluster.loads.messages import LOAD_YOURS, BeginLoad, LoadTurn
+from cache.cluster.loads.messages import LOAD_PRESENT, LOAD_YOURS, BeginLoad, LoadTurn
 from cache.cluster.maps.messages import (
     Execute,
     Get,
@@ -51,13 +51,31 @@ class Loading:
         response = handler(message, peer)
         if message.map not in self._stores.reading:
             return response
+        table = self._replication.partitions.table
         if isinstance(response, LoadTurn) and response.turn == LOAD_YOURS:
-            return self._checked(message, response)
-        return response
+            return self._checked(message, response, table)
+        if message.min_ttl <= 0:
+            return response
+        if not isinstance(response, Awaitable):
+            response = once_committed(self._replication, message, response)
+        return self._replicated(message, response, table)
 
-    async def _checked(self, message: BeginLoad, granted: LoadTurn) -> Reply:
+    async def _checked(self, message: BeginLoad, granted: LoadTurn, table: Table) -> Reply:
         turn = await self._stores.check_lease(message, granted)
-        return await confirmed(once_committed(self._replication, message, turn), None)
+        response = once_committed(self._replication, message, turn)
+        return await self._replicated(message, response, table)
+
+    async def _replicated(
+        self, message: BeginLoad, response: ReplyOrAwaitable, table: Table
+    ) -> Reply:
+        """Return the reply in `response`. A reload waits for the backups, which may have the old value."""
+        turn = await confirmed(response, None)
+        if message.min_ttl > 0 and isinstance(turn, LoadTurn) and turn.turn == LOAD_PRESENT:
+            self._replication.check_same_epoch(message.partition, table)
+            ownership = self._replication.serve(message.partition)
+            if write := ownership.last_merge(message.map, message.key):
+                await write.future
+        return turn
 
     def _one(self, handler: Handler, message: Any, peer: Peer | None) -> ReplyOrAwaitable:
         # Any: one of `LOADING`.
