@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Awaitable
 from functools import partial
 from typing import Any, Final
@@ -54,7 +55,7 @@ class Loading:
         table = self._replication.partitions.table
         if isinstance(response, LoadTurn) and response.turn == LOAD_YOURS:
             return self._checked(message, response, table)
-        if message.min_ttl <= 0:
+        if message.min_ttl < math.inf:
             return response
         if not isinstance(response, Awaitable):
             response = once_committed(self._replication, message, response)
@@ -68,9 +69,10 @@ class Loading:
     async def _replicated(
         self, message: BeginLoad, response: ReplyOrAwaitable, table: Table
     ) -> Reply:
-        """Return the reply in `response`. A reload waits for the backups, which may have the old value."""
+        """Return the reply in `response`. A refresh waits for the backups, which may have the old value."""
         turn = await confirmed(response, None)
-        if message.min_ttl > 0 and isinstance(turn, LoadTurn) and turn.turn == LOAD_PRESENT:
+        is_refresh = message.min_ttl == math.inf
+        if is_refresh and isinstance(turn, LoadTurn) and turn.turn == LOAD_PRESENT:
             self._replication.check_same_epoch(message.partition, table)
             ownership = self._replication.serve(message.partition)
             if write := ownership.last_merge(message.map, message.key):
