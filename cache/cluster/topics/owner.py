@@ -15,6 +15,7 @@ from typing import Final
 from cache.cluster.owner.changes import ChangeFeed
 from cache.cluster.owner.long_poll import LongPoll
 from cache.cluster.owner.replies import Handler, ReplyOrFuture
+from cache.cluster.replication.budget import EVICTED_MAX
 from cache.cluster.replication.commits import Commits
 from cache.cluster.replication.entries import Entry
 from cache.cluster.replication.messages import KeyVersion, OperationRecord
@@ -196,7 +197,10 @@ class TopicOwner:
             dropping = _versions(ownership.replica, map_name, removed)
         record = OperationRecord(message.operation, map_name, key, pack_place(place))
         self._appended.add()
-        pending = self._commits.commit(ownership, changes, [record], dropping=dropping)
+        pending = self._commits.commit(
+            ownership, changes, [record], dropping=dropping[:EVICTED_MAX]
+        )
+        self._commits.drop(ownership, dropping[EVICTED_MAX:])  # All at once could exceed a frame.
         return self._after(opened, place, pending)
 
     def _after(self, opened: _Open, place: Place, pending: PendingWrite | None) -> ReplyOrFuture:
