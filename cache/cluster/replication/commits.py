@@ -207,12 +207,25 @@ class Commits:
         A topic evicts without a limit, so its appends also need pins under a write quorum.
         A single change for a single holder needs no pin, because that holder has all of it or nothing.
         """
-        if len(write.changes) * len(write.waiting) > 1 and (write.operations or write.operation):
+        row = write.ownership.row
+        has_several_holders = len(row.replicas) + len(row.joining) > 2
+        if (has_several_holders or len(write.changes) > 1) and _has_record(write):
             replica = write.ownership.replica
             if replica.pins is None:
                 replica.pins = Pins(partial(self._drop_soon, write.ownership.partition))
             write.pinned = [(name, key) for name, key, _ in write.changes]
             replica.pins.add(write.pinned)
+
+    def may_activate(self, ownership: Ownership, holder: MemberId) -> bool:
+        """Return whether a joining member may receive the pending writes, because none of them lacks a pin.
+
+        Only the writes from before the table that lists the member can lack one.
+        """
+        books = ownership.replica.bookkeeping.values()
+        may_evict = self._has_limit or any(one.rules.bounded for one in books)
+        if not may_evict or holder in ownership.holders:
+            return True
+        return all(write.pinned for write in ownership.writes() if _has_record(write))
 
     def _drop_soon(self, partition: int) -> None:
         with suppress(RuntimeError):  # A process that exits rolls its writes back without a loop.
@@ -432,6 +445,10 @@ class Commits:
                 IndeterminateError(f"the replica on {holders} did not confirm in time")
             )
         return due_at
+
+
+def _has_record(write: PendingWrite) -> bool:
+    return bool(write.changes and (write.operations or write.operation))
 
 
 def _apply(replica: PartitionReplica, changes: Sequence[Change], plain: int) -> list[Entry | None]:

@@ -170,6 +170,7 @@ class Repair:
         address = self._replication.address_of(holder)
         # A table may have withdrawn `holder` during an earlier batch. It would then get writes endlessly.
         batch = [ownership for ownership in batch if holder in ownership.row.joining]
+        batch = [ownership for ownership in batch if self._commits.may_activate(ownership, holder)]
         if address is None or not batch:
             return
         for ownership in batch:

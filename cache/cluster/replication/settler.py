@@ -201,7 +201,7 @@ class Settler:
             if self._is_witness(ownership, holder) and holder not in settling.witnesses:
                 watermarks = await self._comparer.watermarks(partition, address)
                 settling.witnesses[holder] = EvictionWitness(watermarks, outdated, written)
-            # Keep a part of the entries if they may be acknowledged writes.
+            # Merge each chunk on arrival if it may contain acknowledged writes.
             keeps_part = self._replication.has_lower_quorum or ownership.is_incomplete
             await self._merger.fetch(ownership, later, address, together=not keeps_part)
             self._mark_queried(ownership, settling, holder)

@@ -20,7 +20,7 @@ from cache.codec import encode_key, encode_value
 from cache.errors import IndeterminateError
 from cache.testing import RecordingStore, TestCluster, run_cluster
 from cache.testing.members import MemberHandle
-from tests.integration.inside import node_of, replicas_of_first
+from tests.integration.inside import forbid_tunnels, node_of, replicas_of_first
 
 pytestmark = pytest.mark.sim
 
@@ -201,6 +201,60 @@ def test_an_evicted_key_that_a_transaction_found_absent_stays_absent(deletes: bo
         assert {"ada": "moved"} == await users.get_many(["ada", "source"])
 
     run_cluster(scenario, **SETTINGS)
+
+
+@pytest.mark.parametrize("seed", range(1, 5))
+def test_a_joining_member_gets_no_record_of_an_evicted_write_that_the_backup_lacks(
+    seed: int,
+) -> None:
+    partition = 3  # The third member takes it over.
+
+    async def scenario(cluster: TestCluster) -> None:
+        owner = await cluster.owner_of(partition)
+        users, locate = (
+            cluster.member(1 - owner).map("users"),
+            node_of(cluster, 0).map("users")._access.locate,
+        )
+        key, *others = [one for one in range(1000) if locate(one)[1] == partition]
+        await users.set(key, "old")
+        await cluster.sleep(1.0)
+        forbid_tunnels(cluster)
+        cluster.cut(owner, 1 - owner)
+        retried = asyncio.ensure_future(users.set(key, "new"))
+        await cluster.sleep(0.01)
+        joining = asyncio.ensure_future(cluster.add_member())
+        await cluster.sleep(0.015)
+        fillers = dict.fromkeys(others, 0)
+        filling = asyncio.ensure_future(cluster.member(owner).map("users").set_many(fillers))
+        await cluster.sleep(0.1)
+
+        await cluster.kill(owner)
+        cluster.set_cuts([])
+        await retried
+        await asyncio.gather(joining, filling, return_exceptions=True)
+
+        assert await users.get(key) in ("new", None)
+
+    run_cluster(scenario, size=2, partition_count=6, seed=seed, maps=SETTINGS["maps"])
+
+
+def test_a_topic_evicts_more_messages_than_one_frame_can_name() -> None:
+    async def publish(node: Node) -> None:
+        topic = node.topic("n" * 150, reliable=True, capacity=10_000)
+        for _ in range(80):
+            await asyncio.gather(*map(topic.publish, range(100)))
+        await node.topic("n" * 150, reliable=True, capacity=1).publish("last")
+
+    async def scenario(cluster: TestCluster) -> None:
+        owner, backup = replicas_of_first(cluster)
+        await cluster.member(owner).run(publish)
+        await cluster.sleep(1.0)
+
+        # The last message and the floors remain.
+        assert 2 == node_of(cluster, backup)._services.replication.replica_of(0).entry_count
+
+    limits = LimitsConfig(frame_bytes_max=2**20, value_bytes_max=2**16, key_bytes_max=1024)
+    run_cluster(scenario, size=2, partition_count=1, limits=limits)
 
 
 def test_a_full_topic_appends_a_retried_message_once() -> None:
