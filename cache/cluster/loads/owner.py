@@ -175,13 +175,18 @@ class LoadService:
         return Done()
 
     def _confirm(self, message: EndLoad) -> ReplyOrFuture:
-        """Respond once the backups have the key's entry, because an earlier attempt may have written it."""
+        """Respond once the backups have the key's entry or its eviction.
+
+        An earlier attempt may have written the entry, or a removal may have replaced an old value.
+        """
         if message.outcome != LoadOutcome.STORE:
             return Done()
         ownership = self._replication.admit(message.partition)
         if (held := ownership.replica.entry(message.map, message.key)) is None:
-            return Done()
-        pending = self._commits.commit(ownership, [(message.map, message.key, held)], merging=True)
+            pending = ownership.last_discard(message.map, message.key, now=self._clock.monotonic())
+        else:
+            changes = [(message.map, message.key, held)]
+            pending = self._commits.commit(ownership, changes, merging=True)
         return Done() if pending is None else after(Done(), pending)
 
     def _store(
@@ -198,7 +203,9 @@ class LoadService:
                 is_left = self._digest(message, ownership) is not None
             else:
                 is_left = self._is_old_value_left(message, ownership)
-            return LoadTurn(LOAD_BUSY, b"") if is_left else Done()
+            if is_left:
+                return LoadTurn(LOAD_BUSY, b"")
+            return self._confirm(message) if attempt.is_reload else Done()
         stamper = self._replication.stamper(message.map)
         has_store = message.map in self._replication.config.stores
         if has_store:  # A write that waits for the store on the other side of a split must win.
