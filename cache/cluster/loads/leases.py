@@ -23,6 +23,7 @@ The next owner does not store a value that was loaded under an earlier lease. Th
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Any, Final
@@ -55,6 +56,8 @@ class LeaseAttempt:
     """See `RenewLoad.marks`."""
     invalidated: set[str] = field(default_factory=set)
     """The tags that were invalidated since the attempt got the lease."""
+    blocked_since: float = math.inf
+    """The instant since which the attempt waits for the flush of a delete."""
     check: LeaseQuery | None = None
     """The query, running or finished, that decides whether the caller may run its factory."""
     inherited: LeaseQuery | None = None

@@ -102,7 +102,7 @@ class WriteBehind:
 
     def _is_flush_urgent(self, store: Store) -> bool:
         """Return whether to flush before the delay: a batch is full, or a flush may unblock a writer."""
-        if store.map in self._stores.overflowed:
+        if store.map in self._stores.blocking:
             return self._has_new_keys(store, 1) or self._has_rewritten_key(store)
         # A queue may be full of backups, which only their owners can flush. At least one of those owners
         # then has its share of `queue_max`, so that share counts as a full batch.
@@ -167,7 +167,7 @@ class WriteBehind:
                 if not backoff and self._is_flush_urgent(store):
                     break
                 await asyncio.sleep(min(CHECK_INTERVAL, config.delay))
-            self._stores.overflowed.discard(store.map)
+            self._stores.blocking.discard(store.map)
             try:
                 await self._flush(store, clock.monotonic())
                 backoff = 0.0

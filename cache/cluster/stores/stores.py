@@ -34,8 +34,15 @@ from cache.cluster.config.cluster import OPERATION_TIMEOUT_MAX
 from cache.cluster.config.limits import payload_bytes_max
 from cache.cluster.config.maps import QUEUE
 from cache.cluster.config.stores import BEHIND, THROUGH, StoreConfig, overrides
-from cache.cluster.loads.leases import Lease, LeaseKey, LeaseQuery, Leases
-from cache.cluster.loads.messages import LOAD_BUSY, LOAD_LOST, LOAD_PRESENT, BeginLoad, LoadTurn
+from cache.cluster.loads.leases import Lease, LeaseAttempt, LeaseKey, LeaseQuery, Leases
+from cache.cluster.loads.messages import (
+    LOAD_BUSY,
+    LOAD_FAILED,
+    LOAD_LOST,
+    LOAD_PRESENT,
+    BeginLoad,
+    LoadTurn,
+)
 from cache.cluster.loads.owner import WAIT_SECONDS
 from cache.cluster.maps.messages import Execute, Modify
 from cache.cluster.owner.operations import wire_ttl
@@ -61,6 +68,7 @@ from cache.flights import Loaded
 from cache.keys import Key, check_tags
 from cache.logs import GuardedLogger
 from cache.metrics import Metrics
+from cache.remote_errors import pack_error
 from cache.values import ValueCodec
 
 logger = GuardedLogger(__name__)
@@ -73,6 +81,9 @@ QUEUE_RESERVE: Final = 0.125
 DELETED: Final = b"\x00"
 WRITTEN: Final = b"\x01"
 """First byte of a queue entry. The value follows `WRITTEN`."""
+
+DELETE_INTERVAL: Final = 0.05
+"""Seconds after which a caller checks again whether a queued delete has reached the store."""
 
 RESTORED_TTL: Final = 1.0
 """Seconds to live of a value that is read from the queue. Only the store knows the row's time to live."""
@@ -315,8 +326,8 @@ class Stores:
         self.behind = {n: s for n, s in stores.items() if s.config.write == BEHIND}
         self.writing = {**self.through, **self.behind}
         self.full = metrics.counter("stores.queue_full")
-        self.overflowed: set[str] = set()
-        """The maps whose full queues have rejected a write since their last flush began."""
+        self.blocking: set[str] = set()
+        """The maps whose queues have blocked a write or a factory since their last flush began."""
         self._key_locks: dict[tuple[str, bytes], tuple[asyncio.Lock, list[None]]] = {}
         self._outliving: dict[tuple[str, bytes], asyncio.Task[None]] = {}
         """The running writes of callers that were just cancelled, by key. Each keeps its caller's locks."""
@@ -457,7 +468,7 @@ class Stores:
         fits = growth <= 0 or size + growth <= size_max
         if not fits and self._is_reserve_full(name, size, size_max):
             self.full.add()
-            self.overflowed.add(map_name)
+            self.blocking.add(map_name)
             raise OverloadedError(
                 f"the writes of map {map_name!r} that wait for its store fill their share of"
                 " limits.memory_bytes_max: is it down, or does it reject rows (store.set_aside)?"
@@ -488,7 +499,7 @@ class Stores:
     def _check_capacity(self, store: Store) -> None:
         if self._is_queue_full(store):
             self.full.add()
-            self.overflowed.add(store.map)
+            self.blocking.add(store.map)
             raise OverloadedError(
                 f"{self._queued(store)} writes of map {store.map!r} wait for its store (queue_max):"
                 " is it down?"
@@ -721,7 +732,9 @@ class Stores:
         waiting = ownership.replica.entry(queue_of(name), key)
         if waiting is not None and waiting.value is not None:
             if waiting.value == DELETED:
-                return granted
+                return (
+                    await self._await_delete(request, attempt) if name in self.writing else granted
+                )
             self._leases.finish(at)
             return LoadTurn(LOAD_PRESENT, waiting.value[1:])
         attempt.renewed_at = self._replication.clock.monotonic()
@@ -738,6 +751,26 @@ class Stores:
             attempt.check = None  # The caller repeats its request, and keeps the lease meanwhile.
             return LoadTurn(LOAD_BUSY, b"")
         return granted if row is None else LoadTurn(LOAD_PRESENT, row[0])
+
+    async def _await_delete(self, request: BeginLoad, attempt: LeaseAttempt) -> LoadTurn:
+        """Request a flush of the key's queued delete, because a factory could still read the row.
+
+        Raises:
+            StoreError: the attempt has waited for `operation_timeout`.
+        """
+        now = attempt.renewed_at = self._replication.clock.monotonic()
+        attempt.blocked_since = min(attempt.blocked_since, now)
+        if now - attempt.blocked_since >= self._replication.config.operation_timeout:
+            error = StoreError(
+                f"a key of map {request.map!r} cannot be loaded until its store has deleted the row:"
+                " is the store down, or does it reject the delete (store.set_aside)?"
+            )
+            at = request.partition, request.map, request.key
+            self._leases.finish(at, LOAD_FAILED, pack_error(error))
+            raise error
+        self.blocking.add(request.map)
+        await asyncio.sleep(DELETE_INTERVAL)
+        return LoadTurn(LOAD_BUSY, b"")
 
     def _from_queue(
         self, map_name: str, place: Place, ownership: Ownership, waiting: Entry

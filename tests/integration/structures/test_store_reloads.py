@@ -1,4 +1,4 @@
-"""A reload of a row returns only when the backups have it, so that a failover restores no old value."""
+"""Neither a load nor a failover after a reload restores an old row."""
 
 from __future__ import annotations
 
@@ -7,7 +7,9 @@ import math
 
 import pytest
 
-from cache.cluster import Node, StoreConfig
+from cache import Loaded
+from cache.cluster import MapPolicy, Node, StoreConfig
+from cache.errors import StoreError
 from cache.testing import RecordingStore, TestCluster, run_cluster
 from tests.integration.inside import replicas_of_first
 
@@ -40,3 +42,64 @@ def test_a_reloaded_row_survives_the_death_of_its_owner(shares_load: bool) -> No
         assert "new" == await caller.map("users").get("ada")
 
     run_cluster(scenario, size=3, partition_count=1, stores={"users": StoreConfig(store=rows)})
+
+
+@pytest.mark.parametrize("evicts", [False, True])
+def test_a_reload_waits_for_the_unconfirmed_removal_that_has_outdated_it(evicts: bool) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        async def load() -> object:
+            await cluster.sleep(0.05)
+            return Loaded("new", tags=("people",))
+
+        async def invalidate(node: Node) -> None:
+            await cluster.sleep(0.005)
+            await node.map("users").invalidate_tags("people")
+
+        owner, backup = map(cluster.member, replicas_of_first(cluster))
+        caller = cluster.member(3 - owner.index - backup.index)
+        await caller.map("users").set("ada", "old", tags=["people"])
+        cluster.cut(owner.index, backup.index)
+        reload = asyncio.ensure_future(
+            caller.run(lambda node: node.map("users").get_or_set("ada", load, min_ttl=math.inf))
+        )
+        await cluster.sleep(0.02)
+        removals = asyncio.gather(
+            owner.map("users").set_many(dict.fromkeys(range(20 if evicts else 1), 0)),
+            owner.run(invalidate),
+            return_exceptions=True,
+        )
+        await cluster.sleep(0.1)
+
+        await cluster.kill(owner.index)
+        cluster.set_cuts([])
+        await asyncio.gather(reload, removals)
+
+        assert await caller.map("users").get("ada") in ("new", None)
+
+    run_cluster(scenario, size=3, partition_count=1, maps={"users": MapPolicy(max_entries=10)})
+
+
+@pytest.mark.parametrize("is_down", [False, True])
+def test_a_factory_does_not_read_a_row_whose_delete_is_queued(is_down: bool) -> None:
+    rows = RecordingStore()
+    rows.rows["sum"] = 100
+
+    async def load(node: Node) -> object:
+        return await node.map("sums").get_or_set("sum", lambda: rows.rows.get("sum", 0))
+
+    async def scenario(cluster: TestCluster) -> None:
+        await cluster.member(0).map("sums").delete("sum")
+        rows.is_down = is_down
+
+        results = await asyncio.gather(
+            *(one.run(load) for one in cluster.members), return_exceptions=True
+        )
+
+        rows.is_down = False
+        if is_down:
+            assert [StoreError, StoreError] == list(map(type, results))
+        else:
+            assert [0, 0] == results
+
+    store = StoreConfig(store=rows, write="behind", delay=30.0)
+    run_cluster(scenario, size=2, partition_count=1, stores={"sums": store})
