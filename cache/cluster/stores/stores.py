@@ -733,7 +733,7 @@ class Stores:
         if waiting is not None and waiting.value is not None:
             if waiting.value == DELETED:
                 return (
-                    await self._await_delete(request, attempt) if name in self.writing else granted
+                    await self._poll_delete(request, attempt) if name in self.writing else granted
                 )
             self._leases.finish(at)
             return LoadTurn(LOAD_PRESENT, waiting.value[1:])
@@ -752,12 +752,13 @@ class Stores:
             return LoadTurn(LOAD_BUSY, b"")
         return granted if row is None else LoadTurn(LOAD_PRESENT, row[0])
 
-    async def _await_delete(self, request: BeginLoad, attempt: LeaseAttempt) -> LoadTurn:
+    async def _poll_delete(self, request: BeginLoad, attempt: LeaseAttempt) -> LoadTurn:
         """Request a flush of the key's queued delete, because a factory could still read the row.
 
         Raises:
             StoreError: the attempt has waited for `operation_timeout`.
         """
+        at = request.partition, request.map, request.key
         now = attempt.renewed_at = self._replication.clock.monotonic()
         attempt.blocked_since = min(attempt.blocked_since, now)
         if now - attempt.blocked_since >= self._replication.config.operation_timeout:
@@ -765,12 +766,12 @@ class Stores:
                 f"a key of map {request.map!r} cannot be loaded until its store has deleted the row:"
                 " is the store down, or does it reject the delete (store.set_aside)?"
             )
-            at = request.partition, request.map, request.key
             self._leases.finish(at, LOAD_FAILED, pack_error(error))
             raise error
         self.blocking.add(request.map)
         await asyncio.sleep(DELETE_INTERVAL)
-        return LoadTurn(LOAD_BUSY, b"")
+        is_held = (lease := self._leases.granted.get(at)) is not None and lease.attempt is attempt
+        return LoadTurn(LOAD_BUSY if is_held else LOAD_LOST, b"")
 
     def _from_queue(
         self, map_name: str, place: Place, ownership: Ownership, waiting: Entry

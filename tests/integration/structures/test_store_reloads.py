@@ -103,3 +103,23 @@ def test_a_factory_does_not_read_a_row_whose_delete_is_queued(is_down: bool) -> 
 
     store = StoreConfig(store=rows, write="behind", delay=30.0)
     run_cluster(scenario, size=2, partition_count=1, stores={"sums": store})
+
+
+def test_a_factory_stops_waiting_for_a_key_that_is_deleted_again_and_again() -> None:
+    rows = RecordingStore()
+    rows.before = 0.3
+
+    async def scenario(cluster: TestCluster) -> None:
+        member = cluster.member(0)
+        await member.map("sums").delete("sum")
+        loading = asyncio.ensure_future(
+            member.run(lambda node: node.map("sums").get_or_set("sum", int))
+        )
+
+        for _ in range(100):
+            await cluster.sleep(0.11)
+            await member.map("sums").delete("sum")
+
+        assert isinstance(loading.exception(), StoreError)
+
+    run_cluster(scenario, size=1, stores={"sums": StoreConfig(store=rows, write="behind")})
