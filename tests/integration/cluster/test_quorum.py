@@ -16,6 +16,7 @@ from cache.cluster.maps.messages import Modification, Modify, Value
 from cache.cluster.maps.pipeline import Pipeline
 from cache.cluster.owner.operations import pack_reply
 from cache.cluster.owner.quorum import HEDGE_DELAY
+from cache.cluster.replication.commits import Commits
 from cache.cluster.replication.comparing import Comparer
 from cache.cluster.replication.former_holders import FORMER_SECONDS
 from cache.cluster.replication.messages import OperationRecord
@@ -1015,6 +1016,12 @@ def test_a_backup_reads_nothing_old_if_only_its_owner_has_a_lower_quorum() -> No
     run_cluster(scenario, size=2, replica_count=3, partition_count=4)
 
 
+@pytest.fixture
+def unpinned(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let owners evict any write that a backup lacks, as they evict the value of a factory."""
+    monkeypatch.setattr(Commits, "_pin", lambda *_: None)
+
+
 async def _evict_while_a_backup_lags(cluster: TestCluster) -> tuple[int, int]:
     """Overwrite and evict "ada" without the first backup; return the owner and the second backup."""
     owner, lagging, other = replicas_of_first(cluster)
@@ -1029,6 +1036,7 @@ async def _evict_while_a_backup_lags(cluster: TestCluster) -> tuple[int, int]:
 
 
 @pytest.mark.parametrize("kept", [0, 2], ids=["empty backup", "other keys"])
+@pytest.mark.usefixtures("unpinned")
 def test_a_promoted_backup_repeats_the_evictions_that_it_missed(kept: int) -> None:
     """The quorum has overwritten and evicted a key, and only the promoted backup still has the old value."""
 
@@ -1050,6 +1058,7 @@ def test_a_promoted_backup_repeats_the_evictions_that_it_missed(kept: int) -> No
 @pytest.mark.parametrize("roles", ["".join(roles) for roles in itertools.permutations("LOE")])
 @pytest.mark.parametrize("slow", "LOE")
 @pytest.mark.parametrize("is_empty", [False, True], ids=["other keys", "no other key"])
+@pytest.mark.usefixtures("unpinned")
 def test_a_promoted_backup_takes_no_value_that_another_backup_has_evicted(
     roles: str, slow: str, is_empty: bool
 ) -> None:
@@ -1083,6 +1092,7 @@ def test_a_promoted_backup_takes_no_value_that_another_backup_has_evicted(
 
 
 @pytest.mark.parametrize("is_loaded", [False, True], ids=["written", "loaded"])
+@pytest.mark.usefixtures("unpinned")
 def test_a_promoted_backup_that_dies_amid_its_merges_restores_no_evicted_value(
     is_loaded: bool,
 ) -> None:
@@ -1102,7 +1112,7 @@ def test_a_promoted_backup_that_dies_amid_its_merges_restores_no_evicted_value(
         await users.set_many({"bob": 1, "eve": 1})
         await users.delete("bob")
 
-        with patch.object(node_of(cluster, lacking)._services.repair.merger, "drop"):
+        with patch.object(node_of(cluster, lacking)._services.commits, "drop"):
             await cluster.kill(owner)
             await cluster.sleep(0.5)
             await cluster.kill(lacking)
@@ -1262,6 +1272,7 @@ async def test_a_promoted_backup_compares_no_buckets_with_an_empty_joiner(
     assert 0 == compared.call_count
 
 
+@pytest.mark.usefixtures("unpinned")
 def test_a_promoted_backup_repeats_a_missed_eviction_of_a_key_that_was_loaded_again() -> None:
     """The loaded value has a lower version than the overwritten one, although it is the later one."""
 
