@@ -7,7 +7,7 @@ awaited between listing the keys and taking the timestamp, because a retry remov
 
 A removal that needs several writes also records its request, so that the next owner finishes it before it
 admits a write. An `incr` or a `touch` would otherwise give an old value a timestamp that the retry spares.
-So does a removal that follows an unconfirmed eviction, because the next owner may still have the victim.
+A removal after an unconfirmed eviction records its request, too, because a backup may still have the victim.
 
 An owner finishes a limited share of a large removal for each request, and the caller requests the remaining
 partitions. The backups thus keep up, and the caller can tell a long removal from an unresponsive owner.

@@ -444,7 +444,7 @@ class Repair:
 def _evicted_meanwhile(
     replica: PartitionReplica, listed: Sequence[Key], theirs: Sequence[KeyVersion]
 ) -> list[Key]:
-    """Return those of the keys `listed` for a transfer whose outdated entries the recipient may still have.
+    """Return the `listed` keys that were evicted during a transfer, and may be outdated on its recipient.
 
     A transfer skips an evicted entry, and an eviction removes only its own version. A fetch turns the
     outdated entry into a tombstone, see `PartitionReplica.screen`.
