@@ -191,8 +191,7 @@ class Commits:
             replica.drop(victim)
         if replica.pins is not None and replica.pins.deferred:
             for name, key, _ in changes:
-                if replica.pins.deferred.get(name, {}).get(key) is not replica.entry(name, key):
-                    replica.pins.cancel(name, key)  # This write has replaced the victim.
+                replica.pins.cancel_if_replaced(name, key, replica.entry(name, key))
         if changes and (
             budget.accounts or replica.bookkeeping or replica.memory_bytes > budget.share
         ):
@@ -202,14 +201,12 @@ class Commits:
         return dropping
 
     def _pin(self, write: PendingWrite) -> None:
-        """Pin the keys of a write if it has an operation record; see `pins.py`.
+        """Pin the keys of a write if it needs that; see `pins.py`.
 
         A topic evicts without a limit, so its appends also need pins under a write quorum.
-        A single change for a single holder needs no pin, because that holder has all of it or nothing.
         """
         row = write.ownership.row
-        has_several_holders = len(row.replicas) + len(row.joining) > 2
-        if (has_several_holders or len(write.changes) > 1) and _has_record(write):
+        if _needs_pin(write, has_several_holders=len(row.replicas) + len(row.joining) > 2):
             replica = write.ownership.replica
             if replica.pins is None:
                 replica.pins = Pins(partial(self._drop_soon, write.ownership.partition))
@@ -225,7 +222,11 @@ class Commits:
         may_evict = self._has_limit or any(one.rules.bounded for one in books)
         if not may_evict or holder in ownership.holders:
             return True
-        return all(write.pinned for write in ownership.writes() if _has_record(write))
+        return all(
+            write.pinned
+            for write in ownership.writes()
+            if _needs_pin(write, has_several_holders=True)
+        )
 
     def _drop_soon(self, partition: int) -> None:
         with suppress(RuntimeError):  # A process that exits rolls its writes back without a loop.
@@ -447,8 +448,18 @@ class Commits:
         return due_at
 
 
-def _has_record(write: PendingWrite) -> bool:
-    return bool(write.changes and (write.operations or write.operation))
+def _needs_pin(write: PendingWrite, *, has_several_holders: bool) -> bool:
+    """Return whether a new owner may have to fetch the entries of a pending write.
+
+    A single holder receives all writes in order, so only a record of several changes needs a pin there.
+    A merge into absent keys needs none, because it leaves no older value on a backup that misses it.
+    """
+    has_record = bool(write.operations or write.operation)
+    if not has_several_holders:
+        return has_record and len(write.changes) > 1
+    if has_record or not write.merging:
+        return bool(write.changes)
+    return any(entry is not None for entry in write.before)
 
 
 def _apply(replica: PartitionReplica, changes: Sequence[Change], plain: int) -> list[Entry | None]:

@@ -7,6 +7,9 @@ two, and a write could take effect twice:
 2. The owner evicts the key, and so does the second backup. Then the owner dies.
 3. The first backup is promoted. It finds no entry to fetch, loads the row, and runs the retry again.
 
+A write without a record, such as a reload or an expiry, also pins its key. A later removal or transaction
+relies on that write, so a backup that gets their record must not keep the key's older value.
+
 A pin hardly changes the choice of victims. The eviction of a pinned victim is *deferred*: its entry stops
 counting toward the limits at once, and is dropped when the pin ends.
 """
@@ -70,6 +73,11 @@ class Pins:
             if not self.deferred[name]:
                 del self.deferred[name], self._loads[name, True], self._loads[name, False]
         return entry
+
+    def cancel_if_replaced(self, name: str, key: bytes, held: Entry | None) -> None:
+        """Cancel the deferred eviction of a key unless its current entry `held` is still the victim."""
+        if self.deferred.get(name, {}).get(key) is not held:
+            self.cancel(name, key)
 
     def take_due(self) -> list[KeyVersion]:
         """Return the victims whose pins have ended. They count toward the limits again."""

@@ -6,6 +6,7 @@ import asyncio
 import math
 from collections.abc import Awaitable
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from typing import Any
 
 import pytest
@@ -171,19 +172,70 @@ def test_a_clear_removes_a_key_whose_eviction_the_promoted_backup_has_missed() -
     run_cluster(scenario, **SETTINGS)
 
 
-@pytest.mark.parametrize("deletes", [True, False])
-def test_an_evicted_key_that_a_transaction_found_absent_stays_absent(deletes: bool) -> None:
+@pytest.mark.parametrize("has_store", [False, True])
+def test_an_invalidation_leaves_no_value_that_an_evicted_reload_has_replaced(
+    has_store: bool,
+) -> None:
+    async def reload(node: Node) -> None:
+        await node.map("users").get_or_set("ada", lambda: "new", min_ttl=math.inf)
+
+    async def scenario(cluster: TestCluster) -> None:
+        owner, lagging, other = map(cluster.member, replicas_of_first(cluster))
+        for key in ("ada", "bob"):
+            await other.map("users").set(key, "old", tags=["people"])
+        cluster.cut(owner.index, lagging.index)
+        reloading = asyncio.gather(owner.run(reload), return_exceptions=True)
+        await cluster.sleep(0.01)
+        removing = asyncio.ensure_future(
+            other.run(lambda node: node.map("users").invalidate_tags("people"))
+        )
+        await cluster.sleep(0.01)
+
+        await overfill_and_kill(cluster, owner, loads=False)
+        await lagging.run(lambda node: node.map("users").touch("ada", 1000))
+        await asyncio.gather(reloading, removing)
+
+        assert await other.map("users").get("ada") in ("new", None)
+
+    stores = {"users": StoreConfig(store=RecordingStore(), write=None)} if has_store else {}
+    run_cluster(scenario, stores=stores, **SETTINGS)
+
+
+async def begin_move(node: Node, *, deletes: bool = True) -> None:
+    """On the owner, commit a transaction that sets "ada" and reads or deletes "source"."""
+
     def move(target: MutableEntry, source: MutableEntry) -> None:
         target.set("moved")
         if deletes:
             source.delete()
 
-    async def transact(node: Node) -> None:
-        target, source = encode_key("ada"), encode_key("source")
-        node.register_processor("move", move)
-        request = Execute("users", 0, target, 1, "move", encode_value([]), NEVER, others=(source,))
-        node._rpc._handlers[Execute](request, Peer(None, None))
+    target, source = encode_key("ada"), encode_key("source")
+    node.register_processor("move", move)
+    request = Execute("users", 0, target, 1, "move", encode_value([]), NEVER, others=(source,))
+    node._rpc._handlers[Execute](request, Peer(None, None))
 
+
+def test_an_idle_key_that_a_transaction_found_absent_stays_absent() -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        owner, lagging, other = map(cluster.member, replicas_of_first(cluster))
+        await other.map("users").set("source", "old")
+        replication = node_of(cluster, owner.index)._services.replication
+        replica, source = replication.replica_of(0), encode_key("source")
+        while replica.peek("users", source, replication.clock.monotonic()):
+            await cluster.sleep(0.01)
+        cluster.cut(owner.index, lagging.index)
+        await owner.run(begin_move)
+
+        await overfill_and_kill(cluster, owner, loads=False)
+
+        assert await other.run(lambda node: node.map("users").pop("source")) is None
+
+    maps = {"users": MapPolicy(max_entries=LIMIT, max_idle=5.2)}
+    run_cluster(scenario, **{**SETTINGS, "maps": maps})
+
+
+@pytest.mark.parametrize("deletes", [True, False])
+def test_an_evicted_key_that_a_transaction_found_absent_stays_absent(deletes: bool) -> None:
     async def scenario(cluster: TestCluster) -> None:
         owner, lagging, other = map(cluster.member, replicas_of_first(cluster))
         users = other.map("users")
@@ -191,7 +243,7 @@ def test_an_evicted_key_that_a_transaction_found_absent_stays_absent(deletes: bo
         cluster.cut(owner.index, lagging.index)
         writes = asyncio.gather(users.set("ada", 0), users.delete(0))
         await cluster.sleep(0.01)
-        await owner.run(transact)
+        await owner.run(partial(begin_move, deletes=deletes))
         await cluster.sleep(0.01)
 
         await cluster.kill(owner.index)
