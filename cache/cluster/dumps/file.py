@@ -45,7 +45,7 @@ MAGIC: Final = b"cachegrid dump "
 
 TOO_OLD: Final = (
     "dumps.too_old path=%s age=%.0f dump_lifetime=%.0f: removed unread; entries that no member has are"
-    " lost. Start sooner, or raise dump_lifetime"
+    " lost. Start sooner, or raise dump_lifetime. If the age is wrong, check the host's clock"
 )
 """Warning of a dump that is removed for its age."""
 
