@@ -14,12 +14,15 @@ from tests.mutations.faults import (
     condition,
     drop,
     never,
+    returns,
     skip,
 )
 
 BATCH: Final = "tests/unit/cluster/replication/test_pending_batch.py"
 SENT: Final = "tests/unit/cluster/replication/test_sending.py"
 MEMORY: Final = "tests/integration/cluster/test_memory.py"
+EVICTED: Final = "tests/integration/structures/test_evicted_records.py"
+RELOADS: Final = "tests/integration/structures/test_store_reloads.py"
 REPEATED: Final = "tests/integration/cluster/test_repeated_writes.py"
 
 CONFIRMATIONS: Final = "tests/integration/cluster/test_confirmations.py"
@@ -114,5 +117,23 @@ WRITE_MUTATIONS: Final[tuple[Mutation, ...]] = (
         "Coordinator._publish",
         drop("previous coordinator me"),
         "tests/unit/cluster/partitions/test_coordinator.py::test_a_new_coordinator_publishes_one_table_even_if_no_row_changes",
+    ),
+    Mutation(
+        "evict a pending expiry",
+        "_needs_pin",
+        returns("False", "before"),
+        f"{EVICTED}::test_an_idle_key_that_a_transaction_found_absent_stays_absent",
+    ),
+    Mutation(
+        "send a joining member pending writes that the memory limit may evict",
+        "Commits.may_activate",
+        drop("has_limit"),
+        f"{EVICTED}::test_a_joining_member_gets_no_record_of_an_evicted_write_that_the_backup_lacks",
+    ),
+    Mutation(
+        "let each factory wait for a pending delete in turn",
+        "Stores._poll_delete",
+        skip("finish"),
+        f"{RELOADS}::test_all_callers_that_wait_for_a_queued_delete_fail_after_one_timeout",
     ),
 )

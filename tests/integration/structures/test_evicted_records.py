@@ -256,8 +256,9 @@ def test_an_evicted_key_that_a_transaction_found_absent_stays_absent(deletes: bo
 
 
 @pytest.mark.parametrize("seed", range(1, 5))
+@pytest.mark.parametrize("limit", ["maps", "limits"])
 def test_a_joining_member_gets_no_record_of_an_evicted_write_that_the_backup_lacks(
-    seed: int,
+    seed: int, limit: str
 ) -> None:
     partition = 3  # The third member takes it over.
 
@@ -276,7 +277,7 @@ def test_a_joining_member_gets_no_record_of_an_evicted_write_that_the_backup_lac
         await cluster.sleep(0.01)
         joining = asyncio.ensure_future(cluster.add_member())
         await cluster.sleep(0.015)
-        fillers = dict.fromkeys(others, 0)
+        fillers = dict.fromkeys(others, bytes(5000))
         filling = asyncio.ensure_future(cluster.member(owner).map("users").set_many(fillers))
         await cluster.sleep(0.1)
 
@@ -287,7 +288,8 @@ def test_a_joining_member_gets_no_record_of_an_evicted_write_that_the_backup_lac
 
         assert await users.get(key) in ("new", None)
 
-    run_cluster(scenario, size=2, partition_count=6, seed=seed, maps=SETTINGS["maps"])
+    settings = {**SETTINGS, "limits": LimitsConfig(memory_bytes_max=2**20)}
+    run_cluster(scenario, size=2, partition_count=6, seed=seed, **{limit: settings[limit]})
 
 
 def test_a_topic_evicts_more_messages_than_one_frame_can_name() -> None:

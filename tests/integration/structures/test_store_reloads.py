@@ -105,6 +105,25 @@ def test_a_factory_does_not_read_a_row_whose_delete_is_queued(is_down: bool) -> 
     run_cluster(scenario, size=2, partition_count=1, stores={"sums": store})
 
 
+def test_all_callers_that_wait_for_a_queued_delete_fail_after_one_timeout() -> None:
+    rows = RecordingStore()
+
+    async def load(node: Node) -> object:
+        return await node.map("sums").get_or_set("sum", int)
+
+    async def scenario(cluster: TestCluster) -> None:
+        await cluster.member(0).map("sums").delete("sum")
+        rows.is_down, began_at = True, cluster.now()
+
+        await asyncio.gather(*(one.run(load) for one in cluster.members), return_exceptions=True)
+
+        rows.is_down = False
+        assert 5 == round(cluster.now() - began_at)
+
+    store = StoreConfig(store=rows, write="behind", delay=30.0)
+    run_cluster(scenario, size=3, partition_count=1, operation_timeout=5.0, stores={"sums": store})
+
+
 def test_a_factory_stops_waiting_for_a_key_that_is_deleted_again_and_again() -> None:
     rows = RecordingStore()
     rows.before = 0.3
