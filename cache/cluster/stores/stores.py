@@ -764,7 +764,7 @@ class Stores:
         if now - attempt.blocked_since >= self._replication.config.operation_timeout:
             error = StoreError(
                 f"a key of map {request.map!r} cannot be loaded until its store has deleted the row:"
-                " is the store down, or does it reject the delete (store.set_aside)?"
+                " is the store down or behind, or does it reject the delete (store.set_aside)?"
             )
             self._leases.finish(at, LOAD_FAILED, pack_error(error))
             raise error
