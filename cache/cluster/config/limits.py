@@ -39,7 +39,8 @@ class LimitsConfig:
     send_buffer_bytes_max: int = 256 * MIB
     """Bytes waiting to be written to one peer; a request above it raises `OverloadedError`, unless half of
     the buffer is free. The unfinished requests and unsent replies of all clients share one such limit; above
-    it, large ones wait. With a lower `write_quorum`, writes wait for a backup that lags by this much."""
+    it, large ones wait. With a lower `write_quorum`, writes wait for a backup that lags by this much, or by
+    `memory_bytes_max`."""
 
     client_read_timeout: float = 30.0
     """Seconds in which a client that holds over 256 KiB here must send or read 64 KiB, or it is disconnected.

@@ -70,7 +70,7 @@ class Commits:
         quorum = replication.config.write_quorum
         self._needed = None if quorum is None else quorum - 1
         """Confirmations that a write needs from other replicas; None means all."""
-        self._lag = LagLimit(replication.config.limits.send_buffer_bytes_max)
+        self._lag = LagLimit(replication.config.limits)
         self._has_limit = self._budget.usage.limit is not None
         self._may_batch = quorum is None and not self._has_limit
         self._writes = metrics.counter("replication.writes")

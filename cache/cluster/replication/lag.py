@@ -6,9 +6,11 @@ would slow the writers while a backup hangs.
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from typing import Final
 
+from cache.cluster.config.limits import LimitsConfig
 from cache.cluster.replication.ownership import PendingWrite
 
 WRITE_BYTES: Final = 1024
@@ -18,8 +20,8 @@ WRITE_BYTES: Final = 1024
 class LagLimit:
     """One member's writes that do not wait for all holders, from the oldest one that a holder still lacks."""
 
-    def __init__(self, bytes_max: int) -> None:
-        self._bytes_max = bytes_max
+    def __init__(self, limits: LimitsConfig) -> None:
+        self._bytes_max = min(limits.send_buffer_bytes_max, limits.memory_bytes_max or math.inf)
         self._writes: deque[tuple[PendingWrite, int]] = deque()
         """Each write with its size in bytes, oldest first."""
         self._size_bytes = 0

@@ -140,6 +140,21 @@ def test_loads_beside_unconfirmed_writes_evict_no_other_map() -> None:
     )
 
 
+def test_writes_wait_for_a_backup_that_lags_by_the_memory_limit() -> None:
+    limit, value = 2**20, bytes(50_000)
+
+    async def scenario(cluster: TestCluster) -> None:
+        owner, lagging, _ = map(cluster.member, replicas_of_first(cluster))
+        cluster.link(owner.index, lagging.index, latency=0.3)
+
+        for key in range(LIMIT):
+            await owner.map("users").set(key, value)
+
+            assert node_of(cluster, owner.index).stats().bytes <= limit + len(value)
+
+    run_cluster(scenario, write_quorum=2, limits=LimitsConfig(memory_bytes_max=limit), **SETTINGS)
+
+
 def test_the_latest_write_stays_after_its_confirmation_although_it_exceeds_its_share() -> None:
     async def scenario(cluster: TestCluster) -> None:
         users = cluster.member(0).map("users")
