@@ -59,7 +59,7 @@ class LimitsConfig:
     """Members known, and connected at once. Updates and connections of further members are dropped."""
 
     memory_bytes_max: int | None = None
-    """Memory for entries on this member, including backups and 300 bytes of overhead per entry. Above
+    """Memory for entries on this member, including backups and 240 bytes of overhead per entry. Above
     it, approximately the oldest entries are evicted from every replica, but never the latest write of an
     owner. Operation results that are kept for retries may take another quarter. By default nothing is
     evicted.

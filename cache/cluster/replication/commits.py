@@ -452,7 +452,8 @@ def _needs_pin(write: PendingWrite, *, has_several_holders: bool) -> bool:
     """Return whether a new owner may have to fetch the entries of a pending write.
 
     A single holder receives all writes in order, so only a record of several changes needs a pin there.
-    A merge into absent keys needs none, because it leaves no older value on a backup that misses it.
+    A merge into absent keys needs none, because it replaces nothing. A backup may still have an evicted
+    value of such a key, so removals and transactions check `Ownership.last_discard`.
     """
     has_record = bool(write.operations or write.operation)
     if not has_several_holders:

@@ -7,8 +7,8 @@ two, and a write could take effect twice:
 2. The owner evicts the key, and so does the second backup. Then the owner dies.
 3. The first backup is promoted. It finds no entry to fetch, loads the row, and runs the retry again.
 
-A write without a record, such as a reload or an expiry, also pins its key. A later removal or transaction
-relies on that write, so a backup that gets their record must not keep the key's older value.
+With several holders, a write without a record also pins its key, such as a reload or an idle expiry. A later
+removal or transaction relies on that write, so a backup that gets their record must lose the older value.
 
 A pin hardly changes the choice of victims. The eviction of a pinned victim is *deferred*: its entry stops
 counting toward the limits at once, and is dropped when the pin ends.
