@@ -145,10 +145,21 @@ def check_expiry(history: History) -> Violations:
     return violations
 
 
+def _lag_of(history: History, write: Operation) -> float:
+    """Return the seconds by which a backup may receive an acknowledged write late.
+
+    The pauses between retransmissions double, so a write can wait twice as long as its cut still lasts.
+    """
+    waits = [
+        2 * (cut.end - write.started_at) for cut in history.lagging_cuts if _within(cut, write)
+    ]
+    return history.lag + max(waits, default=0.0)
+
+
 def _check_expiry(history: History, read: Operation, write: Operation) -> Violations:
     assert write.ttl is not None, "only writes with a time to live"
     if read.result is not None:
-        latest = write.ended_at + write.ttl + TTL_BOUND + history.lag
+        latest = write.ended_at + write.ttl + TTL_BOUND + _lag_of(history, write)
         if write.outcome is Outcome.OK and read.started_at > latest:
             return [f"{_name(read)}: it should have expired by {latest:.3f}"]
         return []

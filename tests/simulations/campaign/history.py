@@ -51,6 +51,8 @@ class History:
     """Owners seen in any member's table, by (partition, epoch)."""
     lag: float = 0.0
     """Seconds by which a replica, and its times to live, may lag behind acknowledged writes."""
+    lagging_cuts: list[Span] = field(default_factory=list)
+    """When links were cut, if a write is acknowledged before every backup has it."""
     slow_links: list[tuple[Span, float]] = field(default_factory=list)
     """When a link delayed messages, and by how many seconds."""
     clocks_disagree: bool = False

@@ -181,6 +181,10 @@ class Nemesis:
         copies: int = self.schedule.config.get("replica_count", 2)
         return self.schedule.config.get("write_quorum", copies)
 
+    def _may_lag(self) -> bool:
+        """Return whether a backup may lack an acknowledged write."""
+        return self._holders() < int(self.schedule.config.get("replica_count", 2))
+
     def _note_lost(self, lost: list[int], partition_count: int) -> None:
         """Record that every member with the latest writes to these partitions may be gone."""
         gone = dict.fromkeys(lost)
@@ -297,6 +301,9 @@ class Nemesis:
         cuts = [cut for cut in cuts if all(map(self._is_there, cut))]
         if not cuts:
             return False
+        if self._may_lag():
+            now = self.cluster.now()
+            self.history.lagging_cuts.append(Span(now, now + fault.lasting))
         number = next(self._numbers)
         self._cuts[number] = cuts
         self._apply_cuts()
@@ -320,7 +327,7 @@ class Nemesis:
             return False
         now, latency = self.cluster.now(), fault.settings.get("latency", 0.0)
         self.history.slow_links.append((Span(now, now + fault.lasting + latency), latency))
-        if self._holders() < self.schedule.config.get("replica_count", 2):
+        if self._may_lag():
             self.history.lag = max(self.history.lag, latency)
         self.cluster.link(source, target, **fault.settings)
         ends_at, divides = now + fault.lasting, False

@@ -160,3 +160,13 @@ def test_a_key_may_expire_early_only_by_the_delay_of_a_link_during_its_life(
     history = History(operations, slow_links=[(Span(start, start + 1), delay)])
 
     assert count == len(check_expiry(history))
+
+
+@pytest.mark.parametrize(("cut", "count"), [(Span(0, 2), 0), (Span(0, 1), 1), (Span(2, 9), 1)])
+def test_a_key_may_expire_late_only_by_the_wait_of_its_write_behind_a_cut(
+    cut: Span, count: int
+) -> None:
+    """The key is to live for ten seconds, and is still there after fourteen."""
+    operations = [replace(write(1, 0), ttl=10.0), read(1, 14)]
+
+    assert count == len(check_expiry(History(operations, lagging_cuts=[cut])))
