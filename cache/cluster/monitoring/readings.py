@@ -140,7 +140,8 @@ COUNTERS: Final[Mapping[str, tuple[str, str]]] = {
     "partitions.forks_merged": ("Tables from the other side of a split that were merged.",
         "`cache events` lists the dropped writes."),
     "partitions.lost": ("Partitions that lost all replicas, or were cut off from them.",
-        "Unless the network is split, load the keys again; raise `replica_count`."),
+        ("Unless the network is split, load the keys again and repeat the latest deletes, because an "
+         "outdated backup may have taken over. Raise `replica_count`.")),
     "partitions.tables_adopted": ("Partition tables that this member has adopted.",
         "Outside deploys, see `cache events`."),
     "queries.indexed": ("Steps spent on building indexes.", NORMAL),
