@@ -142,3 +142,21 @@ def test_a_factory_stops_waiting_for_a_key_that_is_deleted_again_and_again() -> 
         assert isinstance(loading.exception(), StoreError)
 
     run_cluster(scenario, size=1, stores={"sums": StoreConfig(store=rows, write="behind")})
+
+
+def test_a_factory_does_not_wait_for_an_inherited_delete_that_its_owner_never_flushes() -> None:
+    rows = RecordingStore()
+
+    async def scenario(cluster: TestCluster) -> None:
+        await cluster.add_member(stores={"sums": StoreConfig(store=rows, write=None)})
+        await cluster.wait_for_convergence()
+        await cluster.member(0).map("sums").delete("sum")
+
+        await cluster.kill(0)
+
+        assert 0 == await cluster.member(1).run(
+            lambda node: node.map("sums").get_or_set("sum", int)
+        )
+
+    store = StoreConfig(store=rows, write="behind", delay=30.0)
+    run_cluster(scenario, size=1, partition_count=1, stores={"sums": store})
