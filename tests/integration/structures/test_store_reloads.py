@@ -105,17 +105,20 @@ def test_a_factory_does_not_read_a_row_whose_delete_is_queued(is_down: bool) -> 
     run_cluster(scenario, size=2, partition_count=1, stores={"sums": store})
 
 
+async def load_sum(node: Node) -> object:
+    return await node.map("sums").get_or_set("sum", int)
+
+
 def test_all_callers_that_wait_for_a_queued_delete_fail_after_one_timeout() -> None:
     rows = RecordingStore()
-
-    async def load(node: Node) -> object:
-        return await node.map("sums").get_or_set("sum", int)
 
     async def scenario(cluster: TestCluster) -> None:
         await cluster.member(0).map("sums").delete("sum")
         rows.is_down, began_at = True, cluster.now()
 
-        await asyncio.gather(*(one.run(load) for one in cluster.members), return_exceptions=True)
+        await asyncio.gather(
+            *(one.run(load_sum) for one in cluster.members), return_exceptions=True
+        )
 
         rows.is_down = False
         assert 5 == round(cluster.now() - began_at)
@@ -131,9 +134,7 @@ def test_a_factory_stops_waiting_for_a_key_that_is_deleted_again_and_again() -> 
     async def scenario(cluster: TestCluster) -> None:
         member = cluster.member(0)
         await member.map("sums").delete("sum")
-        loading = asyncio.ensure_future(
-            member.run(lambda node: node.map("sums").get_or_set("sum", int))
-        )
+        loading = asyncio.ensure_future(member.run(load_sum))
 
         for _ in range(100):
             await cluster.sleep(0.11)
@@ -154,9 +155,7 @@ def test_a_factory_does_not_wait_for_an_inherited_delete_that_its_owner_never_fl
 
         await cluster.kill(0)
 
-        assert 0 == await cluster.member(1).run(
-            lambda node: node.map("sums").get_or_set("sum", int)
-        )
+        assert 0 == await cluster.member(1).run(load_sum)
 
     store = StoreConfig(store=rows, write="behind", delay=30.0)
     run_cluster(scenario, size=1, partition_count=1, stores={"sums": store})
