@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
+from pathlib import Path
 from typing import Any
 
 from cache.cluster.node import Node
@@ -58,6 +59,13 @@ async def halfway(
         await reading
     finally:
         reading.cancel()
+
+
+async def add_hosts(cluster: TestCluster, folder: Path, count: int) -> None:
+    """Add members that each have their own folder for dumps, as on separate hosts."""
+    for index in range(count):
+        await cluster.add_member(dump_dir=str(folder / str(index)))
+    await cluster.wait_for_convergence()
 
 
 def replicas_of_first(cluster: TestCluster) -> list[int]:

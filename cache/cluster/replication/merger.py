@@ -20,8 +20,10 @@ from cache.cluster.replication.messages import (
     OperationRecord,
 )
 from cache.cluster.replication.operations import size_of_entries, without_keys
-from cache.cluster.replication.ownership import Ownership
+from cache.cluster.replication.ownership import Change, Ownership
+from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.service import ReplicationService
+from cache.cluster.replication.stale_rows import stale_rows
 from cache.cluster.replication.transit import TRANSIT_MAX, is_expiring
 from cache.errors import CodecError, UnavailableError
 from cache.metrics import Metrics
@@ -140,7 +142,8 @@ class Merger:
             records = settling.with_tombstones(records)
         replica, changes = ownership.replica, []
         overtaken: dict[Key, None] = {}
-        for name, key, entry in self._replication.screened(replica, records, counted_from):
+        received = list(self._replication.screened(replica, records, counted_from))
+        for name, key, entry in received:
             held = replica.entry(name, key)
             if held is not None and self._merges.is_merging:
                 self._merges.on_difference(name, key, held.version, entry.version)
@@ -156,6 +159,8 @@ class Merger:
             lost=len(records) - len(changes),
             tombstones=sum(entry.value is None for _, _, entry in changes),
         )
+        if self._config.stores:
+            changes = self._without_stale_rows(replica, received, changes)
         # An operation whose version lost has had no effect, so a retry must run it again.
         effective = without_keys(operations, overtaken)
         if not changes and (overtaken or not effective or not is_offer):
@@ -170,6 +175,16 @@ class Merger:
         )
         if pending is not None:
             pending.is_imported, pending.records_before = True, before
+
+    def _without_stale_rows(
+        self, replica: PartitionReplica, received: Sequence[Change], changes: Sequence[Change]
+    ) -> list[Change]:
+        """Return `changes`, with a tombstone for each key whose row must be loaded again."""
+        stale = stale_rows(replica, received, self._config.stores)
+        return [
+            *(change for change in changes if change[:2] not in stale),
+            *((*key, self._replication.tombstone_above(version)) for key, version in stale.items()),
+        ]
 
 
 def _versions_of(reply: Entries) -> list[tuple[str, bytes, int, int]]:

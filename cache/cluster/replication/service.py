@@ -15,7 +15,7 @@ from xxhash import xxh3_64_intdigest
 from cache.clock import Clock
 from cache.cluster.config import ClusterConfig
 from cache.cluster.config.maps import Policies
-from cache.cluster.hlc import HybridClock, origin_hash
+from cache.cluster.hlc import HybridClock, loaded_above, origin_hash
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.loop_guard import LoopGuard
 from cache.cluster.partitions.service import PartitionService
@@ -208,6 +208,11 @@ class ReplicationService:
             (map_name, key, Entry(None, timestamp, origin, ends_at))
             for key, timestamp in zip(keys, timestamps, strict=True)
         ]
+
+    def tombstone_above(self, held: tuple[int, int]) -> Entry:
+        """Return a tombstone that replaces the version `held`, and loses to every later write."""
+        version = loaded_above(held, self.next_timestamp(), self.origin)
+        return Entry(None, *version, self.clock.monotonic() + self.config.tombstone_lifetime)
 
     def stamper(self, map_name: str) -> Stamper:
         """Return the `Stamper` for one operation on a map."""

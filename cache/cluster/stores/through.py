@@ -434,17 +434,11 @@ class WriteThrough:
         held = replica.entry(map_name, key)
         if held is None or held.value is None:
             return
-        tombstone = self._tombstone_above(held.version)
+        tombstone = self._replication.tombstone_above(held.version)
         if (ownership := self._replication.owned.get(partition)) and self._serves(ownership):
             self._commits.commit(ownership, [(map_name, key, tombstone)], merging=True)
         else:
             replica.apply(map_name, key, tombstone)
-
-    def _tombstone_above(self, held: tuple[int, int]) -> Entry:
-        """Return a tombstone that replaces the version `held`, and loses to every later write."""
-        replication = self._replication
-        version = loaded_above(held, replication.next_timestamp(), replication.origin)
-        return Entry(None, *version, self._now() + replication.config.tombstone_lifetime)
 
     def _with_intents(self, map_name: str) -> list[Place]:
         name, now, owned = intents_of(map_name), self._now(), self._replication.owned.values()

@@ -37,7 +37,7 @@ from cache.codec import encode_key, encode_value
 from cache.errors import CacheError, ClosedError, NoQuorumError, UnavailableError
 from cache.integrations.rate import count_hit
 from cache.testing import TestCluster, run_cluster
-from tests.integration.inside import node_of, run_on
+from tests.integration.inside import add_hosts, node_of, run_on
 from tests.ports import free_port
 from tests.simulations.reloads import outages, simulated
 
@@ -67,12 +67,6 @@ def test_random_reloads_with_unusual_settings_keep_everything(seed: int, tmp_pat
 @pytest.mark.parametrize("seed", [0, 1, 2, 756])
 def test_random_outages_with_a_member_quorum_keep_everything(seed: int, tmp_path: Path) -> None:
     assert [] == outages.run(seed, tmp_path, outage_count=1)
-
-
-async def add_hosts(cluster: TestCluster, folder: Path, count: int) -> None:
-    for index in range(count):
-        await cluster.add_member(dump_dir=str(folder / str(index)))
-    await cluster.wait_for_convergence()
 
 
 async def fill_and_stop(
