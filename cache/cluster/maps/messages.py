@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from enum import IntEnum
 from itertools import accumulate
-from typing import Final
+from typing import Any, Final, TypeGuard
+
+from msgspec.structs import replace
 
 from cache.cluster.wire.messages import (
     Operation,
@@ -87,6 +89,8 @@ class Modify(WireMessage, frozen=True, tag=65):
     ttl: SecondsRemaining
     number: int
     finished_below: Operation = 0
+    may_have_run: bool = False
+    """Whether an earlier attempt has an unknown outcome."""
 
 
 class Modification(IntEnum):
@@ -232,6 +236,8 @@ class Execute(WireMessage, frozen=True, tag=94):
     finished_below: Operation = 0
     others: tuple[bytes, ...] = ()
     """More keys of the partition. The function receives their entries after its arguments."""
+    may_have_run: bool = False
+    """Whether an earlier attempt has an unknown outcome."""
 
 
 class Raised(WireMessage, frozen=True, tag=95):
@@ -251,6 +257,16 @@ class PipelineReplies(WireMessage, frozen=True, tag=97):
     """The encoded reply or `Failure` of each request."""
 
     replies: list[bytes]
+
+
+def as_retry(request: Any) -> Any:  # Any: a map request
+    """Return the request to send after an attempt with an unknown outcome."""
+    return replace(request, may_have_run=True) if isinstance(request, Modify | Execute) else request
+
+
+def updates_row(request: object) -> TypeGuard[Modify | Execute]:
+    """Return whether a request may write a value that depends on the key's current one."""
+    return isinstance(request, Modify | Execute) and not (keeps_row(request) or is_removal(request))
 
 
 def is_removal(request: object) -> bool:

@@ -461,7 +461,7 @@ class PartitionService:
             holders = dict.fromkeys(holder for p in lost for holder in old.rows[p].replicas)
             known = filter(None, map(self._membership.member, holders))
             hint = WERE_LEAVING if all(one.leaving for one in known) else ""
-            is_quiet = self.expects_dumps or all(map(self._leaves, holders))
+            is_quiet = self.expects_dumps or all(map(self.has_left, holders))
             if not self._config.data:  # It cannot know of dumps, so the data members report.
                 is_quiet |= bool(hint) or any(one.holds_data for one in self._membership.members())
             level = logging.DEBUG if is_quiet else logging.WARNING
@@ -469,7 +469,7 @@ class PartitionService:
                 level, "partitions.lost count=%d partitions=%s%s", len(lost), lost[:16], hint
             )
 
-    def _leaves(self, member: MemberId) -> bool:
+    def has_left(self, member: MemberId) -> bool:
         """Return whether a member has left or is leaving. A table can arrive before the leave message."""
         known = self._membership.member(member)
         if known is None:

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any
 
 from cache.cluster.ids import MemberId
-from cache.cluster.maps.messages import Pipelined, PipelineReplies
+from cache.cluster.maps.messages import Pipelined, PipelineReplies, as_retry
 from cache.cluster.routing.outcomes import NOT_APPLIED, RETRIED, UNBATCHED_MAX, each, uncertain
 from cache.cluster.routing.router import Router
 from cache.cluster.transport.failures import failure_to_exception
@@ -33,6 +33,11 @@ class KeyCall:
         self.may_be_applied = False
         """Whether any attempt was sent and its outcome is unknown."""
         self.outcome: Reply | CacheError | None = None
+
+    def note_failure(self, error: CacheError) -> None:
+        """Record the error of an attempt that will be retried."""
+        if isinstance(error, IndeterminateError):
+            self.may_be_applied, self.message = True, as_retry(self.message)
 
 
 class Delivery:
@@ -135,7 +140,7 @@ class Delivery:
         """Give the calls of one message their outcomes, except those that need a retry."""
         if isinstance(reply, CacheError):
             for call in batch:
-                call.may_be_applied |= isinstance(reply, IndeterminateError)
+                call.note_failure(reply)
             return
         assert isinstance(reply, PipelineReplies)
         for call, body in zip(batch, reply.replies, strict=True):
@@ -143,7 +148,7 @@ class Delivery:
             if not isinstance(response, Failure):
                 call.outcome = response
             elif isinstance(error := failure_to_exception(response), RETRIED):
-                call.may_be_applied |= isinstance(error, IndeterminateError)
+                call.note_failure(error)
             else:
                 self._fail(call, error)
 

@@ -20,7 +20,7 @@ from cache.cluster.config import ClusterConfig
 from cache.cluster.config.maps import Policies
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.locks.messages import CheckLock
-from cache.cluster.maps.messages import Get, GetEntry, GetMany, Set, TimeToLive, Value
+from cache.cluster.maps.messages import Get, GetEntry, GetMany, Set, TimeToLive, Value, as_retry
 from cache.cluster.near.messages import GetNear
 from cache.cluster.owner.replies import ReplyOrAwaitable, confirmed, outcome
 from cache.cluster.partitions.table import Table
@@ -190,8 +190,13 @@ class Router:
         if deadline is None:
             deadline, is_read = self.deadline(), type(request) in (GetEntry, TimeToLive, CheckLock)
 
-        def send(remaining: float) -> Awaitable[Reply]:
-            return self._request(self.owner(partition), request, remaining)
+        async def send(remaining: float) -> Reply:
+            nonlocal request
+            try:
+                return await self._request(self.owner(partition), request, remaining)
+            except IndeterminateError:
+                request = as_retry(request)
+                raise
 
         if self.on_write is not None:
             self.on_write(request)

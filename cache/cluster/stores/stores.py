@@ -53,6 +53,7 @@ from cache.cluster.replication.ownership import Change, Ownership
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.stores.intents import decided, finished, intents_of
 from cache.cluster.stores.retries import Place
+from cache.cluster.stores.retry_guard import RetryGuard
 from cache.cluster.transport.inbound import AGE_MAX, WRITE_AGE_MAX
 from cache.cluster.wire.messages import NEVER
 from cache.codec import decode_key, tags_of, untagged, with_tags
@@ -325,6 +326,7 @@ class Stores:
         self.through = {n: s for n, s in stores.items() if s.config.write == THROUGH}
         self.behind = {n: s for n, s in stores.items() if s.config.write == BEHIND}
         self.writing = {**self.through, **self.behind}
+        self.guard = RetryGuard(replication, self.reading.keys() & self.writing.keys())
         self.full = metrics.counter("stores.queue_full")
         self.blocking: set[str] = set()
         """The maps whose queues have blocked a write or a factory since their last flush began."""
