@@ -110,6 +110,8 @@ class Leases:
         self.granted: dict[LeaseKey, Lease] = {}
         self.interrupted: dict[bytes, float] = {}
         """For each token whose lease `interrupt_all` has ended: the instant. Its caller must load again."""
+        self.expired: dict[bytes, float] = {}
+        """For each token whose lease ended because its attempt seemed to have stopped: the instant."""
 
     def current(
         self, key: LeaseKey, ownership: object, now: float, is_alive: Callable[[str], bool]
@@ -122,8 +124,21 @@ class Leases:
             lease.attempt is None or lease.attempt.is_running(now, is_alive)
         ):
             return lease
-        self.finish(key)
+        self._expire(key, now)
         return None
+
+    def _expire(self, key: LeaseKey, now: float) -> None:
+        if (attempt := self.granted[key].attempt) is not None:
+            self.expired[attempt.token] = now
+        self.finish(key)
+
+    def must_reload(self, key: LeaseKey, token: bytes, *, is_absent: bool) -> bool:
+        """Return whether the attempt with `token` has lost its lease to a fault, and no load replaces it.
+
+        Two factories that block their loops would otherwise take the lease from each other in turn.
+        """
+        is_unloaded = is_absent and key not in self.granted
+        return token in self.interrupted or (token in self.expired and is_unloaded)
 
     def sweep(self, now: float, may_store: Callable[[LeaseKey, Lease], bool]) -> None:
         """End the expired leases whose keys nobody requests again.
@@ -134,10 +149,10 @@ class Leases:
         for key, lease in list(self.granted.items()):
             idle = 0.0 if lease.attempt is None else now - lease.attempt.renewed_at
             if idle >= LEASE_SECONDS and (idle >= ABANDONED_SECONDS or not may_store(key, lease)):
-                self.finish(key)
-        if self.interrupted:
-            oldest = now - ABANDONED_SECONDS
-            self.interrupted = {token: at for token, at in self.interrupted.items() if at > oldest}
+                self._expire(key, now)
+        for ended in (self.interrupted, self.expired):
+            for token in [one for one, at in ended.items() if at <= now - ABANDONED_SECONDS]:
+                del ended[token]
 
     def interrupt_all(self, now: float) -> None:
         """End all leases. Their tokens stay in `interrupted` for `ABANDONED_SECONDS`."""

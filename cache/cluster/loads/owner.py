@@ -155,7 +155,8 @@ class LoadService:
         if (held := self._held(message, ownership)) is None:
             if message.outcome != LoadOutcome.NOTHING:  # A caller that only waited releases, too.
                 self._outdated.add()
-            if message.token in self.leases.interrupted:
+            is_absent = self._digest(message, ownership) is None
+            if self.leases.must_reload(key, message.token, is_absent=is_absent):
                 return LoadTurn(LOAD_BUSY, b"")
             if message.epoch != ownership.epoch or self._is_old_value_left(message, ownership):
                 return LoadTurn(LOAD_BUSY, b"")

@@ -248,11 +248,9 @@ async def test_a_value_loaded_anew_while_its_owner_changes_replaces_the_old_one(
         assert 2 == len(loads.started)
 
 
-@cluster_test("simulated", size=2, partition_count=1)
-async def test_a_reload_whose_lease_expired_replaces_the_old_value(cluster: TestCluster) -> None:
+async def _check_reload_after_expiry(cluster: TestCluster) -> None:
     """Another caller took the lease over, and its loader failed. Nobody wrote the key."""
     users, client = cluster.member(0).map("users"), await cluster.client()
-    await users.set(KEY, "old")
     loads = Loads("new", released=False)
     caller = asyncio.ensure_future(
         client.run(lambda one: one.map("users").get_or_set(KEY, loads.on(0), min_ttl=math.inf))
@@ -272,6 +270,17 @@ async def test_a_reload_whose_lease_expired_replaces_the_old_value(cluster: Test
     loads.released.set()
 
     assert ["new", "new"] == [await caller, await users.get(KEY)]
+
+
+@cluster_test("simulated", size=2, partition_count=1)
+async def test_a_reload_whose_lease_expired_replaces_the_old_value(cluster: TestCluster) -> None:
+    await cluster.member(0).map("users").set(KEY, "old")
+    await _check_reload_after_expiry(cluster)
+
+
+@cluster_test("simulated", size=2, partition_count=1)
+async def test_a_load_whose_lease_expired_fills_an_absent_key(cluster: TestCluster) -> None:
+    await _check_reload_after_expiry(cluster)
 
 
 def test_a_reload_spares_a_write_of_the_same_size() -> None:
