@@ -21,7 +21,6 @@ from cache.cluster.replication.messages import (
 )
 from cache.cluster.replication.operations import size_of_entries, without_keys
 from cache.cluster.replication.ownership import Change, Ownership
-from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.replication.stale_rows import stale_rows
 from cache.cluster.replication.transit import TRANSIT_MAX, is_expiring
@@ -160,7 +159,7 @@ class Merger:
             tombstones=sum(entry.value is None for _, _, entry in changes),
         )
         if self._config.stores:
-            changes = self._without_stale_rows(replica, received, changes)
+            changes = self._without_stale_rows(ownership, received, changes)
         # An operation whose version lost has had no effect, so a retry must run it again.
         effective = without_keys(operations, overtaken)
         if not changes and (overtaken or not effective or not is_offer):
@@ -177,10 +176,11 @@ class Merger:
             pending.is_imported, pending.records_before = True, before
 
     def _without_stale_rows(
-        self, replica: PartitionReplica, received: Sequence[Change], changes: Sequence[Change]
+        self, ownership: Ownership, received: Sequence[Change], changes: Sequence[Change]
     ) -> list[Change]:
         """Return `changes`, with a tombstone for each key whose row must be loaded again."""
-        stale = stale_rows(replica, received, self._config.stores)
+        is_restart = self._replication.awaits_entries(ownership.partition)
+        stale = stale_rows(ownership.replica, received, self._config.stores, is_restart=is_restart)
         return [
             *(change for change in changes if change[:2] not in stale),
             *((*key, self._replication.tombstone_above(version)) for key, version in stale.items()),

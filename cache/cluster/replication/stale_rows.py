@@ -20,31 +20,33 @@ from cache.codec import untagged
 
 
 def stale_rows(
-    replica: PartitionReplica, received: Sequence[Change], stores: Mapping[str, StoreConfig]
+    replica: PartitionReplica,
+    received: Sequence[Change],
+    stores: Mapping[str, StoreConfig],
+    *,
+    is_restart: bool,
 ) -> dict[Key, Version]:
-    """Return the keys to invalidate if `replica` merges `received`, each with its winning version."""
+    """Return the keys to invalidate if `replica` merges `received`, each with its winning version.
+
+    During a restart, one dump can bring an entry and its queue entry in separate messages. They would look
+    like those of two replicas that have not met.
+    """
     theirs = {(name, key): entry for name, key, entry in received}
-
-    def merged(place: Key) -> Entry | None:
-        wins = place in theirs and replica.prevails(*place, theirs[place])
-        return theirs[place] if wins else replica.entry(*place)
-
+    won = {place: entry for place, entry in theirs.items() if replica.prevails(*place, entry)}
     stale: dict[Key, Version] = {}
     for place in dict.fromkeys((name.removeprefix(QUEUE), key) for name, key in theirs):
-        name, key = place
-        store, held, winner = stores.get(name), replica.entry(name, key), merged(place)
-        if store is None or not store.read or held is None or winner is None:
+        store, held = stores.get(place[0]), replica.entry(*place)
+        if store is None or not store.read or (winner := won.get(place, held)) is None:
             continue
         if store.write is None and not is_loaded(winner):
             continue  # Only the map has this write.
-        queue = (QUEUE + name, key)
-        write = merged(queue)
-        if write is not None and write.value is not None and write.value[1:] == winner.value:
+        queue = (QUEUE + place[0], place[1])
+        queued = won.get(queue, replica.entry(*queue))
+        if queued is not None and queued.value is not None and queued.value[1:] == winner.value:
             continue  # The store will get this value.
-        loser = theirs.get(place) if winner is held else held
-        if _contradicts(winner, loser) or (
-            winner is held and _hides(held, write, known=replica.entry(*queue))
-        ):
+        is_apart = queued is not None and (place in won) != (queue in won) and not is_restart
+        loser = held if place in won else theirs.get(place)
+        if _contradicts(winner, loser) or (is_apart and _may_hide(winner, is_held=winner is held)):
             stale[place] = winner.version
     return stale
 
@@ -58,13 +60,9 @@ def _contradicts(winner: Entry, loser: Entry | None) -> bool:
     return is_loaded(winner) or creation_timestamp(*loser.version) > winner.hlc
 
 
-def _hides(held: Entry, write: Entry | None, *, known: Entry | None) -> bool:
-    """Return whether `held` wins over a queue entry, although its side knew only the earlier entry `known`.
+def _may_hide(winner: Entry, *, is_held: bool) -> bool:
+    """Return whether `winner` may hide a queued write that its replica has not seen.
 
-    A tombstone counts, too. Its new version outdates a running load, which may have read the old row.
+    The owner's own tombstone counts, too. Its new version outdates a running load of the old row.
     """
-    if write is None or (known is not None and known.version >= write.version):
-        return False
-    if held.value is not None and not is_loaded(held):
-        return False
-    return held.hlc > write.hlc or (held.version > write.version and write.value is not None)
+    return is_held if winner.value is None else is_loaded(winner)

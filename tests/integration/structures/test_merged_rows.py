@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any, Final
 
 import pytest
 
-from cache.cluster import Node, StoreConfig
+from cache.cluster import MapPolicy, Node, StoreConfig
 from cache.testing import RecordingStore, TestCluster, run_cluster
 from tests.integration.inside import add_hosts
 
@@ -23,18 +24,24 @@ async def _stop_two_hosts(cluster: TestCluster) -> None:
     await asyncio.gather(*map(cluster.remove_member, range(2)))
 
 
+async def _load(node: Node) -> None:
+    await node.map("users").get_many(KEYS)
+
+
 async def _load_invalidate_and_load(node: Node) -> None:
     users = node.map("users")
     for key in KEYS:
         await users.get_or_set(key, int, tags=["all"])
     await users.invalidate_tags("all")
-    await users.get_many(KEYS)
+    await _load(node)
 
 
 @pytest.mark.parametrize("writer", range(2))
 @pytest.mark.parametrize("is_flushed", [False, True])
-def test_a_row_loaded_after_an_invalidation_hides_no_write_of_the_other_side(
-    writer: int, *, is_flushed: bool
+@pytest.mark.parametrize("is_evicted", [False, True])
+@pytest.mark.parametrize("load", [_load, _load_invalidate_and_load])
+def test_a_loaded_row_hides_no_write_of_the_other_side(
+    writer: int, load: Callable[[Node], Awaitable[None]], *, is_flushed: bool, is_evicted: bool
 ) -> None:
     rows = RecordingStore(compares=True)
     rows.rows = dict.fromkeys(KEYS, 0)
@@ -44,8 +51,11 @@ def test_a_row_loaded_after_an_invalidation_hides_no_write_of_the_other_side(
         cluster.isolate(0)
         await cluster.sleep(10.0)
         await users.set_many(dict.fromkeys(KEYS, 100))
+        if is_evicted:
+            await users.set_many(dict.fromkeys(range(100, 200), 0))
+            await users.delete_many(range(100, 200))
         await cluster.sleep(1.0)
-        await cluster.member(1 - writer).run(_load_invalidate_and_load)
+        await cluster.member(1 - writer).run(load)
         await cluster.sleep(60.0 if is_flushed else 0.0)
         cluster.heal()
         await cluster.wait_for_convergence()
@@ -54,7 +64,8 @@ def test_a_row_loaded_after_an_invalidation_hides_no_write_of_the_other_side(
         assert [101] * len(KEYS) == [await users.incr(key) for key in KEYS]
 
     stores = {"users": StoreConfig(store=rows, write="behind", delay=60.0)}
-    run_cluster(scenario, size=2, partition_count=4, stores=stores)
+    maps = {"users": MapPolicy(max_entries=48)}
+    run_cluster(scenario, size=2, partition_count=4, stores=stores, maps=maps)
 
 
 def test_a_row_loaded_after_an_invalidation_hides_no_write_of_a_late_host(tmp_path: Path) -> None:
@@ -106,19 +117,20 @@ def test_the_dump_of_a_late_host_does_not_undo_a_reload(
 
 @pytest.mark.parametrize("replica_count", [1, 2])
 def test_a_restart_of_all_hosts_reloads_no_row(tmp_path: Path, replica_count: int) -> None:
-    rows = RecordingStore(compares=True)
+    """The values are so large that an entry and its queue entry arrive in separate messages."""
+    rows, value = RecordingStore(compares=True), "x" * 100_000
 
     async def scenario(cluster: TestCluster) -> None:
         await add_hosts(cluster, tmp_path, 2)
         for key in KEYS:
-            await cluster.member(0).map("users").set(key, 1, tags=["all"])
+            await cluster.member(0).map("users").set(key, value, tags=["all"])
         await cluster.sleep(5.0)
         await cluster.member(0).run(_load_invalidate_and_load)
         await _stop_two_hosts(cluster)
         rows.loads.clear()
         await asyncio.gather(*map(cluster.restart, range(2)))
 
-        assert dict.fromkeys(KEYS, 1) == await cluster.member(0).map("users").get_many(KEYS)
+        assert dict.fromkeys(KEYS, value) == await cluster.member(0).map("users").get_many(KEYS)
         assert [] == rows.loads
 
     stores = {"users": StoreConfig(store=rows, write="behind")}
