@@ -135,6 +135,13 @@ class ConnectionLostError(IndeterminateError, ConnectionError):
     """The connection broke after the operation had been sent."""
 
 
+class ResultLostError(IndeterminateError):
+    """A retry has reached an owner that no longer has the result of the first attempt.
+
+    No later attempt can recover that result. Read the key before you repeat the call.
+    """
+
+
 NO_RESPONSE: Final = (IndeterminateError, NotOwnerError, UnavailableError)
 """The errors of an operation to which no owner or server responded."""
 

@@ -17,6 +17,7 @@ from cache.errors import (
     OperationTimeoutError,
     OverloadedError,
     RejectedError,
+    ResultLostError,
     UnavailableError,
     WrongTypeError,
 )
@@ -44,7 +45,7 @@ def test_error_says_not_applied(error: type[CacheError]) -> None:
     assert issubclass(error, RejectedError)
 
 
-@pytest.mark.parametrize("error", [OperationTimeoutError, ConnectionLostError])
+@pytest.mark.parametrize("error", [OperationTimeoutError, ConnectionLostError, ResultLostError])
 def test_error_says_maybe_applied(error: type[CacheError]) -> None:
     """`IndeterminateError`: may have been applied."""
     assert issubclass(error, IndeterminateError)

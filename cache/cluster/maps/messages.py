@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from enum import IntEnum
 from itertools import accumulate
-from typing import Any, Final, TypeGuard
+from typing import Any, Final
 
 from msgspec.structs import replace
 
@@ -262,11 +262,6 @@ class PipelineReplies(WireMessage, frozen=True, tag=97):
 def as_retry(request: Any) -> Any:  # Any: a map request
     """Return the request to send after an attempt with an unknown outcome."""
     return replace(request, may_have_run=True) if isinstance(request, Modify | Execute) else request
-
-
-def updates_row(request: object) -> TypeGuard[Modify | Execute]:
-    """Return whether a request may write a value that depends on the key's current one."""
-    return isinstance(request, Modify | Execute) and not (keeps_row(request) or is_removal(request))
 
 
 def is_removal(request: object) -> bool:

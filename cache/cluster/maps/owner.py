@@ -39,7 +39,6 @@ from cache.cluster.maps.messages import (
     is_removal,
     is_touch,
     keeps_row,
-    updates_row,
 )
 from cache.cluster.near.owner import NearOwner
 from cache.cluster.owner.changes import ChangeFeed
@@ -319,8 +318,6 @@ class MapOwner:
         changes = self.stores.changes(message.map, message.key, entry)
         touched = ownership.replica.entry(message.map, message.key) if is_touch(message) else None
         pending = self._commits.commit(ownership, changes, records, merging=is_loaded(entry))
-        if message.map in self.stores.behind and updates_row(message):
-            self.stores.guard.watch(message.map, message.key, pending)
         if self._leases.granted:
             place = (message.partition, message.map, message.key)
             if touched is None:
@@ -416,7 +413,7 @@ class MapOwner:
         done = self._replication.find(ownership, message.operation, message.finished_below)
         if done is None:
             if message.map in self.stores.reading:
-                self.stores.guard.check_unrecorded(message)
+                self.stores.lost_records.check(message)
             return None
         reply = unpack_reply(done.result)
         if isinstance(reply, Failure):

@@ -24,6 +24,7 @@ import math
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from typing import Final, TypeVar, Union
 
+from cache.cluster.config.maps import INTENTS, QUEUE
 from cache.cluster.ids import MemberId
 from cache.cluster.partitions.table import Row
 from cache.cluster.replication.differences import Key
@@ -583,6 +584,16 @@ class Ownership:
     def only_settles(self) -> bool:
         """Whether this owner waits for the comparison with the other replicas, and is not fenced."""
         return not self.settled and self.fence <= self.epoch
+
+    @property
+    def has_unconfirmed_row(self) -> bool:
+        """Whether a write that has yet to reach its store also waits for a backup."""
+        return any(
+            entry.value is not None and name.startswith((QUEUE, INTENTS))
+            for write in self.pending
+            if isinstance(write, PendingWrite) and not (write.is_over or write.merging)
+            for name, _, entry in write.changes
+        )
 
     def check_quorum(self, setting: str, quorum: int) -> None:
         """Raise if the table lists fewer than `quorum` complete replicas. The error names `setting`.

@@ -47,6 +47,7 @@ from cache.errors import (
     NotOwnerError,
     OverloadedError,
     RemoteProtocolError,
+    ResultLostError,
     UnavailableError,
 )
 from cache.metrics import Metrics
@@ -65,6 +66,8 @@ class ReplicationService:
     """Whether the quorum is missing because a cluster has not admitted this member."""
     _doubts_table_until = -math.inf
     """The instant until which a former coordinator's last table may matter; see `may_have_lost_table`."""
+    _left_alone_at = -math.inf
+    """The last instant at which a failure took the only backup of a partition that is owned here."""
     held: frozenset[int] = frozenset()
     """The partitions that reject calls, because only paused siblings have their entries."""
     rejects_all_calls = False
@@ -466,7 +469,8 @@ class ReplicationService:
 
         Raises:
             IndeterminateError: this request was delayed until its caller stopped waiting, so the record may
-                have been discarded. Or the operation ran, and its result was dropped to free memory.
+                have been discarded.
+            ResultLostError: the operation ran, and its result was dropped to free memory.
         """
         callers, done = self.callers, ownership.replica.operations
         if finished_below:
@@ -475,7 +479,7 @@ class ReplicationService:
             raise IndeterminateError("the request arrived after its caller had stopped waiting")
         found = done.get(operation)
         if found is not None and found.result == DROPPED:
-            raise IndeterminateError(
+            raise ResultLostError(
                 "the operation has already run, but its large result was discarded"
             )
         return found
@@ -539,9 +543,7 @@ class ReplicationService:
                         self._begin_epoch(ownership, old, new)
                     elif ownership.frozen and is_doubtful:  # The handover may have taken place.
                         self._compare_after_release(ownership, new)
-                    if self.uses_dumps and self.stalled and _drops_awaited_backup(ownership, row):
-                        # That backup may have replaced this member without its pending writes.
-                        self.fence(ownership, row.epoch + 1)
+                    self._roll_back_if_replaced(ownership, row)
                     ownership.update(row)
             elif ownership is not None:
                 del self.owned[partition]
@@ -554,6 +556,28 @@ class ReplicationService:
         for partition in taken:
             if owned[partition].settling is None:  # Otherwise `Settler` calls it.
                 self.on_taken_over(owned[partition])
+
+    def _roll_back_if_replaced(self, ownership: Ownership, row: Row) -> None:
+        """End the epoch if a backup that `row` drops may have replaced this member without its writes.
+
+        The callers of those writes retry, so a write continues here only if its caller is on this side.
+        A store could otherwise get a write twice:
+
+        1. This member is cut off during an increment. It drops its last backup, and stores the sum.
+        2. The backup is promoted. It loads that sum, and runs the caller's retry.
+        """
+        backups = ownership.row.replicas[1:]
+        is_left_alone = len(row.replicas) == 1 and not all(map(self.partitions.has_left, backups))
+        if is_left_alone:
+            self._left_alone_at = self.clock.monotonic()
+        if (is_left_alone and ownership.has_unconfirmed_row) or (
+            self.uses_dumps and self.stalled and _drops_awaited_backup(ownership, row)
+        ):
+            self.fence(ownership, row.epoch + 1)
+
+    def has_seen_failure(self, since: float) -> bool:
+        """Return whether this member has stalled, seen a failure or lost a last backup after an instant."""
+        return self._left_alone_at > since or self.partitions.has_seen_failure(since)
 
     def dropped_backups(self) -> set[MemberId]:
         """Return the members whose outdated tables may list them as backups of the partitions owned here."""

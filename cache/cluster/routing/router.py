@@ -41,6 +41,7 @@ from cache.errors import (
     NotOwnerError,
     OperationTimeoutError,
     OverloadedError,
+    ResultLostError,
     UnavailableError,
 )
 from cache.metrics import Metrics
@@ -562,6 +563,8 @@ class Router:
                 try:
                     self.check()
                     return await send(max(ATTEMPT_MIN, remaining))
+                except ResultLostError:
+                    raise
                 except RETRIED as error:
                     last = error
                 except NOT_APPLIED as error:

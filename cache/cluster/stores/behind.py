@@ -241,10 +241,6 @@ class WriteBehind:
                 )
                 if replication.stalled or replication.awaits_dumps:
                     break
-                if due_at < math.inf:  # A shutdown cannot wait.
-                    batch = [
-                        one for one in batch if not self._stores.guard.holds(store.map, one[1])
-                    ]
                 calls = store.group_by_call(batch, lambda one: one[2].value == DELETED)
                 try:
                     while calls and not replication.stalled:

@@ -52,8 +52,8 @@ from cache.cluster.replication.operations import KEPT_SECONDS
 from cache.cluster.replication.ownership import Change, Ownership
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.stores.intents import decided, finished, intents_of
+from cache.cluster.stores.lost_records import LostRecords
 from cache.cluster.stores.retries import Place
-from cache.cluster.stores.retry_guard import RetryGuard
 from cache.cluster.transport.inbound import AGE_MAX, WRITE_AGE_MAX
 from cache.cluster.wire.messages import NEVER
 from cache.codec import decode_key, tags_of, untagged, with_tags
@@ -326,7 +326,7 @@ class Stores:
         self.through = {n: s for n, s in stores.items() if s.config.write == THROUGH}
         self.behind = {n: s for n, s in stores.items() if s.config.write == BEHIND}
         self.writing = {**self.through, **self.behind}
-        self.guard = RetryGuard(replication, self.reading.keys() & self.writing.keys())
+        self.lost_records = LostRecords(replication, self.reading.keys() & self.writing.keys())
         self.full = metrics.counter("stores.queue_full")
         self.blocking: set[str] = set()
         """The maps whose queues have blocked a write or a factory since their last flush began."""
@@ -362,7 +362,7 @@ class Stores:
         3. The wait ends. This member knows no retry, and gives the write a version that wins the merge.
         """
         arrived_at = deadline - self._wait_max
-        if self._replication.partitions.has_seen_failure(since=arrived_at):
+        if self._replication.has_seen_failure(since=arrived_at):
             deadline = min(deadline, arrived_at + WRITE_AGE_MAX)
         return self._replication.clock.monotonic() > deadline
 

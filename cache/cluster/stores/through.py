@@ -21,7 +21,7 @@ from typing import Any, Final, NamedTuple
 from cache.cluster.config.limits import payload_bytes_max
 from cache.cluster.hlc import loaded_above
 from cache.cluster.loads.leases import Leases
-from cache.cluster.maps.messages import Execute, Modify, discards_value, updates_row
+from cache.cluster.maps.messages import Execute, Modify, discards_value
 from cache.cluster.owner.committed import check_committed, once_committed
 from cache.cluster.owner.replies import ReplyOrAwaitable, confirmed, outcomes
 from cache.cluster.partitions.table import Table
@@ -59,8 +59,6 @@ INTENT_LEFT: Final = (
     "the rejected write will be retried, because a former backup may still store it"
 )
 
-AWAITS_RETRY: Final = "a backup was lost during the write, so a retry has to finish it"
-
 CHECK_INTERVAL: Final = 0.25
 """Seconds between checks for unfinished writes."""
 
@@ -76,8 +74,6 @@ class Decided(NamedTuple):
     entry: Entry
     reply: Reply
     operations: Sequence[OperationRecord]
-    is_update: bool = False
-    """Whether the value depends on the key's previous one. Such a write is never batched."""
 
 
 class _Replicating(NamedTuple):
@@ -185,8 +181,7 @@ class WriteThrough:
             return reply if pending is None else after(reply, pending)
         # The intent holds the value and the result, and must fit into a frame.
         space = self._bytes_max - len(message.key) - len(entry.value or b"")
-        operations = fitted([*operations], (), space)
-        return Decided(ownership, message.key, entry, reply, operations, updates_row(message))
+        return Decided(ownership, message.key, entry, reply, fitted([*operations], (), space))
 
     @asynccontextmanager
     async def locked(
@@ -216,7 +211,6 @@ class WriteThrough:
             while calls:
                 await self._store(map_name, calls[0])
                 for one in calls.pop(0):
-                    self._stores.guard.release(map_name, one.key)
                     self._commit(map_name, one)
                 self._stores.check_deadline(map_name, deadline)
         except (CacheError, asyncio.CancelledError) as error:
@@ -281,15 +275,10 @@ class WriteThrough:
         intents = self._replicate(
             groups, lambda one: [intended(map_name, one.key, one.entry, one.operations, now)]
         )
-        guard, first = self._stores.guard, writes[0]
-        if first.is_update and intents.pending:
-            guard.watch(map_name, first.key, intents.pending[0])
 
         async def store_and_commit() -> list[ReplyOrAwaitable | CacheError]:
             try:
                 await intents.confirmed()
-                if first.is_update and guard.holds(map_name, first.key):
-                    raise IndeterminateError(AWAITS_RETRY)
                 await self._store(map_name, writes)
             except (IndeterminateError, asyncio.CancelledError):
                 self._invalidate(map_name, writes)
@@ -348,7 +337,7 @@ class WriteThrough:
         During the call, a merge may have brought another owner's attempt of this write, and later writes.
         Those stay. Only the store knows which write it has kept, so the key is then invalidated.
         """
-        ownership, key, entry, reply, operations, _ = write
+        ownership, key, entry, reply, operations = write
         if not self._serves(ownership):
             return IndeterminateError(MOVED)
         changes = self._intent_removal(map_name, write)
@@ -394,7 +383,7 @@ class WriteThrough:
             return entry
         if intent.version != entry.version:  # A later write of the key follows in this batch.
             return entry
-        if self._replication.partitions.has_seen_failure(since=decided_at(intent)):
+        if self._replication.has_seen_failure(since=decided_at(intent)):
             return entry
         timestamp = min(ownership.removed_at + 1, self._replication.next_timestamp())
         return Entry(entry.value, timestamp, self._replication.origin, entry.expires_at)
@@ -518,8 +507,6 @@ class WriteThrough:
             with suppress(CacheError):  # `locked` reports a damaged intent.
                 self._invalidate(map_name, self._begun(map_name, places))
             for place in places:
-                if self._stores.guard.holds(map_name, place[1]):
-                    continue
                 try:
                     async with self.locked(map_name, [place], self._stores.deadline()):
                         pass

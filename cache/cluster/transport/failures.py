@@ -23,6 +23,7 @@ from cache.errors import (
     OverloadedError,
     RejectedError,
     RemoteProtocolError,
+    ResultLostError,
     StoreError,
     UnavailableError,
     WrongTypeError,
@@ -43,6 +44,7 @@ _EXCEPTIONS: Final[Mapping[int, type[CacheError]]] = MappingProxyType(
         messages.CODE_TYPE: WrongTypeError,
         messages.CODE_UNAVAILABLE: UnavailableError,
         messages.CODE_STORE: StoreError,
+        messages.CODE_RESULT_LOST: ResultLostError,
     }
 )
 
@@ -53,6 +55,7 @@ _CODES: Final[tuple[tuple[type[CacheError], int], ...]] = (
     (OverloadedError, messages.CODE_OVERLOADED),
     (StoreError, messages.CODE_STORE),
     (RejectedError, messages.CODE_UNAVAILABLE),
+    (ResultLostError, messages.CODE_RESULT_LOST),
     (IndeterminateError, messages.CODE_INDETERMINATE),
     (WrongTypeError, messages.CODE_TYPE),
     (ClosedError, messages.CODE_CLOSED),

@@ -90,6 +90,8 @@ CODE_TYPE: Final = 8
 """The stored value has the wrong type for the operation (for example incr on text)."""
 CODE_STORE: Final = 140
 """The store behind the map failed; nothing was applied."""
+CODE_RESULT_LOST: Final = 141
+"""An earlier attempt may have been applied, and its result is gone. Do not retry."""
 CODE_UNAVAILABLE: Final = 9
 """Not applied: the deadline passed before it could start."""
 
