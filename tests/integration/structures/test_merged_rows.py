@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable, Coroutine
 from pathlib import Path
 from typing import Any, Final
 
@@ -41,7 +41,11 @@ async def _load_invalidate_and_load(node: Node) -> None:
 @pytest.mark.parametrize("is_evicted", [False, True])
 @pytest.mark.parametrize("load", [_load, _load_invalidate_and_load])
 def test_a_loaded_row_hides_no_write_of_the_other_side(
-    writer: int, load: Callable[[Node], Awaitable[None]], *, is_flushed: bool, is_evicted: bool
+    writer: int,
+    load: Callable[[Node], Coroutine[None, None, None]],
+    *,
+    is_flushed: bool,
+    is_evicted: bool,
 ) -> None:
     rows = RecordingStore(compares=True)
     rows.rows = dict.fromkeys(KEYS, 0)

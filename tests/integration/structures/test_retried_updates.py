@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
 import pytest
@@ -16,7 +16,7 @@ from tests.integration.inside import replicas_of_first
 pytestmark = [pytest.mark.sim, pytest.mark.parametrize("write", ["through", "behind"])]
 
 Mode = Any  # Any: a value of `StoreConfig.write`
-Call = Callable[[Node], Awaitable[object]]
+Call = Callable[[Node], Coroutine[None, None, object]]
 
 
 async def _increment(node: Node) -> object:
@@ -59,12 +59,12 @@ class Rows(RecordingStore):
 
     def __init__(self, load_seconds: float = 0.02, *, compares: bool = True) -> None:
         super().__init__(compares=compares)
-        self.rows["ada"], self._load_seconds = 100, load_seconds
+        self.rows["ada"], self.before = 100, load_seconds
 
     async def load_many(self, keys: list[Any]) -> Any:  # Any: keys and rows
-        seconds, self._load_seconds = self._load_seconds, 0.0
-        await asyncio.sleep(seconds)
-        return await super().load_many(keys)
+        rows = await super().load_many(keys)
+        self.before = 0.0
+        return rows
 
     def settings(self, write: Mode) -> dict[str, Any]:  # Any: arguments of `run_cluster`
         stores = {"users": StoreConfig(store=self, write=write, delay=0.1)}
@@ -151,7 +151,7 @@ def test_an_isolated_owner_restores_no_row_that_was_deleted_after_the_retry(writ
 def test_a_retry_reports_at_once_that_its_record_may_be_lost(
     write: Mode, write_quorum: int | None, call: Call
 ) -> None:
-    """As many replicas fail as a write needs."""
+    """All replicas fail, or `write_quorum` of them."""
     rows = Rows()
 
     async def scenario(cluster: TestCluster) -> None:
