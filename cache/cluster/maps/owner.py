@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final, TypeVar, get_args
 
@@ -77,6 +78,7 @@ from cache.errors import (
     CacheError,
     IndeterminateError,
     NotOwnerError,
+    OverloadedError,
     RejectedError,
     RemoteProtocolError,
     UnavailableError,
@@ -87,10 +89,20 @@ W = TypeVar("W", bound=Set | Modify | Execute)
 Part = Get | Set | Modify | Execute | TimeToLive | GetEntry
 """One operation of a pipeline."""
 
-BrokenKeys = dict[tuple[str, bytes], None]
-"""The (map, key) of each failed part of a pipeline. A later part on that key would overtake the retry."""
-
 DONE: Final = Done()
+
+
+@dataclass(slots=True)
+class _PipelineRun:
+    """The state of one pipeline message on its owner."""
+
+    table: Table
+    """The table with which the pipeline began."""
+    peer: Peer | None
+    broken: dict[tuple[str, bytes], None] = field(default_factory=dict)
+    """The (map, key) of each failed part. A later part on that key would overtake the retry."""
+    reply_bytes: int = 0
+    """Bytes of the values that the parts may return."""
 
 
 class MapOwner:
@@ -535,60 +547,64 @@ class MapOwner:
         requests = [_part_of_pipeline(body) for body in message.requests]
         if any(map(self._may_wait, {request.map: None for request in requests})):
             return self._run_with_waits(requests, peer)
-        table = self._replication.partitions.table
-        broken: BrokenKeys = {}
-        responses: list[ReplyOrAwaitable | CacheError] = []
-        for request in requests:
-            response = self._start_part(request, peer, table, broken)
-            responses.append(self._end_part(request, response, table, broken))
-        return _pipeline_replies(responses)
+        run = _PipelineRun(self._replication.partitions.table, peer)
+        return _pipeline_replies(
+            [self._end_part(request, self._start_part(request, run), run) for request in requests]
+        )
 
     async def _run_with_waits(self, requests: Iterable[Part], peer: Peer | None) -> Reply:
         """Run a pipeline whose parts may wait. Each part starts when the previous one is decided."""
-        broken: BrokenKeys = {}
         responses: list[ReplyOrAwaitable | CacheError] = []
         deadline, is_overdue = self.stores.deadline(), False
-        table = self._replication.partitions.table
+        run = _PipelineRun(self._replication.partitions.table, peer)
         for request in requests:
             if is_overdue:
                 responses.append(overdue(request.map))
                 continue
-            response = self._start_part(request, peer, table, broken)
+            response = self._start_part(request, run)
             if asyncio.iscoroutine(response):  # Without a verdict, the next part would overtake it.
                 response = await outcome(response, None)
                 is_overdue = self.stores.is_overdue(deadline)
                 if isinstance(response, IndeterminateError):
-                    broken[request.map, request.key] = None  # The store may not have the write yet.
-            responses.append(self._end_part(request, response, table, broken))
+                    run.broken[request.map, request.key] = None  # The store may lack the write.
+            responses.append(self._end_part(request, response, run))
         return await _pipeline_replies(responses)
 
-    def _start_part(
-        self, request: Part, peer: Peer | None, table: Table, broken: BrokenKeys
-    ) -> ReplyOrAwaitable | CacheError:
-        """Run one operation of a pipeline that began with `table`."""
-        if (request.map, request.key) in broken:
+    def _start_part(self, request: Part, run: _PipelineRun) -> ReplyOrAwaitable | CacheError:
+        """Run one operation of a pipeline."""
+        if (request.map, request.key) in run.broken:
             return UnavailableError("an earlier operation on the key failed")
         try:
-            self._replication.check_same_epoch(request.partition, table)
-            return self._in_pipelines[type(request)](request, peer)
+            self._replication.check_same_epoch(request.partition, run.table)
+            if run.peer is not None and not isinstance(request, Set | TimeToLive):
+                self._reserve_reply(request, run)
+            return self._in_pipelines[type(request)](request, run.peer)
         except CacheError as error:
             return error
 
+    def _reserve_reply(self, request: Part, run: _PipelineRun) -> None:
+        """Raise `OverloadedError`, which callers retry, if the key's value makes the reply too large.
+
+        A reply that exceeds a frame is lost, and a memory limit may discard a popped value before the retry.
+        """
+        replica = self._replication.replicas.get(request.partition)
+        entry = None if replica is None else replica.entry(request.map, request.key)
+        size = 0 if entry is None else len(entry.value or b"")
+        if run.reply_bytes and run.reply_bytes + size > self._config.limits.frame_bytes_max // 2:
+            raise OverloadedError("the reply to a pipeline is full")
+        run.reply_bytes += size
+
     def _end_part(
-        self,
-        request: Part,
-        response: ReplyOrAwaitable | CacheError,
-        table: Table,
-        broken: BrokenKeys,
+        self, request: Part, response: ReplyOrAwaitable | CacheError, run: _PipelineRun
     ) -> ReplyOrAwaitable | CacheError:
         """Record a rejection or a result without effect; return the response for the caller."""
         if isinstance(response, RejectedError):
-            broken[request.map, request.key] = None
+            run.broken[request.map, request.key] = None
         elif not (
             isinstance(response, Awaitable | IndeterminateError)
             or isinstance(request, Get | GetEntry | Set)
             # A new epoch has discarded the earlier results. This one alone would reverse the order.
-            or self._replication.has_new_epoch(request.partition, table)
+            or self._replication.has_new_epoch(request.partition, run.table)
         ):
             self._remember_unchanged(request, response)
         if not isinstance(response, Awaitable | CacheError) and not isinstance(request, Set):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -271,6 +272,20 @@ async def test_a_pipeline_may_have_more_bytes_than_a_message(cluster: TestCluste
     pending = await piped(cluster, 0, use)
 
     assert [None, *values[:-1]] == [one.result() for one in pending]
+
+
+@cluster_test("simulated", size=2, limits=replace(SMALL_FRAMES, memory_bytes_max=2**19))
+async def test_a_pipeline_pops_more_than_a_reply_holds(cluster: TestCluster) -> None:
+    """The owner cannot keep so many results for a retry, because they exceed a quarter of its memory."""
+    users = cluster.member(0).map("users")
+    owner_of = cluster.member(0).node.map("users").owner_of
+    keys = [key for key in range(200) if owner_of(key) == cluster.member(1).id][:30]
+    values = [bytes([number]) * 8000 for number in range(len(keys))]
+    await users.set_many(dict(zip(keys, values, strict=True)))
+
+    pending = await piped(cluster, 0, lambda batch: [batch.pop(key) for key in keys])
+
+    assert values == [one.result() for one in pending]
 
 
 # -- errors ----------------------------------------------------------------------------------
