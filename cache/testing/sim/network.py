@@ -231,7 +231,16 @@ class SimStream(asyncio.Transport):
         """Send bytes."""
         if self._closing or self._lost or not data:
             return
-        self._outbox.append(bytes(data))
+        if (
+            len(data) > WINDOW_BYTES
+            and self._network.link(self._local[0], self._remote[0]).bandwidth
+        ):
+            starts = range(
+                0, len(data), WINDOW_BYTES
+            )  # The buffer drains gradually, as a socket's does.
+            self._outbox.extend(bytes(data[start : start + WINDOW_BYTES]) for start in starts)
+        else:
+            self._outbox.append(bytes(data))
         self._outbox_bytes += len(data)
         self._pump()
         if self._outbox_bytes > self._high and not self._write_paused:
