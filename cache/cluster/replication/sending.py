@@ -58,7 +58,10 @@ from cache.errors import (
 from cache.metrics import Metrics
 
 CONFIRM_TIMEOUT: Final = 1.0
-"""Seconds for a holder to confirm, beyond the round trip and the queued chunks, before it is reported."""
+"""Seconds for a holder to confirm, beyond the round trip and the queued chunks, before it is reported.
+
+The holder has longer while its link is busy, because a write may not even have left the owner's buffer.
+"""
 
 RESEND_INTERVAL: Final = 0.05
 """Seconds before a write is sent again to a replica that did not confirm it."""
@@ -429,7 +432,7 @@ class Sender:
         transit = self._replication.round_trips.to(address)
         transit += self._replication.windows.delay(address)
         timeout = CONFIRM_TIMEOUT + transit + extra_seconds
-        call = self._rpc.call(address, message, timeout=timeout)
+        call = self._rpc.call(address, message, timeout=timeout, is_patient=True)
         if call.done():
             for write in apart(sent):
                 self._send_later(holder, write)
@@ -486,8 +489,12 @@ class Sender:
         if isinstance(outcome, Replicated):
             seconds = self._clock.monotonic() - sent[0]
             if seconds > LATE_SECONDS and pending.may_repeat():
-                self._correct_ttls(holder, pending, seconds)
-                return
+                if not self._rpc.was_backlogged(self._replication.address_of(holder), sent[0]):
+                    self._correct_ttls(holder, pending, seconds)
+                    return
+                # A repetition would wait behind the same backlog, and lengthen it.
+                self._note_delay(holder, pending)
+                self._replication.request_repair(pending.ownership.partition)
             if outcome.newer and self._is_owned(pending.ownership):
                 self._reconcile(pending, outcome)
                 return

@@ -140,6 +140,8 @@ class Connection(asyncio.Protocol):
         self.has_received = False
         """Whether data has arrived since this flag was last cleared."""
         self.batch_bytes = 0
+        self._exchanged_bytes = 0
+        """Bytes that were received, or passed to the stream in a batch."""
         self.looks_at = 0
         """Number of upcoming messages to check for large values before encoding."""
         self.stream: asyncio.Transport | None = None
@@ -222,6 +224,7 @@ class Connection(asyncio.Protocol):
         if self.ended or (self._may_defer and self.defer(data)):
             return
         self.has_received = True
+        self._exchanged_bytes += len(data)
         # Marked as due, so that `send` does not schedule what happens at the end of this method.
         self._flush_is_due = True
         try:
@@ -249,8 +252,9 @@ class Connection(asyncio.Protocol):
         if self._in_place is not None:
             self._in_place.begin()
 
-    def _note_progress(self) -> None:
+    def _note_progress(self, size: int) -> None:
         self.has_received = True
+        self._exchanged_bytes += size
 
     def take_out_of_band(self, index: int, value: bytes) -> None:
         """Store an out-of-band value for the next message.
@@ -341,6 +345,10 @@ class Connection(asyncio.Protocol):
             return self.batch_bytes
         return self.batch_bytes + self.stream.get_write_buffer_size()
 
+    def carried_bytes(self) -> int:
+        """Return approximately how many bytes the stream has carried in both directions."""
+        return self._exchanged_bytes + self.batch_bytes - self.buffered_bytes()
+
     def flush(self) -> None:
         """Write the batch now."""
         due = self._flush_is_due
@@ -355,6 +363,7 @@ class Connection(asyncio.Protocol):
         joined = self.batch_bytes <= JOIN_BYTES_MAX
         self._was_unbatched = len(batch) == 1
         self._batch = []
+        self._exchanged_bytes += self.batch_bytes
         self.batch_bytes = 0
         if self.stream.is_closing():
             return

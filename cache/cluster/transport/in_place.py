@@ -25,11 +25,11 @@ class InPlace(asyncio.BufferedProtocol):
     Args:
         stream: a plain socket's transport. Its current protocol receives all other data and events.
         parser: the parser that this protocol feeds.
-        on_progress: called whenever a part of a large body has arrived.
+        on_progress: called with the size of each part of a large body that arrives.
     """
 
     def __init__(
-        self, stream: asyncio.Transport, parser: FrameParser, *, on_progress: Callable[[], None]
+        self, stream: asyncio.Transport, parser: FrameParser, *, on_progress: Callable[[int], None]
     ) -> None:
         protocol = stream.get_protocol()
         assert isinstance(protocol, asyncio.Protocol), "streams carry bytes"
@@ -66,7 +66,7 @@ class InPlace(asyncio.BufferedProtocol):
         body = self._parser.body
         if body is not None and not body.is_complete:
             is_complete = body.advance(nbytes)
-            self._on_progress()
+            self._on_progress(nbytes)
             if is_complete and body.kind != OUT_OF_BAND:
                 self._protocol.data_received(b"")
             return

@@ -326,8 +326,8 @@ class InboundConnection(Connection):
         if self._is_client:
             self._regulate()
 
-    def _note_progress(self) -> None:
-        super()._note_progress()
+    def _note_progress(self, size: int) -> None:
+        super()._note_progress(size)
         if self._is_client:
             self._regulate()
 

@@ -61,6 +61,12 @@ ELSEWHERE: Final = "a member that advertises another address listens here"
 CONGESTION_BYTES: Final = 1024 * 1024
 """Size below which the transport's write buffer is not measured for each call."""
 
+BUSY_BANDWIDTH: Final = 500_000
+"""Bytes per second from which a link is *busy*. A patient call then waits behind the link's other data."""
+
+BUSY_SECONDS: Final = 1.0
+"""Seconds for which a link stays busy after its last data, which may still be in the system's buffers."""
+
 
 class ReroutedError(ConnectionLostError):
     """The route of a link was lost or replaced. This is no evidence against the peer."""
@@ -119,7 +125,8 @@ class Link(Connection):
         """Whether the member that responds at this address advertises a different one, or none yet."""
         self._opened: asyncio.Future[None] | None = None
         self._connecting: asyncio.Task[None] | None = None
-        self._pending: dict[int, tuple[asyncio.Future[Reply], float]] = {}
+        self._pending: dict[int, tuple[asyncio.Future[Reply], float, bool]] = {}
+        """Calls that wait for their responses: future, deadline and the `is_patient` flag."""
         self._unsent: dict[int, tuple[bytes, OutOfBand, bool]] = {}
         """Calls that wait for the handshake: body, out-of-band values and the `anybody` flag."""
         self._unsent_one_way: list[bytes] = []
@@ -133,6 +140,11 @@ class Link(Connection):
         self._last_contact_at = 0.0
         self._pinged_at: float | None = None
         self._unwritten_bytes = 0
+        self._measured = (self._started_at, 0)
+        """The instant of the last sweep, and `carried_bytes` at that time."""
+        self._busy_until = -math.inf
+        self.backlogged_at = -math.inf
+        """When this link was last busy, and had more to send than its stream accepted."""
         self._overdue = False
         """Whether nothing has arrived since a call timed out or was cancelled.
 
@@ -182,11 +194,18 @@ class Link(Connection):
         return bool(self._pending)
 
     def call(
-        self, request: Request, deadline: float, now: float, *, anybody: bool
+        self,
+        request: Request,
+        deadline: float,
+        now: float,
+        *,
+        anybody: bool,
+        is_patient: bool = False,
     ) -> asyncio.Future[Reply]:
         """Send a request, or queue it until the handshake is complete.
 
         With `anybody`, the request may go to a member that advertises another address.
+        A call that `is_patient` outlasts its deadline for as long as the link is busy.
 
         Raises:
             UnavailableError: the peer advertises another address, and `anybody` is False.
@@ -204,7 +223,7 @@ class Link(Connection):
         self._admit(request, size, waiting, now)
         future: asyncio.Future[Reply] = self.loop.create_future()
         self._last_id = request_id = self._last_id + 1
-        self._pending[request_id] = (future, deadline)
+        self._pending[request_id] = (future, deadline, is_patient)
         if not self._open:
             self._unsent[request_id] = body, out_of_band, anybody
             self._unsent_bytes += size
@@ -305,7 +324,7 @@ class Link(Connection):
             self._time_out(request_id)  # After a pause, the link may open before the next sweep.
         for request_id, (body, out_of_band, anybody) in self._unsent.items():
             if self.is_elsewhere and not anybody:
-                future, _ = self._pending.pop(request_id)
+                future, *_ = self._pending.pop(request_id)
                 if not future.done():
                     future.set_exception(self._error(UnavailableError, ELSEWHERE))
             else:
@@ -355,7 +374,10 @@ class Link(Connection):
         """Time out calls and check that the peer responds. Return the next sweep's deadline, or infinity."""
         soonest = math.inf
         over: list[int] = []
-        for request_id, (future, deadline) in self._pending.items():
+        if self._pending:
+            self._measure_load(now)
+        for request_id, (future, own_deadline, is_patient) in self._pending.items():
+            deadline = max(own_deadline, self._busy_until) if is_patient else own_deadline
             if deadline <= now or future.done():
                 over.append(request_id)
             elif deadline < soonest:
@@ -367,8 +389,17 @@ class Link(Connection):
             self._watch_silence(now)
         return min(soonest, now + SILENCE_BEFORE_PING) if is_one_way_pending else soonest
 
+    def _measure_load(self, now: float) -> None:
+        """Extend `_busy_until` by the time that the latest bytes would take at `BUSY_BANDWIDTH`."""
+        (measured_at, before), carried = self._measured, self.carried_bytes()
+        self._measured = now, carried
+        until = max(self._busy_until, measured_at) + (carried - before) / BUSY_BANDWIDTH
+        self._busy_until = min(until, now + BUSY_SECONDS)
+        if self.congested and self._busy_until > now:
+            self.backlogged_at = now
+
     def _time_out(self, request_id: int) -> None:
-        future, _ = self._pending.pop(request_id)
+        future, *_ = self._pending.pop(request_id)
         unsent = self._unsent.pop(request_id, None)
         if unsent is not None:
             body, out_of_band, _ = unsent
@@ -467,7 +498,7 @@ class Link(Connection):
         is_rejected = ending.unsent is JoinRefusedError or (
             ending.unsent is OverloadedError and self._handshake.is_member
         )
-        for request_id, (future, _) in pending.items():
+        for request_id, (future, *_) in pending.items():
             if not future.done():
                 kind = ending.sent
                 if request_id in self._unsent:

@@ -242,12 +242,19 @@ class RpcEndpoint:
     # -- calling -----------------------------------------------------------------------------------
 
     def call(
-        self, to: Address, request: Request, *, timeout: float, anybody: bool = False
+        self,
+        to: Address,
+        request: Request,
+        *,
+        timeout: float,
+        anybody: bool = False,
+        is_patient: bool = False,
     ) -> asyncio.Future[Reply]:
         """Send `request` to the member at `to`. The future settles within approximately `timeout` seconds.
 
         A call fails at once if the target is dead or a different member responds at `to`. `anybody`
         turns both checks off, for finding members and for probing whether a dead one is back.
+        A call that `is_patient` does not time out while its link is busy; see `link.BUSY_BANDWIDTH`.
 
         The future never returns a `Failure`. It raises the handler's error, or:
             UnavailableError: not sent, because no connection opened in time, the member is dead, or a
@@ -274,7 +281,7 @@ class RpcEndpoint:
             link = self._links.get(to)
             if link is None:
                 link = self._connect(to)
-            future = link.call(request, deadline, now, anybody=anybody)
+            future = link.call(request, deadline, now, anybody=anybody, is_patient=is_patient)
         except CacheError as error:
             future = asyncio.get_running_loop().create_future()
             future.set_exception(error)
@@ -315,6 +322,10 @@ class RpcEndpoint:
     def is_responsive(self, to: Address) -> bool:
         """Return whether a link reaches the member that advertises `to`, and awaits no response to a ping."""
         return (link := self._links.get(to)) is not None and not link.is_unresponsive
+
+    def was_backlogged(self, to: Address | None, since: float) -> bool:
+        """Return whether the link to `to` has been busy and full after an instant."""
+        return to in self._links and self._links[to].backlogged_at >= since
 
     def open_link(self, to: Address) -> object | None:
         """Return the identity of the open link to `to`, or None. Only an open link keeps calls in order."""

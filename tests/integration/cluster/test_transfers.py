@@ -1,7 +1,8 @@
-"""Rebuilding replicas uses a limited number of concurrent transfers."""
+"""Transfers are limited, and a link that carries much data costs no replica."""
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter
 from random import Random
 from typing import Any
@@ -9,9 +10,12 @@ from unittest.mock import patch
 
 import pytest
 
+from cache.cluster import Node
 from cache.cluster.replication.copying import Copier
+from cache.cluster.replication.messages import FetchEntries
+from cache.codec import encode_key
 from cache.testing import TestCluster, cluster_test, run_cluster
-from tests.integration.inside import node_of
+from tests.integration.inside import node_of, replicas_of_first
 
 KEYS = {f"key-{number}": number for number in range(500)}
 
@@ -37,6 +41,61 @@ async def test_copies_after_a_death_are_made_a_few_at_a_time(cluster: TestCluste
         await cluster.wait_for_convergence(2)
 
     assert 2 == max(most.values())
+
+
+@pytest.mark.parametrize(
+    ("count", "ttl"), [(1, None), (40, None), (40, 600.0)], ids=["one", "many", "expiring"]
+)
+def test_writes_that_wait_in_their_owners_buffer_remove_no_replica(
+    count: int, ttl: float | None
+) -> None:
+    """The link needs three seconds for the writes, and delivers all the time."""
+    value = bytes(6_000_000 // count)
+
+    async def scenario(cluster: TestCluster) -> None:
+        owner, backup = replicas_of_first(cluster)
+        users = cluster.member(owner).map("users")
+        cluster.link(owner, backup, bandwidth=2e6)
+
+        await asyncio.gather(*(users.set(key, value, ttl=ttl) for key in range(count)))
+        await cluster.kill(owner)
+
+        assert count == len(await cluster.member(backup).map("users").get_many(range(count)))
+
+    run_cluster(scenario, size=2, partition_count=1)
+
+
+@cluster_test("simulated", size=2, partition_count=1)
+async def test_a_repair_corrects_the_times_to_live_of_a_backlog(cluster: TestCluster) -> None:
+    owner, backup = replicas_of_first(cluster)
+    users, ends_at = cluster.member(owner).map("users"), cluster.now() + 60.0
+    cluster.link(owner, backup, bandwidth=2e6)
+    await asyncio.gather(*(users.set(key, bytes(150_000), ttl=60.0) for key in range(40)))
+    await cluster.sleep(10.0)
+
+    await cluster.kill(owner)
+    await cluster.sleep(ends_at + 0.5 - cluster.now())
+
+    assert {} == await cluster.member(backup).map("users").get_many(range(40))
+
+
+@cluster_test("simulated", size=2, partition_count=1)
+async def test_a_confirmation_that_waits_behind_large_replies_removes_no_replica(
+    cluster: TestCluster,
+) -> None:
+    owner, backup = replicas_of_first(cluster)
+    node, table = node_of(cluster, owner), node_of(cluster, owner).partition_table()
+    await cluster.member(owner).map("users").set("large", bytes(6_000_000))
+    request = FetchEntries(0, [("users", encode_key("large"))])
+    cluster.link(backup, owner, bandwidth=2e6)
+
+    async def read_and_write(node: Node) -> None:
+        fetch = node._rpc.call(table.addresses[cluster.member(backup).id], request, timeout=60.0)
+        await asyncio.gather(fetch, node.map("users").set("small", 1))
+
+    await cluster.member(owner).run(read_and_write)
+
+    assert table == node.partition_table()
 
 
 @pytest.mark.slow

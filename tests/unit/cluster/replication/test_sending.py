@@ -117,10 +117,15 @@ class Scene:
     def flush(self, to: Address) -> None:
         self.flushed.append(to)
 
+    def was_backlogged(self, to: Address | None, since: float) -> bool:
+        return False
+
     def open_link(self, to: Address) -> object | None:
         return self.link
 
-    def call(self, to: Address, request: object, *, timeout: float) -> asyncio.Future[Reply]:
+    def call(
+        self, to: Address, request: object, *, timeout: float, is_patient: bool
+    ) -> asyncio.Future[Reply]:
         """Replace `RpcEndpoint.call`: record the request and return a future for its response."""
         answer: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
         self.calls.append((request, answer))
