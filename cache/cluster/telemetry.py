@@ -142,14 +142,13 @@ class _Spans:
         finally:
             self._durations.record(now() - began, attributes)
 
-    def _call(
-        self, to: Address, request: Request, *, timeout: float, anybody: bool = False
-    ) -> asyncio.Future[Reply]:
+    def _call(self, to: Address, request: Request, **options: Any) -> asyncio.Future[Reply]:
+        # Any: the keywords of `RpcEndpoint.call`.
         if type(request).__name__ not in TRACED or not trace.get_current_span().is_recording():
-            return self._call_plainly(to, request, timeout=timeout, anybody=anybody)
+            return self._call_plainly(to, request, **options)
         span = self._start(request, trace.SpanKind.CLIENT)
         span.set_attribute("server.address", to)
-        response = self._call_plainly(to, _traced(request, span), timeout=timeout, anybody=anybody)
+        response = self._call_plainly(to, _traced(request, span), **options)
         _in_span(span, response)
         return response
 

@@ -154,6 +154,7 @@ PURE: Final = (
     "cache.cluster.topics.stored",
     "cache.cluster.replication.usage",
     "cache.cluster.transport.handshake",
+    "cache.cluster.transport.throughput",
     "cache.cluster.wire",
     "cache.local.eviction",
     "cache.local.store",

@@ -24,6 +24,7 @@ from cache.cluster.transport.failures import failure_to_exception
 from cache.cluster.transport.handshake import Handshake
 from cache.cluster.transport.messages import Hello
 from cache.cluster.transport.seals import Sealer
+from cache.cluster.transport.throughput import Throughput
 from cache.cluster.wire import frames
 from cache.cluster.wire.encoding import decode_reply, encode_message
 from cache.cluster.wire.messages import Failure
@@ -60,12 +61,6 @@ ELSEWHERE: Final = "a member that advertises another address listens here"
 
 CONGESTION_BYTES: Final = 1024 * 1024
 """Size below which the transport's write buffer is not measured for each call."""
-
-BUSY_BANDWIDTH: Final = 500_000
-"""Bytes per second from which a link is *busy*. A patient call then waits behind the link's other data."""
-
-BUSY_SECONDS: Final = 1.0
-"""Seconds for which a link stays busy after its last data, which may still be in the system's buffers."""
 
 
 class ReroutedError(ConnectionLostError):
@@ -140,11 +135,7 @@ class Link(Connection):
         self._last_contact_at = 0.0
         self._pinged_at: float | None = None
         self._unwritten_bytes = 0
-        self._measured = (self._started_at, 0)
-        """The instant of the last sweep, and `carried_bytes` at that time."""
-        self._busy_until = -math.inf
-        self.backlogged_at = -math.inf
-        """When this link was last busy, and had more to send than its stream accepted."""
+        self.throughput = Throughput(self._started_at)
         self._overdue = False
         """Whether nothing has arrived since a call timed out or was cancelled.
 
@@ -375,9 +366,10 @@ class Link(Connection):
         soonest = math.inf
         over: list[int] = []
         if self._pending:
-            self._measure_load(now)
+            self.throughput.measure(now, self.carried_bytes(), is_congested=self.congested)
+        busy_until = self.throughput.busy_until
         for request_id, (future, own_deadline, is_patient) in self._pending.items():
-            deadline = max(own_deadline, self._busy_until) if is_patient else own_deadline
+            deadline = max(own_deadline, busy_until) if is_patient else own_deadline
             if deadline <= now or future.done():
                 over.append(request_id)
             elif deadline < soonest:
@@ -388,15 +380,6 @@ class Link(Connection):
         if self._open and (self._pending or over or is_one_way_pending):
             self._watch_silence(now)
         return min(soonest, now + SILENCE_BEFORE_PING) if is_one_way_pending else soonest
-
-    def _measure_load(self, now: float) -> None:
-        """Extend `_busy_until` by the time that the latest bytes would take at `BUSY_BANDWIDTH`."""
-        (measured_at, before), carried = self._measured, self.carried_bytes()
-        self._measured = now, carried
-        until = max(self._busy_until, measured_at) + (carried - before) / BUSY_BANDWIDTH
-        self._busy_until = min(until, now + BUSY_SECONDS)
-        if self.congested and self._busy_until > now:
-            self.backlogged_at = now
 
     def _time_out(self, request_id: int) -> None:
         future, *_ = self._pending.pop(request_id)

@@ -254,7 +254,7 @@ class RpcEndpoint:
 
         A call fails at once if the target is dead or a different member responds at `to`. `anybody`
         turns both checks off, for finding members and for probing whether a dead one is back.
-        A call that `is_patient` does not time out while its link is busy; see `link.BUSY_BANDWIDTH`.
+        A call that `is_patient` does not time out while its link is busy; see `throughput.py`.
 
         The future never returns a `Failure`. It raises the handler's error, or:
             UnavailableError: not sent, because no connection opened in time, the member is dead, or a
@@ -325,7 +325,7 @@ class RpcEndpoint:
 
     def was_backlogged(self, to: Address | None, since: float) -> bool:
         """Return whether the link to `to` has been busy and full after an instant."""
-        return to in self._links and self._links[to].backlogged_at >= since
+        return to in self._links and self._links[to].throughput.backlogged_at >= since
 
     def open_link(self, to: Address) -> object | None:
         """Return the identity of the open link to `to`, or None. Only an open link keeps calls in order."""
