@@ -128,10 +128,16 @@ class ClientSite:
         """Raise unless called in the client's event loop and process. Members check the quorum."""
         self._guard.check()
 
-    def report_finished(self, finished_below: int) -> None:
-        """Send the id to one connected member, which passes it on. A client has no links to backups."""
-        if address := next(filter(self.rpc.is_responsive, self.table.addresses.values()), None):
-            self.rpc.notify(address, OperationsFinished(finished_below))
+    def report_finished(self, report: OperationsFinished) -> None:
+        """Send `report` to one connected member, which passes it on. A client has no links to backups.
+
+        The owner of the last received result comes first, because it has just responded.
+        """
+        table = self.table
+        members = [*(table.owners[one] for one, _ in report.received[-1:]), *table.addresses]
+        addresses = (table.addresses[one] for one in members if one is not None)
+        if address := next(filter(self.rpc.is_responsive, addresses), None):
+            self.rpc.notify(address, report)
 
     def on_table(self, hook: Callable[[Table, Table], None]) -> None:
         """Call `hook(old, new)` after each change of the table."""

@@ -115,9 +115,9 @@ class Holder:
 
     def _on_operations_finished(self, message: OperationsFinished, peer: Peer) -> None:
         if peer.member:
-            self._replication.callers.advance(message.finished_below)
+            self._replication.note_finished(message)
         else:
-            self._replication.report_finished(message.finished_below)
+            self._replication.report_finished(message)
 
     def _on_replicate(self, message: Replicate, peer: Peer) -> Replicated:
         replication, partition, entries = self._replication, message.partition, message.entries

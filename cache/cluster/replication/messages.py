@@ -53,6 +53,8 @@ class OperationsFinished(WireMessage, frozen=True, tag=57):
     """One-way, caller to holders: its operations below this id are over. A member passes a client's on."""
 
     finished_below: Operation
+    received: tuple[tuple[Ordinal, Operation], ...] = ()
+    """The (partition, id) of later operations whose results the caller has."""
 
 
 class Replicate(WireMessage, frozen=True, tag=40):

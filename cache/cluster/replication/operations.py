@@ -57,6 +57,9 @@ Completed = bytes | OperationRecord
 REPORT_INTERVAL: Final = 2.0
 """Seconds between two reports of a caller to all holders, see `OperationIds.take_report`."""
 
+RECEIVED_BYTES_MAX: Final = 256 * 1024
+"""Bytes of large results after which a caller reports that it has them, see `OperationIds.note_received`."""
+
 LOWEST_INTERVAL: Final = 61
 """An unbatched set carries `OperationIds.lowest` only if its id is a multiple of this, because sets leave no
 results. The number is prime, so that each set in a short loop of operations gets such an id in turn.
@@ -70,7 +73,15 @@ class OperationIds:
     so that owners can discard the results of finished operations.
     """
 
-    __slots__ = ("_lowest", "_reported", "_token", "last", "under_way")
+    __slots__ = (
+        "_lowest",
+        "_received",
+        "_received_bytes",
+        "_reported",
+        "_token",
+        "last",
+        "under_way",
+    )
 
     def __init__(self, rng: Random) -> None:
         self.last = rng.getrandbits(62) + 1
@@ -80,6 +91,8 @@ class OperationIds:
         self._token = rng.getrandbits(62) + 1
         self.under_way: dict[int, None] = {}
         """The first id of each operation or batch in progress, in order."""
+        self._received: list[tuple[int, int]] = []
+        self._received_bytes = 0
 
     def begin(self, count: int = 1) -> int:
         """Issue `count` consecutive ids and return the first. They are in progress until `end`."""
@@ -112,6 +125,20 @@ class OperationIds:
             return []
         ended = range(before >> SPAN_BITS, self._reported >> SPAN_BITS)
         return [*(((span + 1) << SPAN_BITS) - 1 for span in ended), self._reported]
+
+    def note_received(self, partition: int, operation: int, size: int) -> list[tuple[int, int]]:
+        """Count a large result; return the (partition, id) of each one that is due for a report.
+
+        One pending call keeps `lowest` from rising. The results of all later calls would then fill the
+        holders' memory, and displace the result that the pending call needs.
+        """
+        self._received.append((partition, operation))
+        self._received_bytes += size
+        if self._received_bytes < RECEIVED_BYTES_MAX:
+            return []
+        received, self._received, self._received_bytes = self._received, [], 0
+        oldest = next(iter(self.under_way), self.last)
+        return [one for one in received if one[1] > oldest]
 
     def token(self) -> bytes:
         """Return a unique token for a lease or a held lock, which outlasts one operation."""
@@ -208,7 +235,7 @@ class Unsorted:
 
     def sort(self) -> None:
         """Move all writes that are not over to the `Operations` of their partitions."""
-        if not self._messages:
+        if not self._latest:
             return
         messages, self._messages, self._latest = self._messages, [], {}
         lowest, replicas = self._callers.lowest, self._replicas
@@ -399,6 +426,13 @@ class Operations:
                 if isinstance(kept, OperationRecord):
                     generation[number] = _without_large_result(kept)
         self._measure()
+
+    def drop_result(self, operation: int) -> None:
+        """Drop the large result of one operation, because its caller has it."""
+        for generation in (self.recent, self.before):
+            if isinstance(kept := generation.get(operation), OperationRecord):
+                generation[operation] = emptied = _without_large_result(kept)
+                self._count(_size(emptied) - _size(kept))
 
     def rotate(self) -> None:
         """Start a generation and discard the oldest one. Call `Unsorted.sort` first."""

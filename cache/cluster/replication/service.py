@@ -484,12 +484,19 @@ class ReplicationService:
             )
         return found
 
-    def report_finished(self, finished_below: int) -> None:
-        """Notify all holders that a caller has finished its operations below an id. Best effort."""
-        self.callers.advance(finished_below)
+    def note_finished(self, report: OperationsFinished) -> None:
+        """Release the results that a caller no longer needs."""
+        self.callers.advance(report.finished_below)
+        for partition, operation in report.received:
+            if (replica := self.replicas.get(partition)) is not None:
+                replica.operations.drop_result(operation)
+
+    def report_finished(self, report: OperationsFinished) -> None:
+        """Pass a caller's report to all holders, including this one. Best effort."""
+        self.note_finished(report)
         for member, address in self.partitions.table.addresses.items():
             if member != self.member and self.partitions.is_in_view(member):
-                self.rpc.notify(address, OperationsFinished(finished_below))
+                self.rpc.notify(address, report)
 
     def remember(self, replica: PartitionReplica, operations: Sequence[OperationRecord]) -> None:
         """Record operations in a replica, and free results if they use too much memory."""

@@ -147,6 +147,7 @@ class Delivery:
             response = decode_reply(body)
             if not isinstance(response, Failure):
                 call.outcome = response
+                self._router.note_reply(call.message, response)
             elif isinstance(error := failure_to_exception(response), RETRIED):
                 call.note_failure(error)
             else:

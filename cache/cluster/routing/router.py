@@ -20,11 +20,27 @@ from cache.cluster.config import ClusterConfig
 from cache.cluster.config.maps import Policies
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.locks.messages import CheckLock
-from cache.cluster.maps.messages import Get, GetEntry, GetMany, Set, TimeToLive, Value, as_retry
+from cache.cluster.maps.messages import (
+    Execute,
+    Get,
+    GetEntry,
+    GetMany,
+    Modify,
+    Set,
+    TimeToLive,
+    Value,
+    as_retry,
+)
 from cache.cluster.near.messages import GetNear
 from cache.cluster.owner.replies import ReplyOrAwaitable, confirmed, outcome
 from cache.cluster.partitions.table import Table
-from cache.cluster.replication.operations import LOWEST_INTERVAL, REPORT_INTERVAL, OperationIds
+from cache.cluster.replication.messages import OperationsFinished
+from cache.cluster.replication.operations import (
+    LARGE_RESULT_BYTES,
+    LOWEST_INTERVAL,
+    REPORT_INTERVAL,
+    OperationIds,
+)
 from cache.cluster.routing.gather import Reads, Sets
 from cache.cluster.routing.outcomes import NOT_APPLIED, RETRIED, each, gave_up
 from cache.cluster.routing.routes import Route, routes_of
@@ -141,7 +157,15 @@ class Router:
 
     def _report_finished(self) -> None:
         for finished_below in self.operations.take_report():
-            self.site.report_finished(finished_below)
+            self.site.report_finished(OperationsFinished(finished_below))
+
+    def note_reply(self, request: object, reply: Reply) -> None:
+        """Let the holders drop the result of a write, if `reply` has a large one."""
+        size = len(reply.value or b"") if type(reply) is Value else 0
+        if size >= LARGE_RESULT_BYTES and isinstance(request, Modify | Execute):
+            operations = self.operations
+            if received := operations.note_received(request.partition, request.operation, size):
+                self.site.report_finished(OperationsFinished(operations.lowest(), tuple(received)))
 
     def check(self) -> None:
         """Raise `ClosedError` or `NoQuorumError` if every operation would be rejected now."""
@@ -202,12 +226,14 @@ class Router:
         if self.on_write is not None:
             self.on_write(request)
         try:
-            return await self._retry_until(
+            reply = await self._retry_until(
                 send, deadline, is_read=is_read, timeout_name=timeout_name
             )
         finally:
             if self.on_write is not None:
                 self.on_write(request)
+        self.note_reply(request, reply)
+        return reply
 
     async def set(
         self, map_name: str, partition: int, key: bytes, value: bytes, ttl: float

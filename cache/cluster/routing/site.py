@@ -13,6 +13,7 @@ from cache.clock import Clock
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.partitions.stalls import Validity
 from cache.cluster.partitions.table import Table
+from cache.cluster.replication.messages import OperationsFinished
 from cache.cluster.replication.recent import RecentReads
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.usage import MapUsage
@@ -79,8 +80,8 @@ class Site(Protocol):
         """Raise unless operations may start now, on this event loop."""
         ...
 
-    def report_finished(self, finished_below: int) -> None:
-        """Notify all holders that this process has finished its operations below an id. Best effort."""
+    def report_finished(self, report: OperationsFinished) -> None:
+        """Notify all holders of the operations that this process has finished. Best effort."""
         ...
 
     def on_table(self, hook: Callable[[Table, Table], None]) -> None:

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from cache.cluster import StoreConfig
+from cache.cluster import ClusterClient, GossipConfig, StoreConfig
 from cache.cluster.config import LimitsConfig
 from cache.cluster.config.maps import MapPolicy
 from cache.cluster.maps.messages import Outcomes, SetMany
@@ -19,9 +19,9 @@ from cache.cluster.replication.usage import Usage
 from cache.cluster.wire.messages import NEVER
 from cache.codec import encode_key
 from cache.errors import OverloadedError
-from cache.testing import TestCluster, cluster_test
+from cache.testing import TestCluster, cluster_test, run_cluster
 from cache.testing.store import RecordingStore
-from tests.integration.inside import run_on
+from tests.integration.inside import node_of, run_on
 from tests.integration.waiting import equal_copies
 
 LIMIT = 256 * 1024
@@ -176,6 +176,46 @@ async def test_large_results_under_way_leave_room_for_writes(cluster: TestCluste
     for index in range(3):
         usage = _node(cluster, index)._services.replication.budget.usage
         assert usage.result_bytes <= 2 * usage.result_bytes_max
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_client", [False, True])
+@pytest.mark.parametrize("hung", [0, 1])
+def test_finished_results_do_not_displace_the_result_of_a_pending_call(
+    hung: int, *, is_client: bool
+) -> None:
+    """While the call waits for a failover, its caller pops more than the results may take."""
+    value = bytes(50_000)
+
+    async def pop_others(user: Node | ClusterClient, partitions: list[int]) -> None:
+        jobs = user.map("jobs")
+        for key in [key for key in range(400) if jobs.partition_of(key) in partitions]:
+            await jobs.set(key, value)
+            await jobs.pop(key)
+
+    async def scenario(cluster: TestCluster) -> None:
+        caller = await (
+            cluster.client(operation_timeout=30.0) if is_client else cluster.add_member(data=False)
+        )
+        hung_id, owner_of = cluster.member(hung).id, node_of(cluster, 0).map("jobs").owner_of
+        key = next(key for key in range(400, 500) if owner_of(key) == hung_id)
+        rows = node_of(cluster, 0).partition_table().rows
+        unaffected = [number for number, row in enumerate(rows) if hung_id not in row.replicas]
+        await caller.map("jobs").set(key, value)
+        cluster.cut(hung, caller.index)
+        popping = asyncio.ensure_future(caller.map("jobs").pop(key))
+        await cluster.sleep(0.01)
+        await cluster.pause(hung)
+
+        await caller.run(lambda user: pop_others(user, unaffected))
+        assert not popping.done()
+        await cluster.kill(hung)
+        cluster.heal()
+
+        assert value == await popping
+
+    limits, gossip = LimitsConfig(memory_bytes_max=8 * 2**20), GossipConfig(probe_interval=5.0)
+    run_cluster(scenario, partition_count=8, limits=limits, gossip=gossip, operation_timeout=30.0)
 
 
 @cluster_test("simulated", size=1, limits=ROOM)
