@@ -14,7 +14,7 @@ All four tasks below find the differences (`comparing.py`), and then send entrie
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from random import Random
 from typing import Final
 
@@ -141,8 +141,7 @@ class Repair:
             while todo := self._joining(holder):
                 fresh = [owned for owned in todo if holder not in owned.joined]
                 self._table_changed.clear()
-                for start in range(0, len(fresh), DIGEST_BATCH):
-                    await self._complete(holder, fresh[start : start + DIGEST_BATCH])
+                await self._complete(holder, fresh)
                 await self._report(holder)
                 interval = REPORT_INTERVAL if self._all_joined(holder) else RETRY_INTERVAL
                 await wait_for_event(self._table_changed, interval)
@@ -165,14 +164,30 @@ class Repair:
         if pairs := [(owned.partition, holder) for owned in joined if owned.can_spare_a_backup]:
             await self._replication.partitions.report_caught_up(pairs)
 
-    async def _complete(self, holder: MemberId, batch: Sequence[Ownership]) -> None:
-        """Fill the replicas of `holder` for a batch of partitions, as far as it responds."""
+    async def _complete(self, holder: MemberId, owned: Sequence[Ownership]) -> None:
+        """Fill the replicas of `holder` batch by batch, as far as it responds.
+
+        All partitions without a backup get live writes before the first transfer. Their writes would
+        otherwise have a single replica throughout the earlier transfers.
+        """
+        active: list[dict[Ownership, Unequal | None]] = []
+        for start in range(0, len(owned), DIGEST_BATCH):
+            active.append(await self._activate(holder, owned[start : start + DIGEST_BATCH]))
+            following = owned[start + DIGEST_BATCH : start + DIGEST_BATCH + 1]
+            if not (active[-1] and following and len(following[0].row.replicas) == 1):
+                while active:
+                    await self._fill(holder, active.pop(0))
+
+    async def _activate(
+        self, holder: MemberId, batch: Sequence[Ownership]
+    ) -> dict[Ownership, Unequal | None]:
+        """Send `holder` the live writes of some partitions; return those, each with its difference."""
         address = self._replication.address_of(holder)
         # A table may have withdrawn `holder` during an earlier batch. It would then get writes endlessly.
         batch = [ownership for ownership in batch if holder in ownership.row.joining]
         batch = [ownership for ownership in batch if self._commits.may_activate(ownership, holder)]
         if address is None or not batch:
-            return
+            return {}
         for ownership in batch:
             self._commits.sender.activate(ownership, holder)
         try:
@@ -181,10 +196,18 @@ class Repair:
             logger.debug("repair.bring_up_failed holder=%s error=%s", holder, error)
             for ownership in batch:
                 ownership.deactivate(holder)
+            return {}
+        return {ownership: unequal.get(ownership) for ownership in batch}
+
+    async def _fill(self, holder: MemberId, active: Mapping[Ownership, Unequal | None]) -> None:
+        """Send `holder` the differences of the partitions whose live writes it still gets."""
+        address, owned = self._replication.address_of(holder), self._replication.owned
+        batch = [one for one in active if holder in one.holders and owned.get(one.partition) is one]
+        if address is None or not batch:
             return
         async with asyncio.TaskGroup() as group:
             for count, one in enumerate(batch, 1):
-                group.create_task(self._complete_one(holder, address, one, unequal.get(one)))
+                group.create_task(self._complete_one(holder, address, one, active[one]))
                 if count % STARTS_AT_ONCE == 0:
                     await asyncio.sleep(0)  # Let requests run.
         await self._report(holder)

@@ -11,6 +11,7 @@ from unittest.mock import patch
 import pytest
 
 from cache.cluster import Node
+from cache.cluster.replication.comparing import DIGEST_BATCH
 from cache.cluster.replication.copying import Copier
 from cache.cluster.replication.messages import FetchEntries
 from cache.codec import encode_key
@@ -41,6 +42,23 @@ async def test_copies_after_a_death_are_made_a_few_at_a_time(cluster: TestCluste
         await cluster.wait_for_convergence(2)
 
     assert 2 == max(most.values())
+
+
+@cluster_test("simulated", size=1, partition_count=3 * DIGEST_BATCH)
+async def test_a_joining_member_gets_every_write_before_its_first_transfer_ends(
+    cluster: TestCluster,
+) -> None:
+    """The lone owner dies during the transfers. Its other entries are lost."""
+    users = cluster.member(0).map("users")
+    await users.set_many(dict.fromkeys(KEYS, 0))
+
+    with patch.object(Copier, "send", lambda *_: asyncio.Event().wait()):
+        await cluster.add_member()
+        await cluster.sleep(0.1)
+        await users.set_many(KEYS)
+        await cluster.kill(0)
+
+    assert KEYS == await cluster.member(1).map("users").get_many(KEYS)
 
 
 @pytest.mark.parametrize(
