@@ -74,6 +74,7 @@ from cache.errors import ClosedError, ConfigError
 from cache.exits.gunicorn import attach_to_master
 from cache.exits.hypercorn import defer_sigterm_under_hypercorn
 from cache.exits.supervisor import send_heartbeats_during
+from cache.exits.uvicorn import follow_uvicorn_stop
 from cache.file_locks import HAS_FILE_LOCKS
 from cache.file_owners import make_folders
 from cache.forks import watch
@@ -256,6 +257,7 @@ class Node:
         watch(self, Node._forked)
         defer_sigterm_under_hypercorn()
         attach_to_master()
+        follow_uvicorn_stop()
         errors: list[Exception] = []
         task = self._scope.spawn(self._try_start(errors), name="start")
         send_heartbeats_during(task, self.config.tombstone_lifetime)  # No load takes longer.

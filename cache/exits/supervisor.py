@@ -41,6 +41,17 @@ def attach(worker: Any) -> None:  # Any: an object of gunicorn
     if worker.pid == os.getpid() and worker.pid not in _masters:
         with suppress(OSError, ValueError):  # gunicorn closes its own descriptor before `atexit`.
             _masters[worker.pid] = _Master(os.dup(worker.tmp.fileno()), _reserve_time(worker))
+            _limit_uvicorn(worker)
+
+
+def _limit_uvicorn(worker: Any) -> None:  # Any: an object of gunicorn
+    """Let uvicorn's worker wait for its requests for only half of the time, unless it has its own limit.
+
+    One open stream would otherwise keep the lifespan from ending until the kill.
+    """
+    config = getattr(worker, "config", None)
+    if config is not None and getattr(config, "timeout_graceful_shutdown", 0) is None:
+        config.timeout_graceful_shutdown = worker.cfg.graceful_timeout / 2
 
 
 def _reserve_time(worker: Any) -> float:  # Any: an object of gunicorn

@@ -37,6 +37,19 @@ SERVERS: Final = {
         *("--worker-class", "gevent", "flask_app:app"),
     ],
 }
+STREAMING_APP: Final = """
+import asyncio
+from fastapi.responses import StreamingResponse
+from fastapi_app import app
+
+@app.get("/stream")
+async def stream():
+    async def events():
+        yield "first"
+        await asyncio.Event().wait()
+
+    return StreamingResponse(events())
+"""
 HOLDING_HOOK: Final = """
 import pathlib, socket
 
@@ -515,6 +528,38 @@ async def test_a_hand_over_ends_before_the_graceful_timeout_of_gunicorn(runtime:
         (seconds,) = re.findall(r"not handed over within (\S+) s", server.log.read_text())
         assert float(seconds) <= 2
         assert 3 == (await server.ask("GET", "/prices/apple"))["price"]
+
+
+@pytest.mark.processes
+async def test_a_uvicorn_worker_of_gunicorn_dumps_despite_an_open_stream(runtime: Path) -> None:
+    (runtime / "streaming.py").write_text(STREAMING_APP)
+    command = ["-m", "gunicorn", "-k", "uvicorn.workers.UvicornWorker", f"--pythonpath={runtime}"]
+    command += ["--bind", "127.0.0.1:{port}", "streaming:app"]
+
+    async with serving(command, runtime, "--graceful-timeout=12") as server:
+        await server.ask("PUT", "/prices/apple?price=3")
+        async with server.session.get("/stream"):
+            server.process.terminate()
+            await server.process.wait()
+
+    async with serving(command, runtime) as server:
+        assert 3 == (await server.ask("GET", "/prices/apple"))["price"]
+
+
+@pytest.mark.processes
+async def test_a_member_warns_if_uvicorn_waits_for_a_stream_without_a_limit(runtime: Path) -> None:
+    (runtime / "streaming.py").write_text(STREAMING_APP)
+    command = ["-m", "uvicorn", "--port", "{port}", f"--app-dir={runtime}", "streaming:app"]
+
+    async with serving(command, runtime) as server:
+        await server.ask("GET", "/health")
+        async with server.session.get("/stream"):
+            server.process.terminate()
+
+            async def has_warned() -> bool:
+                return "cache.stop_delayed requests=1" in server.log.read_text()
+
+            await eventually(has_warned, within=60.0, what="the warning")
 
 
 @pytest.mark.processes
