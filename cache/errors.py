@@ -83,7 +83,7 @@ class NotLeaderError(RejectedError):
 
 
 class NoQuorumError(RejectedError):
-    """Too few members or replicas are reachable for the configured quorum."""
+    """Too few members or replicas are reachable for the configured quorum, or for an exact counter."""
 
 
 class SessionLostError(RejectedError):

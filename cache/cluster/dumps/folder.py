@@ -284,6 +284,7 @@ class DumpFolder:
             self.owned.update(header.owned)
             self.last_run += header.others
             self.expects_late_dumps |= header.expects_late_dumps
+            self._replication.lacks_dump |= header.lacks_dump
             self.awaited.merge(header.awaited, self.clock.monotonic())
             shares = [Share(header.owned)] if self.is_only_host else []
             self.found.append(Dump(path, file, header, self.clock.monotonic() - age, shares))

@@ -119,3 +119,5 @@ class StartProgress(WireMessage, frozen=True, tag=56):
     """Addresses of the paused siblings that the member's hold waits for."""
     may_await_merge: bool = False
     """Whether the requester's table may have owners that still lack the member's entries."""
+    lacks_dump: bool = False
+    """The member's `ReplicationService.lacks_dump`."""

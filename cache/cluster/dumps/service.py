@@ -87,6 +87,9 @@ STARTERS_TIMEOUT: Final = 1.0
 JOIN_GRACE: Final = 2 * JOIN_SECONDS
 """Maximum seconds by which joins extend a start. A host member joins first, and then its worker."""
 
+DISPENSABLE_TIMEOUT: Final = 1.0
+"""Seconds for which a join repeats its requests to siblings that have no entries which it needs."""
+
 HOST_WARNING_DELAY: Final = 3.0
 """Seconds of a start after which a wait for another host is logged. Hosts that start together need less."""
 
@@ -195,13 +198,18 @@ class Dumps:
             return await self._membership.join(timeout if self.folder.is_busy() else None)
         deadline = self._awake() + timeout
         self._replication.scope.spawn(self._await_first_table(deadline), name="dumps")
-        is_founder = await self._membership.join(timeout, now=self._awake)
+        replaced = [dump.header.replaced for dump in self.folder.found]
+        dispensable = set() if self.folder.is_busy() else siblings.dispensable(replaced)
+        seconds = min(timeout, DISPENSABLE_TIMEOUT) if dispensable else timeout
+        is_founder = await self._membership.join(seconds, now=self._awake)
         siblings.supersede_absent()
         if not is_founder:
             self._missed_siblings = siblings.absent()
             siblings.awaits_first_table = self._config.dump_lifetime is not None
         elif self._awake() >= deadline:
             self._start_without_paused()
+        else:
+            siblings.given_up = dispensable
         return is_founder
 
     async def _await_first_table(self, deadline: float) -> None:
@@ -534,6 +542,8 @@ class Dumps:
         self._await_dumps(names_of_peers(start.absent_peers))
         if start.phase is Phase.INCOMPLETE:
             self._await_dumps(self.folder.last_run)
+            if start.lacks_partitions:
+                self._reject_new_counters()
             _warn_of_incomplete_start(self._elapsed(start), is_only_host=self.folder.is_only_host)
         may_lack_dumps = self._late_dumps_seconds() > 0 or self.folder.awaited.is_waiting(now)
         if start.phase is Phase.INCOMPLETE or (may_lack_dumps and not start.is_ordinary_join):
@@ -551,6 +561,11 @@ class Dumps:
         """Let later starts wait for the dumps that this one has not seen."""
         seconds = dict.fromkeys(names, self._config.tombstone_lifetime)
         self.folder.awaited.merge(seconds, self._clock.monotonic())
+
+    def _reject_new_counters(self) -> None:
+        """Set `lacks_dump` if a dump is still awaited. `_query_others` clears it."""
+        is_awaited = self.folder.awaited.is_waiting_for_file(self._clock.monotonic())
+        self._replication.lacks_dump |= is_awaited and not self.folder.is_only_host
 
     def _expect_late_dumps(self, seconds: float) -> None:
         """Let deletes of absent keys leave tombstones for `seconds`, or a late dump would undo them.
@@ -754,6 +769,7 @@ class Dumps:
             is_late=self._is_late(),
             footprint=self.folder.footprint,
             late_dumps_seconds=self._late_dumps_seconds(),
+            lacks_dump=self._replication.lacks_dump,
         )
 
     def _on_fetch_progress(self, message: FetchProgress, peer: Peer) -> Reply | Awaitable[Reply]:
@@ -806,6 +822,11 @@ class Dumps:
         self.folder.uptime = max(
             [self._replication.partitions.stalls.uptime, *(one.uptime for one in responses)]
         )
+        may_be_loading = len(responses) < len(others) or any(
+            one.is_loading for one in (mine, *responses)
+        )
+        if not (may_be_loading or self.folder.awaited.is_waiting_for_file(queried_at)):
+            self._replication.lacks_dump = False
         if not self._history.is_known and len(responses) == len(others):
             members, start = [mine, *responses], self._start
             # A history that began now would age during the wait, and outlive the dumps of the peers.
@@ -850,6 +871,7 @@ class Dumps:
             self.folder.note_footprint(response.footprint)
             self._expect_late_dumps(response.late_dumps_seconds)
             if self.folder.path is not None:
+                self._replication.lacks_dump |= response.lacks_dump
                 self._hold.follow(response, self._awake())
                 self._apply_hold()
             version = epoch_of(self._replication.partitions.table.id)
@@ -875,6 +897,7 @@ class Dumps:
             if self._stage is Stage.SERVING:
                 self.folder.find()
                 is_waiting = self.folder.awaited.is_waiting(self._clock.monotonic())
+                is_waiting |= self._replication.lacks_dump
                 if self.folder.found or self.folder.needs_vote or is_waiting:
                     await self._query_others(is_late=True)
                     await self._send_found()
@@ -908,6 +931,7 @@ class Dumps:
             if has_timed_out:
                 lifetime = self._config.tombstone_lifetime
                 self.folder.awaited.renew(sorted(remote), self._clock.monotonic() + lifetime)
+                self._reject_new_counters()
                 self._stop_waiting(dumps | remote, paused)
             self._apply_hold()
             if self._hold.is_active:
@@ -971,6 +995,8 @@ class Dumps:
         """Record that this member begins to leave: from now on other leavers may write dumps."""
         if self._opening is not None and self._opening.cancel() and not self._progress().was_last:
             self._await_dumps(self.folder.last_run)
+        if self._stage is Stage.SERVING and not (self._hold.is_active or self._replication.stalled):
+            self.writer.replaced = self._siblings.replaced()
         self._stage = Stage.MIGRATING
         if self.folder.path is not None:
             self._replication.partitions.expects_dumps = True

@@ -77,6 +77,8 @@ class Start:
         """The other members that were starting in the last round."""
         self.dead: set[Address] = set()
         """The addresses of the data members that are known to be dead or paused."""
+        self.lacks_partitions = False
+        """Whether the dumps that were loaded by the last round have no replica of some partition."""
         self._has_paused_sibling = False
         """Whether a dead data member still has a process. That member may have the only replicas."""
         self._is_restart = False
@@ -199,6 +201,9 @@ class Start:
             members, lacks_response=lacks_response, has_unfound_dump=has_unfound_dump
         )
         if not self.is_ordinary_join:
+            shares = (share for one in members.values() for share in one.shares if not share.heir)
+            loaded = {partition for share in shares for partition in share.partitions}
+            self.lacks_partitions = len(loaded) < self._partition_count
             self._postpone(members, others, now)
         if not self.is_over and now >= self._deadlines[self.phase] + self.grace:
             may_be_new = self.phase is Phase.AWAITING_HOST and self.absent_peers

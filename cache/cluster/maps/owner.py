@@ -8,6 +8,7 @@ waits before it runs a part of a pipeline must then call `ReplicationService.che
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -42,6 +43,7 @@ from cache.cluster.maps.messages import (
     keeps_row,
 )
 from cache.cluster.near.owner import NearOwner
+from cache.cluster.owner.builtin import ADD_FLOAT
 from cache.cluster.owner.changes import ChangeFeed
 from cache.cluster.owner.committed import once_committed, read_committed
 from cache.cluster.owner.operations import Outcome, modify, pack_reply, unpack_reply
@@ -77,6 +79,7 @@ from cache.cluster.wire.registry import Reply
 from cache.errors import (
     CacheError,
     IndeterminateError,
+    NoQuorumError,
     NotOwnerError,
     OverloadedError,
     RejectedError,
@@ -459,6 +462,8 @@ class MapOwner:
             if may_run_again and not isinstance(error, RejectedError):
                 self._remember_unchanged(message, error)
             raise
+        if self._replication.lacks_dump and entry is not None:
+            _check_counter_is_known(message, ownership.replica, entry)
         if outdates:
             self._leases.outdate((message.partition, message.map, message.key))
         if entry is None and is_removal(message) and stamper.needs_tombstone_if_absent:
@@ -623,6 +628,27 @@ class MapOwner:
             reply = exception_to_failure(response) if isinstance(response, CacheError) else response
             for record in _records(request, pack_reply(reply)):
                 self._replication.remember_unchanged(ownership.replica, record)
+
+
+def _check_counter_is_known(
+    message: Set | Modify | Execute, replica: PartitionReplica, entry: Entry
+) -> None:
+    """Raise `NoQuorumError` if an increment would create `entry`, and so replace the sum in a missing dump.
+
+    Counters that expire are exempt, so that rate limits keep working if that dump never arrives.
+    """
+    is_increment = (isinstance(message, Modify) and message.name == Modification.INCREMENT) or (
+        isinstance(message, Execute) and message.function == ADD_FLOAT
+    )
+    if (
+        is_increment
+        and entry.expires_at == math.inf
+        and not replica.entry(message.map, message.key)
+    ):
+        raise NoQuorumError(
+            f"a counter of map {message.map!r} may be in the dump of a host that has not started; start"
+            " that host, or set the key. The wait ends after tombstone_lifetime (dumps.incomplete)"
+        )
 
 
 def _without_peer(handler: Handler) -> Handler:

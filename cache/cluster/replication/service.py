@@ -78,6 +78,8 @@ class ReplicationService:
     """Whether this member loads dumps, which can bring the writes of a substitute that has stopped."""
     late_dumps_until = -math.inf
     """The instant until which an absent key may still arrive in the dump of a host that starts late."""
+    lacks_dump = False
+    """Whether the cluster serves without a dump that has the only replicas of some partitions."""
     fence: Callable[[Ownership, int], None]
     """Ends an epoch of this owner. `Handover` sets this to its `fence`."""
 

@@ -21,6 +21,7 @@ from cache.cluster import Node, StoreConfig
 from cache.cluster.dumps.hold import CallHold
 from cache.cluster.dumps.service import Dumps
 from cache.cluster.leaving import Leaving
+from cache.cluster.membership.joining import EXCHANGE_TIMEOUT
 from cache.cluster.membership.members import Member
 from cache.cluster.partitions.service import PartitionService
 from cache.testing import RecordingStore, TestCluster
@@ -55,6 +56,34 @@ def test_a_resumed_worker_waits_for_a_successor_that_has_formed_a_new_cluster(
     history = TWO_WORKERS + "p0 4 t1 1 + 30 ! p2 r0 4 1"
 
     assert [] == blocked.play(history, tmp_path, leave_timeout=20.0)
+
+
+@pytest.mark.parametrize("data", [True, False])
+def test_a_restart_does_not_wait_for_a_paused_sibling_whose_entries_it_has(
+    tmp_path: Path, *, data: bool
+) -> None:
+    """Each start may spend one request on the paused sibling, instead of `leave_timeout`."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        paused = await cluster.add_member(peers=(), data=data)
+        await cluster.wait_for_convergence()
+        await cluster.member(0).map("shop").set_many(dict.fromkeys(blocked.KEYS, 100))
+        await cluster.pause(paused.index)
+        await cluster.sleep(6.0)
+        running = [0, 1]
+        for total in (101, 102):
+            await asyncio.gather(*map(cluster.remove_member, running))
+            began_at, worker = cluster.now(), await cluster.add_member(peers=())
+
+            assert cluster.now() - began_at < 2 * EXCHANGE_TIMEOUT
+            assert {total} == {await worker.map("shop").incr(key) for key in blocked.KEYS}
+            running = [worker.index]
+
+        await cluster.resume(paused.index)
+        await cluster.wait_for_convergence()
+        assert {103} == {await paused.map("shop").incr(key) for key in blocked.KEYS}
+
+    blocked.run_on_workers(scenario, tmp_path)
 
 
 def test_a_wait_that_has_timed_out_is_not_repeated_at_the_next_stall(tmp_path: Path) -> None:

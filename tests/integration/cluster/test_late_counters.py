@@ -1,0 +1,100 @@
+"""Hosts stop in turn, so the last one dumps every counter. The others start long before it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+from cache.errors import NoQuorumError
+from cache.testing import TestCluster, run_cluster
+from tests.integration.inside import add_hosts
+
+pytestmark = pytest.mark.sim
+
+KEYS: Final = range(8)
+
+
+def _run(scenario: Callable[[TestCluster], Awaitable[None]], folder: Path) -> None:
+    async def stop_and_run(cluster: TestCluster) -> None:
+        await add_hosts(cluster, folder, 3)
+        await cluster.member(0).map("shop").set_many(dict.fromkeys(KEYS, 100))
+        for index in range(3):
+            await cluster.remove_member(index)
+        await cluster.restart(0)
+        await scenario(cluster)
+
+    run_cluster(stop_and_run, size=0, partition_count=6, tombstone_lifetime=120.0)
+
+
+async def _check_rejected(cluster: TestCluster, delta: float = 1) -> None:
+    await cluster.wait_for_convergence()
+    for key in KEYS:
+        with pytest.raises(NoQuorumError, match="dump of a host that has not started"):
+            await cluster.member(0).map("shop").incr(key, delta)
+
+
+@pytest.mark.parametrize("delta", [1, 0.5])
+def test_no_counter_restarts_before_the_last_host(tmp_path: Path, delta: float) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        await _check_rejected(cluster, delta)
+        await cluster.restart(1)
+        await _check_rejected(cluster, delta)
+        shop = (await cluster.restart(2)).map("shop")
+
+        assert [100 + delta] * len(KEYS) == [await shop.incr(key, delta) for key in KEYS]
+        await cluster.sleep(2.0)
+        assert {1} == {await shop.incr(f"new {key}") for key in KEYS}
+
+    _run(scenario, tmp_path)
+
+
+def test_a_restart_of_the_early_host_keeps_the_wait(tmp_path: Path) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        await cluster.member(0).map("shop").set("other", 1)
+        await cluster.remove_member(0)
+        await cluster.restart(0)
+
+        await _check_rejected(cluster)
+
+    _run(scenario, tmp_path)
+
+
+def test_counters_restart_once_the_missing_dump_is_outlived(tmp_path: Path) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        await cluster.sleep(100.0)
+        await _check_rejected(cluster)
+        await cluster.sleep(25.0)
+
+        assert 1 == await cluster.member(0).map("shop").incr(0)
+
+    _run(scenario, tmp_path)
+
+
+def test_a_counter_needs_no_dump_if_it_expires_or_was_written(tmp_path: Path) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        shop = cluster.member(0).map("shop")
+        await shop.set(1, 10)
+        await shop.delete(2)
+
+        assert 1 == await cluster.member(0).run(lambda node: node.map("shop").incr(0, ttl=60))
+        assert [11, 1] == [await shop.incr(1), await shop.incr(2)]
+
+    _run(scenario, tmp_path)
+
+
+def test_a_missing_host_blocks_no_counter_if_the_others_have_every_partition(
+    tmp_path: Path,
+) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        await add_hosts(cluster, tmp_path, 2)
+        await cluster.member(0).map("shop").set_many(dict.fromkeys(KEYS, 100))
+        await asyncio.gather(*map(cluster.remove_member, range(2)))
+        shop = (await cluster.restart(0)).map("shop")
+
+        assert [101, 1] == [await shop.incr(0), await shop.incr("new")]
+
+    run_cluster(scenario, size=0, partition_count=6)
