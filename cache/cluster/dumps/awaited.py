@@ -34,9 +34,10 @@ class AwaitedDumps:
         """Return whether a dump is still missing."""
         return any(deadline > now for deadline in self._deadlines.values())
 
-    def is_waiting_for_file(self, now: float) -> bool:
-        """Return whether a dump is missing that is known to exist, unlike that of an absent peer."""
-        return any(at > now and not name.startswith(_PEER) for name, at in self._deadlines.items())
+    def names(self, now: float) -> set[str]:
+        """Return the names of the missing dumps. Those of absent peers are unknown."""
+        deadlines = self._deadlines.items()
+        return {name for name, at in deadlines if at > now and not name.startswith(_PEER)}
 
     def peers(self, now: float) -> list[Address]:
         """Return the peers whose dumps are still awaited."""

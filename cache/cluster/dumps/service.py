@@ -564,8 +564,12 @@ class Dumps:
 
     def _reject_new_counters(self) -> None:
         """Set `lacks_dump` if a dump is still awaited. `_query_others` clears it."""
-        is_awaited = self.folder.awaited.is_waiting_for_file(self._clock.monotonic())
-        self._replication.lacks_dump |= is_awaited and not self.folder.is_only_host
+        self._replication.lacks_dump |= self._awaits_dump() and not self.folder.is_only_host
+
+    def _awaits_dump(self) -> bool:
+        """Return whether a named dump is missing. The last run also names members that still run."""
+        running = {dump_name(one.id) for one in self._membership.members()}
+        return bool(self.folder.awaited.names(self._clock.monotonic()) - running)
 
     def _expect_late_dumps(self, seconds: float) -> None:
         """Let deletes of absent keys leave tombstones for `seconds`, or a late dump would undo them.
@@ -825,7 +829,7 @@ class Dumps:
         may_be_loading = len(responses) < len(others) or any(
             one.is_loading for one in (mine, *responses)
         )
-        if not (may_be_loading or self.folder.awaited.is_waiting_for_file(queried_at)):
+        if self._replication.lacks_dump and not (may_be_loading or self._awaits_dump()):
             self._replication.lacks_dump = False
         if not self._history.is_known and len(responses) == len(others):
             members, start = [mine, *responses], self._start

@@ -78,7 +78,7 @@ class Start:
         self.dead: set[Address] = set()
         """The addresses of the data members that are known to be dead or paused."""
         self.lacks_partitions = False
-        """Whether the dumps that were loaded by the last round have no replica of some partition."""
+        """Whether the members had no replica of some partition in the last round."""
         self._has_paused_sibling = False
         """Whether a dead data member still has a process. That member may have the only replicas."""
         self._is_restart = False
@@ -201,9 +201,8 @@ class Start:
             members, lacks_response=lacks_response, has_unfound_dump=has_unfound_dump
         )
         if not self.is_ordinary_join:
-            shares = (share for one in members.values() for share in one.shares if not share.heir)
-            loaded = {partition for share in shares for partition in share.partitions}
-            self.lacks_partitions = len(loaded) < self._partition_count
+            has_migrated = self._saw_migrating and not self.saw_dumping
+            self.lacks_partitions = not has_migrated and len(_held(members)) < self._partition_count
             self._postpone(members, others, now)
         if not self.is_over and now >= self._deadlines[self.phase] + self.grace:
             may_be_new = self.phase is Phase.AWAITING_HOST and self.absent_peers
@@ -262,6 +261,12 @@ def recovered(members: Mapping[MemberId, StartProgress]) -> set[int]:
         if found.issuperset(share.dumps) and (share.heir is None or share.heir in starting)
         for partition in share.partitions
     }
+
+
+def _held(members: Mapping[MemberId, StartProgress]) -> set[int]:
+    """Return the partitions of which the members have a replica, even if it may lack the last writes."""
+    shares = (share for one in members.values() for share in one.shares)
+    return {p for share in shares if share.heir in (None, *members) for p in share.partitions}
 
 
 def knows_last_run(members: Sequence[StartProgress]) -> bool:

@@ -289,3 +289,26 @@ def test_a_known_member_is_another_side_only_while_others_may_be_starting(
     start.receive(THIRD, merging, version=VERSION)
 
     assert phase is start.advance(EMPTY, 0.0, others=[THIRD], has_unfound_dump=False)
+
+
+@pytest.mark.parametrize(
+    ("members", "lacks"),
+    [
+        ("note", True),
+        ("half empty", True),
+        ("handed", True),
+        ("note migrating dumping", True),
+        ("half rest", False),
+        ("backup", False),
+        ("handed empty", False),
+        ("note migrating", False),
+    ],
+)
+def test_a_start_lacks_the_partitions_of_which_no_member_has_a_replica(
+    members: str, *, lacks: bool
+) -> None:
+    start = begin(OTHER)
+
+    play(start, members)
+
+    assert lacks == start.lacks_partitions
