@@ -13,7 +13,7 @@ from cache.cluster.membership.members import Member
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.monitoring.report_types import ListedMember
 from cache.cluster.partitions.service import PartitionService
-from cache.cluster.partitions.table import key_hasher, map_seed, partition_of
+from cache.cluster.partitions.table import Table, key_hasher, map_seed, partition_of
 from cache.cluster.replication.repair import Repair
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.wire.messages import PROTOCOL_VERSION
@@ -102,7 +102,14 @@ class Inspection:
         """Whether `min_members` were in view at some change of the members."""
         self._worker = worker
         self._awaits_worker = awaits_worker
+        self.has_seen_no_transfer = not replication.config.data
+        """Whether some table has listed this member and no joining replica. A lite member needs none."""
         membership.subscribe(self._on_members)
+        replication.on_table(self._on_table)
+
+    def _on_table(self, old: Table, new: Table) -> None:
+        if not self.has_seen_no_transfer and self._replication.member in new.addresses:
+            self.has_seen_no_transfer = not any(row.joining for row in new.rows)
 
     def _on_members(self) -> None:
         self.has_met_others = self.has_met_others or not self.missing_members()

@@ -554,7 +554,7 @@ class Node:
             await self._http_port.open()
 
     def _why_unready(self) -> str | None:
-        """Return why this process should get no traffic, or None. Other members' troubles are no reason."""
+        """Return why this process should get no traffic, or None. Another member's death is no reason."""
         if self._state is not _State.SERVING:
             return f"not ready: the member is {self._state}"
         if refusal := self._services.membership.standing().refusal:
@@ -568,6 +568,11 @@ class Node:
         is_leaving = self._draining.locked() or self._drain_result is not None
         if is_leaving and not any(one.holds_data and not one.leaving for one in siblings):
             return "not ready: the member is leaving"
+        # A rollout stops the next member when this one is ready. A replaced worker is no such step.
+        seniority = self._services.membership.local().seniority
+        is_first = not any(one.holds_data and one.seniority < seniority for one in siblings)
+        if is_first and not inspection.has_seen_no_transfer:
+            return "not ready: partitions have been moving since this member joined"
         return None
 
     def _members_of_host(self) -> list[Member]:

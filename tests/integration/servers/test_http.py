@@ -11,7 +11,7 @@ from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 from subprocess import PIPE, check_output
 from typing import Any
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, patch
 
 import aiohttp
 import pytest
@@ -20,6 +20,7 @@ import cache
 from cache.cluster import ClusterConfig, Node, Siblings, siblings_config
 from cache.cluster.ids import Address, parse_address
 from cache.cluster.monitoring.port import BODY_BYTES_MAX, CONNECTIONS_MAX, HttpPort
+from cache.cluster.replication.copying import Copier
 from cache.errors import ConfigError, NoQuorumError
 from tests.integration.http_client import fetch, free_address
 from tests.integration.waiting import eventually
@@ -91,6 +92,26 @@ async def test_a_member_below_its_quorum_lives_but_is_not_ready() -> None:
 
         async with node_with(member_quorum=2, leave_timeout=0.1, peers=(node.address,)):
             await status_becomes(node.http_address, "/readyz", 200)
+
+
+async def test_a_new_member_is_ready_once_the_partitions_have_moved() -> None:
+    """A rollout would otherwise stop all old members before the new ones have their entries."""
+    may_copy, send = asyncio.Event(), Copier.send
+
+    async def send_later(*args: Any) -> None:  # Any: passed on
+        await may_copy.wait()
+        await send(*args)
+
+    with patch.object(Copier, "send", send_later):
+        async with node_with(host="a") as old:
+            await old.map("users").set("ada", 1)
+            async with node_with(host="b", peers=(old.address,)) as new:
+                answer = await fetch(new.http_address, "/readyz")
+                old_status = (await fetch(old.http_address, "/readyz")).status
+                may_copy.set()
+
+                assert (200, 503, True) == (old_status, answer.status, "moving" in answer.text)
+                await status_becomes(new.http_address, "/readyz", 200)
 
 
 async def test_a_member_that_expects_others_is_ready_once_it_has_met_them() -> None:
