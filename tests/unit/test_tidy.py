@@ -155,6 +155,7 @@ PURE: Final = (
     "cache.cluster.replication.usage",
     "cache.cluster.transport.handshake",
     "cache.cluster.transport.throughput",
+    "cache.cluster.routing.misdirected",
     "cache.cluster.wire",
     "cache.local.eviction",
     "cache.local.store",

@@ -42,6 +42,7 @@ from cache.cluster.replication.operations import (
     OperationIds,
 )
 from cache.cluster.routing.gather import Reads, Sets
+from cache.cluster.routing.misdirected import is_misdirected
 from cache.cluster.routing.outcomes import NOT_APPLIED, RETRIED, each, gave_up
 from cache.cluster.routing.routes import Route, routes_of
 from cache.cluster.routing.site import Site, TableSource
@@ -72,6 +73,9 @@ ATTEMPT_MIN: Final = 0.001
 
 SILENT: Final = (OperationTimeoutError, StalledLinkError)
 """Errors of an attempt whose member does not respond."""
+
+FORMER_OWNER_TIMEOUT: Final = 0.2
+"""Seconds for which a member may still respond to earlier calls after a table has named the next owner."""
 
 READ_TIMEOUT: Final = 1.0
 """Seconds an owner has to respond to a read before the router tries a backup. The timeout doubles with each
@@ -202,6 +206,15 @@ class Router:
         self._retrying.wake_all()
         if self._next_table is not None and not self._next_table.done():
             self._next_table.set_result(None)
+        if old.owners != new.owners:
+            asyncio.get_running_loop().call_later(FORMER_OWNER_TIMEOUT, self._fail_misdirected, new)
+
+    def _fail_misdirected(self, table: Table) -> None:
+        """Let the calls to former owners retry. A later table may have returned their partitions."""
+        current = self._tables.table
+        self.site.rpc.fail_calls(
+            lambda to, request: all(is_misdirected(one, to, request) for one in (table, current))
+        )
 
     async def call_owner(
         self, partition: int, request: Any, deadline: float | None = None, *, timeout_name: str = ""

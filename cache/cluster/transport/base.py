@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import socket
 import struct
+import sys
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, Protocol
@@ -87,3 +88,17 @@ def reset_stream(stream: asyncio.Transport) -> None:
         with suppress(OSError, ValueError):
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, NO_LINGER)
     abort_stream(stream)
+
+
+def unacknowledged_bytes(stream: asyncio.BaseTransport) -> int:
+    """Return the bytes that the system has yet to deliver for a TCP stream. Only Linux reports them."""
+    sock = stream.get_extra_info("socket")
+    if sys.platform != "linux" or sock is None or sock.family == socket.AF_UNIX:
+        return 0
+    import fcntl  # noqa: PLC0415  # Windows lacks these modules.
+    import termios  # noqa: PLC0415
+
+    try:
+        return int.from_bytes(fcntl.ioctl(sock.fileno(), termios.TIOCOUTQ, bytes(4)), sys.byteorder)
+    except (OSError, ValueError):  # The stream has just closed.
+        return 0

@@ -18,6 +18,7 @@ from cache.clock import Clock
 from cache.cluster.config import LimitsConfig
 from cache.cluster.ids import Address
 from cache.cluster.scope import Scope
+from cache.cluster.transport.base import unacknowledged_bytes
 from cache.cluster.transport.handshake import Handshake, HandshakeState, quote
 from cache.cluster.transport.in_place import InPlace
 from cache.cluster.transport.messages import Hello
@@ -347,7 +348,8 @@ class Connection(asyncio.Protocol):
 
     def carried_bytes(self) -> int:
         """Return approximately how many bytes the stream has carried in both directions."""
-        return self._exchanged_bytes + self.batch_bytes - self.buffered_bytes()
+        in_kernel = 0 if self.stream is None else unacknowledged_bytes(self.stream)
+        return self._exchanged_bytes + self.batch_bytes - self.buffered_bytes() - in_kernel
 
     def flush(self) -> None:
         """Write the batch now."""

@@ -120,8 +120,8 @@ class Link(Connection):
         """Whether the member that responds at this address advertises a different one, or none yet."""
         self._opened: asyncio.Future[None] | None = None
         self._connecting: asyncio.Task[None] | None = None
-        self._pending: dict[int, tuple[asyncio.Future[Reply], float, bool]] = {}
-        """Calls that wait for their responses: future, deadline and the `is_patient` flag."""
+        self._pending: dict[int, tuple[asyncio.Future[Reply], float, bool, Request]] = {}
+        """Calls that wait for their responses: future, deadline, the `is_patient` flag and request."""
         self._unsent: dict[int, tuple[bytes, OutOfBand, bool]] = {}
         """Calls that wait for the handshake: body, out-of-band values and the `anybody` flag."""
         self._unsent_one_way: list[bytes] = []
@@ -214,7 +214,7 @@ class Link(Connection):
         self._admit(request, size, waiting, now)
         future: asyncio.Future[Reply] = self.loop.create_future()
         self._last_id = request_id = self._last_id + 1
-        self._pending[request_id] = (future, deadline, is_patient)
+        self._pending[request_id] = (future, deadline, is_patient, request)
         if not self._open:
             self._unsent[request_id] = body, out_of_band, anybody
             self._unsent_bytes += size
@@ -366,9 +366,9 @@ class Link(Connection):
         soonest = math.inf
         over: list[int] = []
         if self._pending:
-            self.throughput.measure(now, self.carried_bytes(), is_congested=self.congested)
+            self.throughput.measure(now, self.carried_bytes())
         busy_until = self.throughput.busy_until
-        for request_id, (future, own_deadline, is_patient) in self._pending.items():
+        for request_id, (future, own_deadline, is_patient, _) in self._pending.items():
             deadline = max(own_deadline, busy_until) if is_patient else own_deadline
             if deadline <= now or future.done():
                 over.append(request_id)
@@ -381,6 +381,14 @@ class Link(Connection):
             self._watch_silence(now)
         return min(soonest, now + SILENCE_BEFORE_PING) if is_one_way_pending else soonest
 
+    def fail_calls(self, is_pointless: Callable[[Address, Request], bool]) -> None:
+        """Fail the calls whose address and request satisfy `is_pointless`."""
+        for request_id, (future, *_, request) in list(self._pending.items()):
+            if not future.done() and is_pointless(self.address, request):
+                kind = UnavailableError if request_id in self._unsent else ReroutedError
+                future.set_exception(self._error(kind, "another member has taken over"))
+                self._time_out(request_id)
+
     def _time_out(self, request_id: int) -> None:
         future, *_ = self._pending.pop(request_id)
         unsent = self._unsent.pop(request_id, None)
@@ -389,7 +397,7 @@ class Link(Connection):
             self._unsent_bytes -= len(body) + bytes_of(out_of_band)
         else:
             self._overdue = True
-        if future.done():  # cancelled by its caller
+        if future.done():  # cancelled by its caller, or failed
             return
         self.context.timeouts.add()
         if unsent is None:
@@ -413,7 +421,8 @@ class Link(Connection):
         # A shrinking buffer is a sign of life too: on a slow line a large request takes long to
         # leave, and the ping waits behind it.
         unwritten = self.buffered_bytes() if self.congested else 0
-        if self.has_received or unwritten < self._unwritten_bytes:
+        is_busy = now < self.throughput.busy_until
+        if self.has_received or is_busy or unwritten < self._unwritten_bytes:
             self.has_received = False
             self._overdue = False
             self._last_contact_at = now

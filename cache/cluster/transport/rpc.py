@@ -323,9 +323,10 @@ class RpcEndpoint:
         """Return whether a link reaches the member that advertises `to`, and awaits no response to a ping."""
         return (link := self._links.get(to)) is not None and not link.is_unresponsive
 
-    def was_backlogged(self, to: Address | None, since: float) -> bool:
-        """Return whether the link to `to` has been busy and full after an instant."""
-        return to in self._links and self._links[to].throughput.backlogged_at >= since
+    def fail_calls(self, is_pointless: Callable[[Address, Request], bool]) -> None:
+        """Fail the pending calls whose address and request satisfy `is_pointless`, so that callers retry."""
+        for link in list(self._links.values()):
+            link.fail_calls(is_pointless)
 
     def open_link(self, to: Address) -> object | None:
         """Return the identity of the open link to `to`, or None. Only an open link keeps calls in order."""

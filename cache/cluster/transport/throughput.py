@@ -9,25 +9,21 @@ BUSY_BANDWIDTH: Final = 500_000
 """Bytes per second from which a link is busy."""
 
 BUSY_SECONDS: Final = 1.0
-"""Maximum seconds for which a link stays busy after its last data, which may be in the system's buffers."""
+"""Maximum seconds for which a link stays busy after its last data."""
 
 
 class Throughput:
     """Measures one link from the instant `now`."""
 
-    __slots__ = ("_carried_bytes", "_measured_at", "backlogged_at", "busy_until")
+    __slots__ = ("_carried_bytes", "_measured_at", "busy_until")
 
     def __init__(self, now: float) -> None:
         self._measured_at, self._carried_bytes = now, 0
         self.busy_until = -math.inf
         """The instant at which the data so far would have passed at `BUSY_BANDWIDTH`."""
-        self.backlogged_at = -math.inf
-        """When the link was last busy, and had more to send than its stream accepted."""
 
-    def measure(self, now: float, carried_bytes: int, *, is_congested: bool) -> None:
+    def measure(self, now: float, carried_bytes: int) -> None:
         """Record the total of the bytes that the link has carried."""
         seconds = (carried_bytes - self._carried_bytes) / BUSY_BANDWIDTH
         self.busy_until = min(max(self.busy_until, self._measured_at) + seconds, now + BUSY_SECONDS)
         self._measured_at, self._carried_bytes = now, carried_bytes
-        if is_congested and self.busy_until > now:
-            self.backlogged_at = now

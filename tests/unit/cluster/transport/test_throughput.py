@@ -1,0 +1,44 @@
+"""A link is busy while it delivers data. Bytes in the sender's buffers do not count."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import sys
+
+import pytest
+
+from cache.cluster.transport.base import unacknowledged_bytes
+from cache.cluster.transport.throughput import BUSY_BANDWIDTH, BUSY_SECONDS, Throughput
+
+
+@pytest.mark.parametrize(("share", "is_busy"), [(0.9, False), (1.1, True)])
+def test_a_link_is_busy_from_a_certain_bandwidth(share: float, *, is_busy: bool) -> None:
+    throughput = Throughput(0.0)
+
+    for second in range(1, 10):
+        throughput.measure(second, int(second * share * BUSY_BANDWIDTH))
+
+    assert is_busy == (throughput.busy_until > 9)
+
+
+def test_a_fast_link_stays_busy_only_briefly_after_its_last_data() -> None:
+    throughput = Throughput(0.0)
+
+    throughput.measure(1.0, 100 * BUSY_BANDWIDTH)
+
+    assert 1.0 + BUSY_SECONDS == throughput.busy_until
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux reports a socket's queue")
+async def test_the_system_reports_bytes_that_the_peer_has_not_taken() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        connect = asyncio.get_running_loop().create_connection
+        stream, _ = await connect(asyncio.Protocol, *listener.getsockname())
+        before = unacknowledged_bytes(stream)
+
+        stream.write(bytes(2**25))
+
+        assert 0 == before < unacknowledged_bytes(stream)
+        stream.abort()
+        await asyncio.sleep(0)
