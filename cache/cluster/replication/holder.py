@@ -12,10 +12,11 @@ On a single host, a stalled backup of a partition with three or more replicas re
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Final, TypeVar
 
+from msgspec.structs import replace
 from xxhash import xxh3_64_intdigest
 
 from cache.cluster.config.limits import payload_bytes_max
@@ -134,6 +135,8 @@ class Holder:
         if not replication.hlc.observe(latest, replication.clock.wall()):
             raise RemoteProtocolError(DAMAGED)
         replica = replication.replica_of(partition)
+        if message.only_ttls:
+            entries = _with_held_values(replica, entries)
         newer = replication.apply_records(replica, entries)
         for victim in message.evicted:
             replica.drop(victim)
@@ -430,3 +433,15 @@ def _completing(store: Callable[[M, Peer], Reply]) -> Callable[[M, Peer], Reply]
             raise
 
     return handle
+
+
+def _with_held_values(
+    replica: PartitionReplica, records: Sequence[EntryRecord]
+) -> list[EntryRecord]:
+    """Return those `records` whose versions `replica` has, each with its value from there."""
+    pairs = ((one, replica.entry(one.map, one.key)) for one in records)
+    return [
+        replace(one, value=held.value)
+        for one, held in pairs
+        if held is not None and held.value is not None and held.version == (one.hlc, one.origin)
+    ]

@@ -69,6 +69,8 @@ class Replicate(WireMessage, frozen=True, tag=40):
     plain: Operation = 0
     """Operation id of the first entry, if that is a plain write without a result."""
     finished_below: Operation = 0
+    only_ttls: bool = False
+    """Whether the entries lack their values, and only shorten the times to live of equal versions."""
 
 
 class Replicated(WireMessage, frozen=True, tag=41):

@@ -17,6 +17,8 @@ from collections.abc import Collection, Iterable, Sequence
 from functools import partial
 from typing import Final
 
+from msgspec.structs import replace
+
 from cache.cluster.config.limits import payload_bytes_max
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.replication.entries import Entry, remaining, to_record
@@ -362,13 +364,17 @@ class Sender:
         holders: Iterable[MemberId],
         transit: float = 0.0,
         victims: Sequence[KeyVersion] = (),
+        *,
+        only_ttls: bool = False,
     ) -> None:
         """Send a write in a message of its own, with its times to live shortened by `transit` seconds.
 
         The holders evict `victims` together with the write's own evictions.
         """
         message = self._message(pending, self._clock.monotonic() + transit, victims)
-        if message.operations:
+        if only_ttls:
+            message = _without_values(message)
+        elif message.operations:
             message.operations[:] = fitted(message.operations, message.entries, self._bytes_max)
         backs_off = pending.merging or pending.is_over or pending.error
         for holder in list(holders):
@@ -489,12 +495,8 @@ class Sender:
         if isinstance(outcome, Replicated):
             seconds = self._clock.monotonic() - sent[0]
             if seconds > LATE_SECONDS and pending.may_repeat():
-                if not self._rpc.was_backlogged(self._replication.address_of(holder), sent[0]):
-                    self._correct_ttls(holder, pending, seconds)
-                    return
-                # A repetition would wait behind the same backlog, and lengthen it.
-                self._note_delay(holder, pending)
-                self._replication.request_repair(pending.ownership.partition)
+                self._correct_ttls(holder, pending, seconds, has_write=not outcome.newer)
+                return
             if outcome.newer and self._is_owned(pending.ownership):
                 self._reconcile(pending, outcome)
                 return
@@ -504,22 +506,25 @@ class Sender:
         else:
             self._missed(holder, pending, outcome)
 
-    def _correct_ttls(self, holder: MemberId, pending: PendingWrite, seconds: float) -> None:
+    def _correct_ttls(
+        self, holder: MemberId, pending: PendingWrite, seconds: float, *, has_write: bool
+    ) -> None:
         """Resend a write whose confirmation took `seconds`, because it may have arrived late.
 
         A repetition is enough after a stall. On a link that stays slow it is as late as the original, so the
         last one subtracts half of `seconds`. All holders share the count of repetitions.
+        A holder that `has_write` gets no values, because they would lengthen the queue that delayed it.
         """
         if holder not in pending.waiting:
             self._note_delay(holder, pending)
             return
         round_trip = self._replication.round_trips.to(self._replication.address_of(holder))
         if pending.repeats < REPEATS_MAX and round_trip <= LATE_SECONDS:
-            self._resend(holder, pending)
+            self._resend(holder, pending, has_write=has_write)
             return
         pending.repeats = REPEATS_MAX
         for waiting in list(pending.waiting):
-            self._resend(waiting, pending, seconds / 2)
+            self._resend(waiting, pending, seconds / 2, has_write=has_write and waiting == holder)
 
     def _on_rejection(self, holder: MemberId, pending: PendingWrite, epoch: int) -> None:
         """Handle a rejection by a holder that knows a newer epoch than `epoch`."""
@@ -600,10 +605,17 @@ class Sender:
         address = self._replication.address_of(holder)
         return address is not None and self._may_overtake(holder, self._rpc.open_link(address))
 
-    def _resend(self, holder: MemberId, pending: PendingWrite, transit: float = 0.0) -> None:
+    def _resend(
+        self,
+        holder: MemberId,
+        pending: PendingWrite,
+        transit: float = 0.0,
+        *,
+        has_write: bool = False,
+    ) -> None:
         if self._is_awaited(holder, pending):
             self._resent.add()
-            self._send(pending, (holder,), transit, pending.evicted_since())
+            self._send(pending, (holder,), transit, pending.evicted_since(), only_ttls=has_write)
 
     def _report_unreachable(self, holder: MemberId) -> None:
         """Report `holder` to the coordinator as unreachable, at most once per `CONFIRM_TIMEOUT`."""
@@ -658,6 +670,12 @@ class Sender:
                 timestamp = self._replication.next_timestamp()
                 current = Entry(current.value, timestamp, origin, current.expires_at)
                 ownership.replica.apply(record.map, record.key, current)
+
+
+def _without_values(write: Replicate) -> Replicate:
+    """Return a message that only corrects the times to live of a write that its holder has."""
+    entries = [replace(one, value=b"") for one in write.entries if one.value is not None]
+    return Replicate(write.partition, write.epoch, entries, [], [], only_ttls=True)
 
 
 def _in_commit_order(writes: Collection[PendingWrite]) -> list[PendingWrite]:

@@ -117,9 +117,6 @@ class Scene:
     def flush(self, to: Address) -> None:
         self.flushed.append(to)
 
-    def was_backlogged(self, to: Address | None, since: float) -> bool:
-        return False
-
     def open_link(self, to: Address) -> object | None:
         return self.link
 
