@@ -165,39 +165,39 @@ class Repair:
             await self._replication.partitions.report_caught_up(pairs)
 
     async def _complete(self, holder: MemberId, owned: Sequence[Ownership]) -> None:
-        """Fill the replicas of `holder` batch by batch, as far as it responds.
+        """Fill the replicas of `holder`, as far as it responds.
 
-        All partitions without a backup get live writes before the first transfer. Their writes would
-        otherwise have a single replica throughout the earlier transfers.
+        The partitions without a backup all get live writes at once. Their writes would otherwise have a
+        single replica throughout the earlier transfers. The others follow batch by batch.
         """
-        active: list[dict[Ownership, Unequal | None]] = []
-        for start in range(0, len(owned), DIGEST_BATCH):
-            active.append(await self._activate(holder, owned[start : start + DIGEST_BATCH]))
-            following = owned[start + DIGEST_BATCH : start + DIGEST_BATCH + 1]
-            if not (active[-1] and following and len(following[0].row.replicas) == 1):
-                while active:
-                    await self._fill(holder, active.pop(0))
+        count = sum(len(one.row.replicas) == 1 for one in owned)  # `_joining` lists them first.
+        for group in (owned[:count], *_batches(owned[count:])):
+            for batch in await self._activate(holder, group):
+                await self._fill(holder, batch)
 
     async def _activate(
-        self, holder: MemberId, batch: Sequence[Ownership]
-    ) -> dict[Ownership, Unequal | None]:
-        """Send `holder` the live writes of some partitions; return those, each with its difference."""
+        self, holder: MemberId, group: Sequence[Ownership]
+    ) -> list[dict[Ownership, Unequal | None]]:
+        """Send `holder` the live writes of a group; return it in batches, with the differences."""
         address = self._replication.address_of(holder)
         # A table may have withdrawn `holder` during an earlier batch. It would then get writes endlessly.
-        batch = [ownership for ownership in batch if holder in ownership.row.joining]
-        batch = [ownership for ownership in batch if self._commits.may_activate(ownership, holder)]
-        if address is None or not batch:
-            return {}
-        for ownership in batch:
+        group = [ownership for ownership in group if holder in ownership.row.joining]
+        group = [ownership for ownership in group if self._commits.may_activate(ownership, holder)]
+        if address is None:
+            return []
+        for ownership in group:
             self._commits.sender.activate(ownership, holder)
+        unequal: dict[Ownership, Unequal] = {}
         try:
-            unequal = {one.ownership: one for one in await self._comparer.compare(address, batch)}
+            for batch in _batches(group):
+                found = await self._comparer.compare(address, batch)
+                unequal.update((one.ownership, one) for one in found)
         except CacheError as error:
             logger.debug("repair.bring_up_failed holder=%s error=%s", holder, error)
-            for ownership in batch:
+            for ownership in group:
                 ownership.deactivate(holder)
-            return {}
-        return {ownership: unequal.get(ownership) for ownership in batch}
+            return []
+        return [{one: unequal.get(one) for one in batch} for batch in _batches(group)]
 
     async def _fill(self, holder: MemberId, active: Mapping[Ownership, Unequal | None]) -> None:
         """Send `holder` the differences of the partitions whose live writes it still gets."""
@@ -313,8 +313,7 @@ class Repair:
         earlier = {p: requests[p] for p in partitions if p in requests}  # Later ones stay open.
         failed: dict[int, None] = {}
         for holder, owned in by_holder.items():
-            for start in range(0, len(owned), DIGEST_BATCH):
-                batch = owned[start : start + DIGEST_BATCH]
+            for batch in _batches(owned):
                 if not await self._compare_with(holder, batch):
                     failed.update((ownership.partition, None) for ownership in batch)
         for partition, since in earlier.items():
@@ -462,6 +461,11 @@ class Repair:
         if self._replication.hlc.observe(evictions.hlc, self._clock.wall()):
             writes = self._commits.drop(ownership, victims_of(evictions, ownership.replica))
             await asyncio.gather(*(write.future for write in writes if write is not None))
+
+
+def _batches(owned: Sequence[Ownership]) -> list[Sequence[Ownership]]:
+    """Split partitions into the groups that one message compares."""
+    return [owned[start : start + DIGEST_BATCH] for start in range(0, len(owned), DIGEST_BATCH)]
 
 
 def _evicted_meanwhile(

@@ -54,7 +54,6 @@ async def test_a_joining_member_gets_every_write_before_its_first_transfer_ends(
 
     with patch.object(Copier, "send", lambda *_: asyncio.Event().wait()):
         await cluster.add_member()
-        await cluster.sleep(0.1)
         await users.set_many(KEYS)
         await cluster.kill(0)
 
@@ -84,16 +83,16 @@ def test_writes_that_wait_in_their_owners_buffer_remove_no_replica(
 
 
 @cluster_test("simulated", size=2, partition_count=1)
-async def test_a_repair_corrects_the_times_to_live_of_a_backlog(cluster: TestCluster) -> None:
+async def test_a_backlog_extends_no_time_to_live(cluster: TestCluster) -> None:
     owner, backup = replicas_of_first(cluster)
     users, ends_at = cluster.member(owner).map("users"), cluster.now() + 60.0
     cluster.link(owner, backup, bandwidth=2e6)
     await asyncio.gather(*(users.set(key, bytes(150_000), ttl=60.0) for key in range(40)))
-    await cluster.sleep(10.0)
 
     await cluster.kill(owner)
-    await cluster.sleep(ends_at + 0.5 - cluster.now())
 
+    assert bytes(150_000) == await cluster.member(backup).map("users").get(39)
+    await cluster.sleep(ends_at + 0.5 - cluster.now())
     assert {} == await cluster.member(backup).map("users").get_many(range(40))
 
 
