@@ -8,7 +8,6 @@ waits before it runs a part of a pipeline must then call `ReplicationService.che
 from __future__ import annotations
 
 import asyncio
-import math
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -43,7 +42,7 @@ from cache.cluster.maps.messages import (
     keeps_row,
 )
 from cache.cluster.near.owner import NearOwner
-from cache.cluster.owner.builtin import ADD_FLOAT
+from cache.cluster.owner.builtin import INCREMENTS
 from cache.cluster.owner.changes import ChangeFeed
 from cache.cluster.owner.committed import once_committed, read_committed
 from cache.cluster.owner.operations import Outcome, modify, pack_reply, unpack_reply
@@ -428,7 +427,7 @@ class MapOwner:
         done = self._replication.find(ownership, message.operation, message.finished_below)
         if done is None:
             if message.map in self.stores.reading:
-                self.stores.lost_records.check(message)
+                self.stores.lost_records.check(message, ownership)
             return None
         reply = unpack_reply(done.result)
         if isinstance(reply, Failure):
@@ -463,7 +462,8 @@ class MapOwner:
                 self._remember_unchanged(message, error)
             raise
         if self._replication.lacks_dump and entry is not None:
-            _check_counter_is_known(message, ownership.replica, entry)
+            waits_until = stamper.now + self._config.tombstone_lifetime
+            _check_counter_is_known(message, ownership.replica, entry, waits_until)
         if outdates:
             self._leases.outdate((message.partition, message.map, message.key))
         if entry is None and is_removal(message) and stamper.needs_tombstone_if_absent:
@@ -566,9 +566,11 @@ class MapOwner:
             if is_overdue:
                 responses.append(overdue(request.map))
                 continue
-            response = self._start_part(request, run)
+            reply_bytes, response = run.reply_bytes, self._start_part(request, run)
             if asyncio.iscoroutine(response):  # Without a verdict, the next part would overtake it.
                 response = await outcome(response, None)
+                if isinstance(response, Value):  # A load may have brought the value.
+                    run.reply_bytes = reply_bytes + len(response.value or b"")
                 is_overdue = self.stores.is_overdue(deadline)
                 if isinstance(response, IndeterminateError):
                     run.broken[request.map, request.key] = None  # The store may lack the write.
@@ -581,7 +583,7 @@ class MapOwner:
             return UnavailableError("an earlier operation on the key failed")
         try:
             self._replication.check_same_epoch(request.partition, run.table)
-            if run.peer is not None and not isinstance(request, Set | TimeToLive):
+            if run.peer is not None and _may_return_value(request):
                 self._reserve_reply(request, run)
             return self._in_pipelines[type(request)](request, run.peer)
         except CacheError as error:
@@ -631,24 +633,27 @@ class MapOwner:
 
 
 def _check_counter_is_known(
-    message: Set | Modify | Execute, replica: PartitionReplica, entry: Entry
+    message: Set | Modify | Execute, replica: PartitionReplica, entry: Entry, waits_until: float
 ) -> None:
     """Raise `NoQuorumError` if an increment would create `entry`, and so replace the sum in a missing dump.
 
-    Counters that expire are exempt, so that rate limits keep working if that dump never arrives.
+    A counter that expires by `waits_until` is exempt, so that rate limits work if that dump never arrives.
     """
     is_increment = (isinstance(message, Modify) and message.name == Modification.INCREMENT) or (
-        isinstance(message, Execute) and message.function == ADD_FLOAT
+        isinstance(message, Execute) and message.function in INCREMENTS
     )
-    if (
-        is_increment
-        and entry.expires_at == math.inf
-        and not replica.entry(message.map, message.key)
-    ):
+    is_new = replica.entry(message.map, message.key) is None
+    if is_increment and is_new and entry.expires_at > waits_until:
         raise NoQuorumError(
             f"a counter of map {message.map!r} may be in the dump of a host that has not started; start"
             " that host, or set the key. The wait ends after tombstone_lifetime (dumps.incomplete)"
         )
+
+
+def _may_return_value(request: Part) -> bool:
+    if isinstance(request, Modify):
+        return request.name in (Modification.POP, Modification.NOTHING)
+    return not isinstance(request, Set | TimeToLive)
 
 
 def _without_peer(handler: Handler) -> Handler:

@@ -278,6 +278,13 @@ class MembershipService:
             recent[sender] = now + EXCHANGE_TIMEOUT
             self._start_exchange(source)
 
+    def has_ended(self, member: MemberId) -> bool:
+        """Return whether a member has left, or is dead and its port has refused a connection."""
+        known = self.member(member)
+        if known is None or known.live:
+            return False
+        return known.state is MemberState.LEFT or known.address in self._refused
+
     def report_refused(self, address: Address) -> None:
         """Report a refused connection, which is evidence that the member at `address` is gone."""
         self._refused[address] = None

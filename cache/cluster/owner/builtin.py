@@ -19,6 +19,9 @@ ADD_FLOAT: Final = "cache.add_float"
 ADD_INDEX: Final = "cache.add_index"
 REMOVE_INDEX: Final = "cache.remove_index"
 
+INCREMENTS: Final = (ADD_FLOAT, "cache.resp.incrby", "cache.resp.incrbyfloat")
+"""The processors that add to a counter, including those of the Redis port."""
+
 INDEXES_MAX: Final = 16
 """Maximum number of indexes of one map."""
 

@@ -476,6 +476,10 @@ class PartitionService:
             return True  # It was gone before this member joined; those who saw it die have warned.
         return known.state is MemberState.LEFT or (known.live and known.leaving)
 
+    def may_be_cut_off(self, member: MemberId) -> bool:
+        """Return whether a member that a table has dropped may still run, on the other side of a split."""
+        return not self._membership.has_ended(member)
+
     async def share_table(self) -> None:
         """Send this member's table to the other leaving members, because no coordinator stays to do that.
 

@@ -24,7 +24,6 @@ import math
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from typing import Final, TypeVar, Union
 
-from cache.cluster.config.maps import INTENTS, QUEUE
 from cache.cluster.ids import MemberId
 from cache.cluster.partitions.table import Row
 from cache.cluster.replication.differences import Key
@@ -494,6 +493,7 @@ class Ownership:
         "skipped",
         "store_calls",
         "stores_resume_at",
+        "unheard",
     )
 
     def __init__(self, partition: int, row: Row, replica: PartitionReplica) -> None:
@@ -515,6 +515,8 @@ class Ownership:
         """Whether this replica was promoted before it was filled, until the owner has queried all members."""
         self.skipped: tuple[MemberId, ...] = ()
         """The holders that died or left before `Settler` compared them. They may have had later writes."""
+        self.unheard: tuple[MemberId, ...] = ()
+        """The live holders for which the last comparison has stopped waiting."""
         self.held_by = row.replicas[1:]
         """The holders as a tuple, by which writes to different partitions are batched."""
         self.holders: dict[MemberId, None] = dict.fromkeys(self.held_by)
@@ -585,16 +587,6 @@ class Ownership:
         """Whether this owner waits for the comparison with the other replicas, and is not fenced."""
         return not self.settled and self.fence <= self.epoch
 
-    @property
-    def has_unconfirmed_row(self) -> bool:
-        """Whether a write that has yet to reach its store also waits for a backup."""
-        return any(
-            entry.value is not None and name.startswith((QUEUE, INTENTS))
-            for write in self.pending
-            if isinstance(write, PendingWrite) and not (write.is_over or write.merging)
-            for name, _, entry in write.changes
-        )
-
     def check_quorum(self, setting: str, quorum: int) -> None:
         """Raise if the table lists fewer than `quorum` complete replicas. The error names `setting`.
 
@@ -636,7 +628,7 @@ class Ownership:
         A new comparison replaces a running one, because a rollback may have undone what that one merged.
         """
         if ahead:
-            self.settling = Settling(ahead)
+            self.settling, self.unheard = Settling(ahead), ()
 
     def update(self, row: Row) -> None:
         """Follow a newer table in which this member still owns the partition."""

@@ -78,8 +78,12 @@ class ReplicationService:
     """Whether this member loads dumps, which can bring the writes of a substitute that has stopped."""
     late_dumps_until = -math.inf
     """The instant until which an absent key may still arrive in the dump of a host that starts late."""
+    _lost_entries_until = -math.inf
+    """The instant until which an absent key may still arrive from the holders of a lost partition."""
     lacks_dump = False
     """Whether the cluster serves without a dump that has the only replicas of some partitions."""
+    on_left_alone: Callable[[Ownership], None]
+    """Called before a partition loses a last backup that may still run. `HeldRows` sets this."""
     fence: Callable[[Ownership, int], None]
     """Ends an epoch of this owner. `Handover` sets this to its `fence`."""
 
@@ -223,7 +227,8 @@ class ReplicationService:
         """Return the `Stamper` for one operation on a map."""
         lifetime, ttl = self.config.tombstone_lifetime, self.policies.of(map_name).ttl
         stamper = Stamper(self.clock.monotonic(), self.next_timestamp, self.origin, lifetime, ttl)
-        stamper.may_be_in_late_dump = stamper.now < self.late_dumps_until
+        now = stamper.now
+        stamper.may_arrive_late = now < self.late_dumps_until or now < self._lost_entries_until
         return stamper
 
     @property
@@ -534,6 +539,8 @@ class ReplicationService:
     def _on_table(self, old: Table, new: Table) -> None:
         rows, owned = new.rows, self.owned
         self._former_holders.follow(old, new, self.clock.monotonic())
+        if self.partitions.just_lost:  # Their holders may be on the other side of a split.
+            self._lost_entries_until = self.clock.monotonic() + self.config.tombstone_lifetime
         if is_doubtful := may_have_lost_table(old, new):
             self._doubts_table_until = self.clock.monotonic() + former_seconds(self.config.gossip)
         frozen = [partition for partition, ownership in owned.items() if ownership.frozen]
@@ -552,7 +559,7 @@ class ReplicationService:
                         self._begin_epoch(ownership, old, new)
                     elif ownership.frozen and is_doubtful:  # The handover may have taken place.
                         self._compare_after_release(ownership, new)
-                    self._roll_back_if_replaced(ownership, row)
+                    self._before_dropping_backups(ownership, row)
                     ownership.update(row)
             elif ownership is not None:
                 del self.owned[partition]
@@ -566,23 +573,15 @@ class ReplicationService:
             if owned[partition].settling is None:  # Otherwise `Settler` calls it.
                 self.on_taken_over(owned[partition])
 
-    def _roll_back_if_replaced(self, ownership: Ownership, row: Row) -> None:
-        """End the epoch if a backup that `row` drops may have replaced this member without its writes.
-
-        The callers of those writes retry, so a write continues here only if its caller is on this side.
-        A store could otherwise get a write twice:
-
-        1. This member is cut off during an increment. It drops its last backup, and stores the sum.
-        2. The backup is promoted. It loads that sum, and runs the caller's retry.
-        """
-        backups = ownership.row.replicas[1:]
-        is_left_alone = len(row.replicas) == 1 and not all(map(self.partitions.has_left, backups))
-        if is_left_alone:
-            self._left_alone_at = self.clock.monotonic()
-        if (is_left_alone and ownership.has_unconfirmed_row) or (
-            self.uses_dumps and self.stalled and _drops_awaited_backup(ownership, row)
-        ):
+    def _before_dropping_backups(self, ownership: Ownership, row: Row) -> None:
+        """Protect the pending writes if a backup that `row` drops may have replaced this member."""
+        if self.uses_dumps and self.stalled and _drops_awaited_backup(ownership, row):
             self.fence(ownership, row.epoch + 1)
+        backups = ownership.row.replicas[1:]
+        if len(row.replicas) == 1 and any(map(self.partitions.may_be_cut_off, backups)):
+            self._left_alone_at = self.clock.monotonic()
+            if self.config.stores:
+                self.on_left_alone(ownership)
 
     def has_seen_failure(self, since: float) -> bool:
         """Return whether this member has stalled, seen a failure or lost a last backup after an instant."""

@@ -115,6 +115,7 @@ class Settler:
                     *(holder, len(todo)),
                 )
                 for ownership, settling in todo:
+                    ownership.unheard += (holder,)
                     self._request_repair(ownership)
                     self._mark_queried(ownership, settling, holder)
                 return

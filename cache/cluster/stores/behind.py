@@ -241,6 +241,9 @@ class WriteBehind:
                 )
                 if replication.stalled or replication.awaits_dumps:
                     break
+                if due_at < math.inf:  # A shutdown cannot wait for a request.
+                    is_held = self._stores.held.is_held
+                    batch = [one for one in batch if not is_held(store.map, one[1])]
                 calls = store.group_by_call(batch, lambda one: one[2].value == DELETED)
                 try:
                     while calls and not replication.stalled:

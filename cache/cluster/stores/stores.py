@@ -51,6 +51,7 @@ from cache.cluster.replication.entries import Entry, Stamper, is_loaded, weight
 from cache.cluster.replication.operations import KEPT_SECONDS
 from cache.cluster.replication.ownership import Change, Ownership
 from cache.cluster.replication.service import ReplicationService
+from cache.cluster.stores.held_rows import HeldRows
 from cache.cluster.stores.intents import decided, finished, intents_of
 from cache.cluster.stores.lost_records import LostRecords
 from cache.cluster.stores.retries import Place
@@ -326,6 +327,7 @@ class Stores:
         self.through = {n: s for n, s in stores.items() if s.config.write == THROUGH}
         self.behind = {n: s for n, s in stores.items() if s.config.write == BEHIND}
         self.writing = {**self.through, **self.behind}
+        self.held = HeldRows(replication)
         self.lost_records = LostRecords(replication, self.reading.keys() & self.writing.keys())
         self.full = metrics.counter("stores.queue_full")
         self.blocking: set[str] = set()
@@ -398,6 +400,7 @@ class Stores:
         """
         ownership = self._replication.admit(partition, frees=frees)
         if map_name in self.behind:
+            self.held.release(map_name, key)
             if self.queue_intents(map_name, ownership):
                 raise UnavailableError(f"map {map_name!r} first finished earlier writes")
             waiting = ownership.replica.entry(queue_of(map_name), key)
@@ -771,6 +774,7 @@ class Stores:
             self._leases.finish(at, LOAD_FAILED, pack_error(error))
             raise error
         self.blocking.add(request.map)
+        self.held.release(request.map, request.key)
         await asyncio.sleep(DELETE_INTERVAL)
         is_held = (lease := self._leases.granted.get(at)) is not None and lease.attempt is attempt
         return LoadTurn(LOAD_BUSY if is_held else LOAD_LOST, b"")

@@ -197,6 +197,8 @@ class WriteThrough:
         async with self._stores.locked(map_name, [key for _, key in places], deadline):
             if begun := self._begun(map_name, places):
                 _check_confirmed(self._replication, map_name, begun)
+                # This request may have waited since before a split, so it must not end a hold.
+                self._stores.check_deadline(map_name, deadline)
                 finish = partial(self._finish_begun, map_name, begun, deadline)
                 await self._stores.complete(map_name, begun[0].key, finish)
             self._stores.check_deadline(map_name, deadline)
@@ -211,6 +213,7 @@ class WriteThrough:
             while calls:
                 await self._store(map_name, calls[0])
                 for one in calls.pop(0):
+                    self._stores.held.release(map_name, one.key)
                     self._commit(map_name, one)
                 self._stores.check_deadline(map_name, deadline)
         except (CacheError, asyncio.CancelledError) as error:
@@ -507,6 +510,8 @@ class WriteThrough:
             with suppress(CacheError):  # `locked` reports a damaged intent.
                 self._invalidate(map_name, self._begun(map_name, places))
             for place in places:
+                if self._stores.held.is_held(map_name, place[1]):
+                    continue
                 try:
                     async with self.locked(map_name, [place], self._stores.deadline()):
                         pass

@@ -313,3 +313,21 @@ def test_the_removal_of_a_key_that_another_call_has_expired_waits_for_the_backup
         await expiring
 
     run_cluster(scenario, size=2, partition_count=1, stores=stores(is_through=True))
+
+
+@pytest.mark.sim
+def test_a_key_that_only_the_other_side_of_a_split_has_stays_deleted() -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        alone = ({0, 1, 2} - {*replicas_of_first(cluster)}).pop()
+        users = cluster.member(alone).map("users")
+        await users.set(KEY, 1)
+        cluster.isolate(alone)
+        await cluster.sleep(20.0)
+
+        assert not await users.delete(KEY)
+        cluster.heal()
+        await cluster.wait_for_convergence()
+
+        assert await users.get(KEY) is None
+
+    run_cluster(scenario, size=3, partition_count=1)

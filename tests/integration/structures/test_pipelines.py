@@ -288,6 +288,24 @@ async def test_a_pipeline_pops_more_than_a_reply_holds(cluster: TestCluster) -> 
     assert values == [one.result() for one in pending]
 
 
+@pytest.mark.sim
+@pytest.mark.parametrize("write", ["through", "behind"])
+def test_a_pipeline_pops_more_rows_of_a_store_than_a_reply_holds(write: Any) -> None:  # Any: a mode
+    rows, values = RecordingStore(), [bytes([number]) * 8000 for number in range(30)]
+    rows.rows = dict(enumerate(values))
+
+    async def scenario(cluster: TestCluster) -> None:
+        caller = await cluster.add_member(data=False)
+
+        pending = await piped(cluster, caller.index, lambda batch: [*map(batch.pop, range(30))])
+
+        assert values == [one.result() for one in pending]
+
+    limits = replace(SMALL_FRAMES, memory_bytes_max=2**19)
+    stores = {"users": StoreConfig(store=rows, write=write)}
+    run_cluster(scenario, size=1, partition_count=1, limits=limits, stores=stores)
+
+
 # -- errors ----------------------------------------------------------------------------------
 
 

@@ -5,15 +5,20 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any, Final
+from unittest.mock import patch
 
 import pytest
 
 from cache.cluster import GossipConfig, Node, StoreConfig
+from cache.cluster.replication.repair import Repair
+from cache.cluster.stores.held_rows import HOLD_SECONDS
 from cache.errors import ResultLostError
 from cache.testing import RecordingStore, TestCluster, run_cluster
-from tests.integration.inside import replicas_of_first
+from tests.integration.inside import node_of, replicas_of_first
 
 pytestmark = [pytest.mark.sim, pytest.mark.parametrize("write", ["through", "behind"])]
+
+SLOW_PROBES: Final = GossipConfig(probe_interval=5.0, probe_timeout=3.0)
 
 Mode = Any  # Any: a value of `StoreConfig.write`
 Call = Callable[[Node], Coroutine[None, None, object]]
@@ -66,9 +71,11 @@ class Rows(RecordingStore):
         self.before = 0.0
         return rows
 
-    def settings(self, write: Mode) -> dict[str, Any]:  # Any: arguments of `run_cluster`
+    def settings(
+        self, write: Mode, **more: Any
+    ) -> dict[str, Any]:  # Any: arguments of `run_cluster`
         stores = {"users": StoreConfig(store=self, write=write, delay=0.1)}
-        return {"size": 3, "partition_count": 1, "stores": stores}
+        return {"size": 3, "partition_count": 1, "stores": stores, **more}
 
 
 def _roles(cluster: TestCluster) -> tuple[int, int, int]:
@@ -124,8 +131,7 @@ def test_an_increment_counts_once_if_the_backup_is_dropped_during_its_load(
         await _merge(cluster)
         assert 101 == rows.rows["ada"]
 
-    slow_probes = GossipConfig(probe_interval=5.0, probe_timeout=3.0)
-    run_cluster(scenario, **rows.settings(write), gossip=slow_probes, operation_timeout=60.0)
+    run_cluster(scenario, **rows.settings(write), gossip=SLOW_PROBES, operation_timeout=60.0)
 
 
 def test_an_isolated_owner_restores_no_row_that_was_deleted_after_the_retry(write: Mode) -> None:
@@ -169,3 +175,134 @@ def test_a_retry_reports_at_once_that_its_record_may_be_lost(
         assert OUTCOMES[call][1] == await cluster.member(caller).map("users").get("ada")
 
     run_cluster(scenario, **rows.settings(write), write_quorum=write_quorum)
+
+
+@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("write_quorum", [None, 2])
+def test_a_retry_is_not_repeated_if_a_split_takes_the_owner_and_a_backup(
+    write: Mode, write_quorum: int | None, seed: int
+) -> None:
+    """The seeds differ in whether one table removes both, and in whether the promoted backup waits."""
+    rows = Rows()
+
+    async def scenario(cluster: TestCluster) -> None:
+        replicas = replicas_of_first(cluster)
+        side, others = [replicas[0], replicas[1 + seed % 2]], sorted({*range(5)} - {*replicas})
+        counting = asyncio.ensure_future(cluster.member(others[0]).run(_increment))
+        await cluster.sleep(0.01)
+
+        cluster.partition(side, sorted({*range(5)} - {*side}))
+
+        with pytest.raises(ResultLostError):
+            await counting
+        await _merge(cluster)
+        assert 101 == rows.rows["ada"]
+
+    settings = rows.settings(write, size=5, replica_count=3, operation_timeout=20.0)
+    run_cluster(scenario, seed=seed, write_quorum=write_quorum, **settings)
+
+
+@pytest.mark.parametrize(("fault", "write_quorum", "row"), [("pause", None, 100), ("kill", 2, 101)])
+def test_a_retry_is_not_repeated_if_the_backup_with_its_record_has_failed_before_the_owner(
+    write: Mode, fault: str, write_quorum: int | None, row: int
+) -> None:
+    """The table still lists a paused backup, and has dropped a killed one."""
+    rows = Rows()
+
+    async def scenario(cluster: TestCluster) -> None:
+        owner, lagging, backup = replicas_of_first(cluster)
+        caller = await cluster.add_member(data=False)
+        await cluster.wait_for_convergence()
+        await caller.map("users").set("other", 1)
+        for index in (lagging, caller.index):
+            cluster.cut(owner, index)
+        counting = asyncio.ensure_future(caller.run(_increment))
+        await cluster.sleep(0.4)
+
+        await getattr(cluster, fault)(backup)
+        await cluster.sleep(0.05)
+        await cluster.kill(owner)
+        cluster.heal()
+        await cluster.add_member()
+
+        with pytest.raises(ResultLostError):
+            await counting
+        assert row == rows.rows["ada"]
+
+    settings = rows.settings(write, replica_count=3, operation_timeout=20.0)
+    if fault == "pause":
+        settings["gossip"] = SLOW_PROBES
+    run_cluster(scenario, write_quorum=write_quorum, **settings)
+
+
+def test_a_write_that_has_waited_for_its_key_ends_no_hold(write: Mode) -> None:
+    """The owner is no coordinator, so it drops the backup only once it counts as dead."""
+    rows = Rows()
+
+    async def scenario(cluster: TestCluster) -> None:
+        node = (await cluster.add_member(weight=1000)).node
+        await cluster.wait_for_convergence()
+        partition = node.map("users").partition_of("ada")
+        owner = await cluster.owner_of(partition)
+        assert node is node_of(cluster, owner)
+        counting = asyncio.ensure_future(cluster.members[0].run(_increment_twice))
+        await cluster.sleep(0.01)
+
+        cluster.isolate(owner)
+        await cluster.sleep(20.0)
+
+        assert [101, 102] == await counting
+        assert rows.writes.count({"ada": 101}) <= 1  # The isolated owner has stored nothing.
+        cluster.heal()
+
+    run_cluster(scenario, **rows.settings(write, size=1, partition_count=8, operation_timeout=20.0))
+
+
+def test_an_increment_counts_once_if_the_dropped_backup_is_leaving(write: Mode) -> None:
+    rows = Rows()
+
+    async def scenario(cluster: TestCluster) -> None:
+        owner, backup, caller = _roles(cluster)
+        with patch.object(Repair, "_bring_up", lambda *_: asyncio.Event().wait()):
+            leaving = asyncio.ensure_future(cluster.remove_member(backup))
+            await cluster.sleep(0.1)
+        counting = asyncio.ensure_future(cluster.member(caller).run(_increment))
+        await cluster.sleep(0.01)
+
+        cluster.partition([owner], [backup, caller])
+
+        assert 101 == await counting
+        await leaving
+        await _merge(cluster)
+        assert 101 == rows.rows["ada"]
+
+    run_cluster(scenario, **rows.settings(write))
+
+
+@pytest.mark.parametrize("has_crashed", [False, True])
+def test_a_write_without_a_retry_is_held_only_if_its_backup_may_still_run(
+    write: Mode, *, has_crashed: bool
+) -> None:
+    """The caller is the backup. After the hold, the map and the store agree in either case."""
+    rows = Rows()
+
+    async def scenario(cluster: TestCluster) -> None:
+        owner, backup, _ = _roles(cluster)
+        counting = asyncio.ensure_future(cluster.member(backup).run(_increment))
+        await cluster.sleep(0.01)
+        await cluster.pause(backup)
+        await cluster.sleep(0.1 if has_crashed else 10.0)
+
+        await cluster.kill(backup)
+        await cluster.sleep(5.0)
+
+        assert (101 if has_crashed else 100) == rows.rows["ada"]
+        await cluster.sleep(HOLD_SECONDS)
+        total = 101 if has_crashed or write == "behind" else 100
+        assert (total, total) == (
+            rows.rows["ada"],
+            await cluster.member(owner).map("users").get("ada"),
+        )
+        await asyncio.gather(counting, return_exceptions=True)
+
+    run_cluster(scenario, **rows.settings(write))
