@@ -86,6 +86,17 @@ def test_a_restart_does_not_wait_for_a_paused_sibling_whose_entries_it_has(
     blocked.run_on_workers(scenario, tmp_path)
 
 
+@pytest.mark.parametrize(
+    "history",
+    ["+ 4 p0 p1 7 t2 1 + 10 r0 r1 7", "p0 4 p1 r0 4 t0 1 + 10 r1 7"],
+    ids=["only replicas", "later table"],
+)
+def test_a_restart_waits_for_paused_siblings_whose_entries_no_dump_has(
+    tmp_path: Path, history: str
+) -> None:
+    assert [] == blocked.play(TWO_WORKERS + history, tmp_path, partition_count=12)
+
+
 def test_a_wait_that_has_timed_out_is_not_repeated_at_the_next_stall(tmp_path: Path) -> None:
     """Worker 1 has used many more tables than worker 0. The timeout itself loses increments."""
     history = TWO_WORKERS + "p0 4 + 4 t2 1 p1 r0 35 ! p0 2 r0 !"

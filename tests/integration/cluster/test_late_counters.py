@@ -5,11 +5,15 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
+from unittest.mock import patch
 
 import pytest
 
-from cache.errors import NoQuorumError
+from cache.cluster.dumps.loading import DumpLoader
+from cache.cluster.owner.builtin import ADD_FLOAT, INCREMENTS
+from cache.cluster.resp.processors import PROCESSORS
+from cache.errors import NoQuorumError, RejectedError
 from cache.testing import TestCluster, run_cluster
 from tests.integration.inside import add_hosts
 
@@ -52,6 +56,33 @@ def test_no_counter_restarts_before_the_last_host(tmp_path: Path, delta: float) 
     _run(scenario, tmp_path)
 
 
+def test_no_counter_restarts_while_the_last_host_loads_its_dump(tmp_path: Path) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        await cluster.restart(1)
+        may_load, send = asyncio.Event(), DumpLoader.send
+
+        async def send_later(*args: Any) -> int:  # Any: passed on
+            while not may_load.is_set():
+                await cluster.sleep(0.1)
+            return await send(*args)
+
+        with patch.object(DumpLoader, "send", send_later):
+            starting = asyncio.ensure_future(cluster.restart(2))
+            await cluster.sleep(3.0)
+            calls = (cluster.member(0).map("shop").incr(key) for key in KEYS)
+            errors = await asyncio.gather(*calls, return_exceptions=True)
+            may_load.set()
+            await starting
+
+        assert all(isinstance(error, RejectedError) for error in errors)
+
+    _run(scenario, tmp_path)
+
+
+def test_the_increments_of_the_redis_port_count_as_such() -> None:
+    assert {one for one in PROCESSORS if "incr" in one} == set(INCREMENTS) - {ADD_FLOAT}
+
+
 def test_a_restart_of_the_early_host_keeps_the_wait(tmp_path: Path) -> None:
     async def scenario(cluster: TestCluster) -> None:
         await cluster.member(0).map("shop").set("other", 1)
@@ -74,13 +105,15 @@ def test_counters_restart_once_the_missing_dump_is_outlived(tmp_path: Path) -> N
     _run(scenario, tmp_path)
 
 
-def test_a_counter_needs_no_dump_if_it_expires_or_was_written(tmp_path: Path) -> None:
+def test_a_counter_needs_no_dump_if_it_expires_soon_or_was_written(tmp_path: Path) -> None:
     async def scenario(cluster: TestCluster) -> None:
         shop = cluster.member(0).map("shop")
         await shop.set(1, 10)
         await shop.delete(2)
 
         assert 1 == await cluster.member(0).run(lambda node: node.map("shop").incr(0, ttl=60))
+        with pytest.raises(NoQuorumError):
+            await cluster.member(0).run(lambda node: node.map("shop").incr(3, ttl=3600))
         assert [11, 1] == [await shop.incr(1), await shop.incr(2)]
 
     _run(scenario, tmp_path)
