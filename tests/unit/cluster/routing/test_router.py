@@ -86,7 +86,7 @@ async def test_no_write_is_sent_after_its_deadline() -> None:
 async def test_calls_that_wait_for_a_table_share_no_future() -> None:
     """Each timeout would scan the callbacks of all other calls, and thousands would block the loop."""
     router = a_router()
-    table: Any = None  # Any: the tables are not read
+    table: Any = SimpleNamespace(owners=())  # Any: only the owners are read
     shared = router.next_table()
     waiting = [asyncio.ensure_future(router._wait_for_table(3600.0)) for _ in range(3)]
     await asyncio.sleep(0)
