@@ -9,6 +9,7 @@ import pytest
 
 from cache.cluster import StoreConfig
 from cache.cluster.replication import merger
+from cache.errors import ResultLostError
 from cache.testing import RecordingStore, TestCluster, run_cluster
 from cache.testing.members import MemberHandle
 from tests.integration.inside import forbid_tunnels, node_of, replicas_of_first
@@ -48,14 +49,18 @@ def test_each_increment_is_stored_once(
         owner, lagging, ahead = map(cluster.member, replicas_of_first(cluster))
         sums = lagging.map("sums")
         await sums.get(0)
-        counting = asyncio.gather(*map(sums.incr, KEYS))
+        counting = asyncio.gather(*map(sums.incr, KEYS), return_exceptions=True)
         if write == "through":  # The lagging backup must confirm the intents.
             await cluster.sleep(0.05)
         await fail_during_fetch(cluster, owner, lagging, ahead)
 
-        assert {1} == set(await counting)
+        outcomes = dict(zip(KEYS, await counting, strict=True))
         await cluster.sleep(5.0)
-        assert dict.fromkeys(KEYS, 1) == rows.rows
+
+        # The survivor cannot tell two deaths from a split, so it rejects a retry that has no record.
+        counted = {key: one for key, one in outcomes.items() if type(one) is not ResultLostError}
+        assert {1} == set(counted.values())
+        assert counted == rows.rows
 
     run_cluster(
         scenario,
