@@ -235,9 +235,8 @@ class SimStream(asyncio.Transport):
             len(data) > WINDOW_BYTES
             and self._network.link(self._local[0], self._remote[0]).bandwidth
         ):
-            starts = range(
-                0, len(data), WINDOW_BYTES
-            )  # The buffer drains gradually, as a socket's does.
+            # The buffer drains gradually, as a socket's does.
+            starts = range(0, len(data), WINDOW_BYTES)
             self._outbox.extend(bytes(data[start : start + WINDOW_BYTES]) for start in starts)
         else:
             self._outbox.append(bytes(data))
