@@ -81,6 +81,8 @@ class ViewReport(TypedDict):
     now: Seconds
     cluster: str
     has_siblings: bool
+    expects_other_hosts: NotRequired[bool]
+    """Whether `peers` has a DNS name, or an IP address without a live member."""
     seen_by: str
     version: str
     members: Annotated[list[ViewedMember], Meta(min_length=1)]

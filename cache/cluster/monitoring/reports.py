@@ -6,7 +6,7 @@ import sys
 
 from cache.cluster.discovery.siblings import Siblings
 from cache.cluster.hlc import made_at, origin_hash
-from cache.cluster.ids import member_name
+from cache.cluster.ids import member_name, parse_address
 from cache.cluster.inspection import UNFINISHED, Inspection
 from cache.cluster.membership.members import Member
 from cache.cluster.membership.service import MembershipService
@@ -88,10 +88,12 @@ class Monitoring:
         held = [sum(holder in live for holder in row.replicas) for row in table.rows]
         discovery, own = config.discovery, self._replication.member
         standing = self._membership.standing()
+        hosts = {"localhost", *(parse_address(one.address)[0] for one in live.values())}
         return {
             "now": self._replication.clock.wall(),
             "cluster": discovery.app if isinstance(discovery, Siblings) else config.cluster_name,
             "has_siblings": isinstance(discovery, Siblings),
+            "expects_other_hosts": any(parse_address(one)[0] not in hosts for one in config.peers),
             "seen_by": self._membership.local().name,
             "version": sys.modules["cache"].__version__,  # An import would form a circle.
             "members": [

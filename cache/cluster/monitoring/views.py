@@ -431,14 +431,16 @@ def _restarted_together(view: ViewReport) -> list[list[ViewedMember]]:
     """Return the sets of members that one restart stops, for each restart that moves data.
 
     An application restarts with all its workers on one machine or in one container. If only one such host
-    holds data, its server replaces the workers one by one.
+    holds data and no other is expected, its server replaces the workers one by one.
     """
     by_host: dict[object, list[ViewedMember]] = {}
     for one in view["members"]:
         hostname = tagged_hostname(one["tags"])
         by_host.setdefault((one["host"], hostname) if hostname else one["id"], []).append(one)
     hosts = [host for host in by_host.values() if any(one["holds_data"] for one in host)]
-    return hosts if len(hosts) > 1 else [[one] for one in view["members"] if one["holds_data"]]
+    if len(hosts) > 1 or view.get("expects_other_hosts"):
+        return hosts
+    return [[one] for one in view["members"] if one["holds_data"]]
 
 
 def _voters_stopped(group: GroupRow, stops: list[list[ViewedMember]]) -> int:
@@ -464,7 +466,7 @@ def _restart(picture: Picture, rows: list[MemberRow], outages: list[Problem]) ->
         (sum(one["holds_data"] for one in stop) for stop in stops), default=0
     )
     fewer = f"With one {'host' if any(len(stop) > 1 for stop in stops) else 'member'} fewer"
-    if len(holders) < 2:
+    if not staying:
         why = "Nobody could take over its data."
     elif _lost(picture) and len(live) < len(rows):
         why = "Partitions were just lost. Find out first whether the network is split."

@@ -599,6 +599,18 @@ def test_a_restart_is_judged_for_all_workers_of_a_host(quorum: str, differs: str
     run_cluster(scenario, partition_count=16, replica_count=3, **config)
 
 
+@cluster_test("simulated", size=0, partition_count=16, host="h1", tags={PROCESS_TAG: "1@h1"})
+async def test_no_restart_of_a_host_that_reaches_no_other(cluster: TestCluster) -> None:
+    await cluster.add_member(peers=("10.9.9.9:7400",))
+    await cluster.add_member()
+    await cluster.wait_for_convergence()
+    await cluster.sleep(5)
+
+    restart = (await look(cluster, "overview"))["restart"]
+
+    assert (False, "Nobody could take over its data.") == (restart["safe"], restart["why"])
+
+
 @cluster_test("simulated", size=2, partition_count=16, host="h1", tags={PROCESS_TAG: "1@h1"})
 async def test_no_restart_of_a_host_that_has_most_voters(cluster: TestCluster) -> None:
     await cluster.add_member(host="h2", tags={PROCESS_TAG: "1@h2"})
