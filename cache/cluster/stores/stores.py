@@ -232,7 +232,7 @@ class Store:
             self._failures.add()
             raise StoreError(
                 f"a value of {self.map!r} cannot be decoded for its store ({error!r}); give the map and"
-                " its StoreConfig the same serializer"
+                " its StoreConfig the same serializer, and give defaults to the new fields of a class"
             ) from error
 
     def _encode(self, key: Key, value: object) -> Row:
