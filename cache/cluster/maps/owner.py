@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final, TypeVar, get_args
@@ -75,6 +76,7 @@ from cache.cluster.transport.rpc import Peer
 from cache.cluster.wire.encoding import decode_request, encode_message
 from cache.cluster.wire.messages import NEVER, Done, Failure
 from cache.cluster.wire.registry import Reply
+from cache.codec import decode_counter
 from cache.errors import (
     CacheError,
     IndeterminateError,
@@ -462,8 +464,7 @@ class MapOwner:
                 self._remember_unchanged(message, error)
             raise
         if self._replication.lacks_dump and entry is not None:
-            waits_until = stamper.now + self._config.tombstone_lifetime
-            _check_counter_is_known(message, ownership.replica, entry, waits_until)
+            self._check_counter_is_known(message, ownership.replica, entry)
         if outdates:
             self._leases.outdate((message.partition, message.map, message.key))
         if entry is None and is_removal(message) and stamper.needs_tombstone_if_absent:
@@ -473,6 +474,26 @@ class MapOwner:
         if entry is None and may_run_again:
             self._remember_unchanged(message, reply)
         return entry, reply, () if entry is None else _records(message, pack_reply(reply))
+
+    def _check_counter_is_known(
+        self, message: Set | Modify | Execute, replica: PartitionReplica, entry: Entry
+    ) -> None:
+        """Raise `NoQuorumError` if `entry` is a counter that would replace the sum in a missing dump.
+
+        A counter that expires soon is exempt, so that rate limits work if that dump never arrives.
+        The row of a write-behind store may lack that sum, and it never expires.
+        """
+        held = replica.entry(message.map, message.key)
+        if message.map in self.stores.behind:
+            may_be_dumped = held is None or is_loaded(held)
+        else:
+            expires_soon = entry.expires_at <= self._now() + self._config.tombstone_lifetime
+            may_be_dumped = held is None and not expires_soon
+        if may_be_dumped and _writes_counter(message):
+            raise NoQuorumError(
+                f"a counter of map {message.map!r} may be in the dump of a host that has not started; start"
+                " that host, or set the key. The wait ends after tombstone_lifetime (dumps.incomplete)"
+            )
 
     def _may_wait(self, map_name: str) -> bool:
         """Return whether the parts of a pipeline or batch may wait for a store or for quorum reads.
@@ -632,22 +653,14 @@ class MapOwner:
                 self._replication.remember_unchanged(ownership.replica, record)
 
 
-def _check_counter_is_known(
-    message: Set | Modify | Execute, replica: PartitionReplica, entry: Entry, waits_until: float
-) -> None:
-    """Raise `NoQuorumError` if an increment would create `entry`, and so replace the sum in a missing dump.
-
-    A counter that expires by `waits_until` is exempt, so that rate limits work if that dump never arrives.
-    """
-    is_increment = (isinstance(message, Modify) and message.name == Modification.INCREMENT) or (
-        isinstance(message, Execute) and message.function in INCREMENTS
-    )
-    is_new = replica.entry(message.map, message.key) is None
-    if is_increment and is_new and entry.expires_at > waits_until:
-        raise NoQuorumError(
-            f"a counter of map {message.map!r} may be in the dump of a host that has not started; start"
-            " that host, or set the key. The wait ends after tombstone_lifetime (dumps.incomplete)"
-        )
+def _writes_counter(message: Set | Modify | Execute) -> bool:
+    """Return whether a request is an increment, or the `add` of a whole number that may precede one."""
+    if isinstance(message, Modify) and message.name == Modification.ADD:
+        with suppress(CacheError):
+            return type(decode_counter(message.value)) is int
+    if isinstance(message, Modify):
+        return message.name == Modification.INCREMENT
+    return isinstance(message, Execute) and message.function in INCREMENTS
 
 
 def _may_return_value(request: Part) -> bool:

@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 from unittest.mock import patch
 
 import pytest
 
+from cache.cluster import Node, StoreConfig
 from cache.cluster.dumps.loading import DumpLoader
 from cache.cluster.owner.builtin import ADD_FLOAT, INCREMENTS
 from cache.cluster.resp.processors import PROCESSORS
 from cache.errors import NoQuorumError, RejectedError
-from cache.testing import TestCluster, run_cluster
+from cache.testing import RecordingStore, TestCluster, run_cluster
 from tests.integration.inside import add_hosts
 
 pytestmark = pytest.mark.sim
@@ -22,7 +24,7 @@ pytestmark = pytest.mark.sim
 KEYS: Final = range(8)
 
 
-def _run(scenario: Callable[[TestCluster], Awaitable[None]], folder: Path) -> None:
+def _run(scenario: Callable[[TestCluster], Awaitable[None]], folder: Path, **config: Any) -> None:
     async def stop_and_run(cluster: TestCluster) -> None:
         await add_hosts(cluster, folder, 3)
         await cluster.member(0).map("shop").set_many(dict.fromkeys(KEYS, 100))
@@ -31,7 +33,7 @@ def _run(scenario: Callable[[TestCluster], Awaitable[None]], folder: Path) -> No
         await cluster.restart(0)
         await scenario(cluster)
 
-    run_cluster(stop_and_run, size=0, partition_count=6, tombstone_lifetime=120.0)
+    run_cluster(stop_and_run, size=0, partition_count=6, tombstone_lifetime=120.0, **config)
 
 
 async def _check_rejected(cluster: TestCluster, delta: float = 1) -> None:
@@ -117,6 +119,43 @@ def test_a_counter_needs_no_dump_if_it_expires_soon_or_was_written(tmp_path: Pat
         assert [11, 1] == [await shop.incr(1), await shop.incr(2)]
 
     _run(scenario, tmp_path)
+
+
+def test_add_restarts_no_counter(tmp_path: Path) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        shop = cluster.member(0).map("shop")
+
+        with pytest.raises(NoQuorumError):
+            await shop.add(0, 0)
+        assert await shop.add(1, "text")
+
+    _run(scenario, tmp_path)
+
+
+@pytest.mark.parametrize("ttl", [None, 60.0])
+def test_no_counter_continues_from_a_row_that_lacks_the_queued_sum(
+    tmp_path: Path, ttl: float | None
+) -> None:
+    rows = RecordingStore(compares=True)
+    rows.rows.update(dict.fromkeys(KEYS, 50))
+
+    async def scenario(cluster: TestCluster) -> None:
+        rows.is_down = False
+        for key in KEYS:
+            with pytest.raises(NoQuorumError):
+                await cluster.member(0).run(partial(_increment, key=key, ttl=ttl))
+        await cluster.restart(1)
+        shop = (await cluster.restart(2)).map("shop")
+        await cluster.sleep(2.0)
+
+        assert {101} == {await shop.incr(key) for key in KEYS}
+
+    rows.is_down = True
+    _run(scenario, tmp_path, stores={"shop": StoreConfig(store=rows, write="behind")})
+
+
+async def _increment(node: Node, key: int, ttl: float | None) -> object:
+    return await node.map("shop").incr(key, ttl=ttl)
 
 
 def test_a_missing_host_blocks_no_counter_if_the_others_have_every_partition(
