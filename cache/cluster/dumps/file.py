@@ -102,8 +102,6 @@ class Header(_Record, frozen=True, tag=1):
     """Whether a dump that the writer's cluster lacked could still arrive. It stays valid in the next run."""
     lacks_dump: bool = False
     """The writer's `ReplicationService.lacks_dump`."""
-    replaced: dict[str, int] = {}
-    """The `PausedSiblings.replaced` of the writer when it began to leave."""
 
     def known_span(self) -> Span | None:
         """Return the dump's delete history in agreed time, or None if no majority has confirmed any time."""

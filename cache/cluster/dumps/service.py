@@ -87,9 +87,6 @@ STARTERS_TIMEOUT: Final = 1.0
 JOIN_GRACE: Final = 2 * JOIN_SECONDS
 """Maximum seconds by which joins extend a start. A host member joins first, and then its worker."""
 
-DISPENSABLE_TIMEOUT: Final = 1.0
-"""Seconds for which a join repeats its requests to siblings that have no entries which it needs."""
-
 HOST_WARNING_DELAY: Final = 3.0
 """Seconds of a start after which a wait for another host is logged. Hosts that start together need less."""
 
@@ -198,18 +195,13 @@ class Dumps:
             return await self._membership.join(timeout if self.folder.is_busy() else None)
         deadline = self._awake() + timeout
         self._replication.scope.spawn(self._await_first_table(deadline), name="dumps")
-        replaced = [dump.header.replaced for dump in self.folder.found]
-        dispensable = set() if self.folder.is_busy() else siblings.dispensable(replaced)
-        seconds = min(timeout, DISPENSABLE_TIMEOUT) if dispensable else timeout
-        is_founder = await self._membership.join(seconds, now=self._awake)
+        is_founder = await self._membership.join(timeout, now=self._awake)
         siblings.supersede_absent()
         if not is_founder:
             self._missed_siblings = siblings.absent()
             siblings.awaits_first_table = self._config.dump_lifetime is not None
         elif self._awake() >= deadline:
             self._start_without_paused()
-        else:
-            siblings.given_up = dispensable
         return is_founder
 
     async def _await_first_table(self, deadline: float) -> None:
@@ -999,8 +991,6 @@ class Dumps:
         """Record that this member begins to leave: from now on other leavers may write dumps."""
         if self._opening is not None and self._opening.cancel() and not self._progress().was_last:
             self._await_dumps(self.folder.last_run)
-        if self._stage is Stage.SERVING and not (self._hold.is_active or self._replication.stalled):
-            self.writer.replaced = self._siblings.replaced()
         self._stage = Stage.MIGRATING
         if self.folder.path is not None:
             self._replication.partitions.expects_dumps = True

@@ -6,8 +6,7 @@ table it has used last. `hold.py` decides how long the members wait for it.
 
 from __future__ import annotations
 
-import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 
 from cache.cluster.discovery.finder import Finder
 from cache.cluster.ids import Address
@@ -51,24 +50,6 @@ class PausedSiblings:
     def absent(self) -> set[Address]:
         """Return the siblings that run, but are no live members."""
         return self._versions().keys() - {one.address for one in self._membership.members()}
-
-    def replaced(self) -> dict[str, int]:
-        """Return the table version of each absent sibling that a later table of this member has dropped."""
-        table, versions = self._partitions.table, self._versions()
-        dropped = self.absent().difference(table.addresses.values())
-        return {
-            one: versions[one] for one in dropped if versions.get(one, math.inf) < table.id.version
-        }
-
-    def dispensable(self, replaced: Sequence[Mapping[str, int]]) -> set[Address]:
-        """Return the absent siblings if none has entries that a start needs, and otherwise an empty set.
-
-        Such a sibling has never used a table, or has used none since the writers of all dumps `replaced` it.
-        """
-        absent = self.absent()
-        versions = [pair for pair in self._versions().items() if pair[0] in absent and pair[1]]
-        is_replaced = all(pair in one.items() for pair in versions for one in replaced or [{}])
-        return absent if is_replaced else set()
 
     def holders(self, table: Table, partitions: Sequence[int]) -> set[Address]:
         """Return the running siblings that `table` lists as replicas of `partitions`."""

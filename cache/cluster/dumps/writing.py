@@ -58,8 +58,6 @@ class DumpWriter:
         """Version of the table at which this member began to leave."""
         self.this_run: set[str] = set()
         """Names of the dumps of the other members since this one began to leave."""
-        self.replaced: dict[str, int] = {}
-        """See `Header.replaced`."""
         self._config = replication.config
         self._folder = folder
         self._announce = announce
@@ -225,7 +223,6 @@ class DumpWriter:
             has_majority=has_majority,
             expects_late_dumps=now < self._replication.late_dumps_until,
             lacks_dump=self._replication.lacks_dump,
-            replaced=self.replaced,
             span=history.span_at(
                 now, self._config.tombstone_lifetime, agreed if has_majority else None
             ),

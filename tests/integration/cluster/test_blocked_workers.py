@@ -21,7 +21,6 @@ from cache.cluster import Node, StoreConfig
 from cache.cluster.dumps.hold import CallHold
 from cache.cluster.dumps.service import Dumps
 from cache.cluster.leaving import Leaving
-from cache.cluster.membership.joining import EXCHANGE_TIMEOUT
 from cache.cluster.membership.members import Member
 from cache.cluster.partitions.service import PartitionService
 from cache.testing import RecordingStore, TestCluster
@@ -58,43 +57,14 @@ def test_a_resumed_worker_waits_for_a_successor_that_has_formed_a_new_cluster(
     assert [] == blocked.play(history, tmp_path, leave_timeout=20.0)
 
 
-@pytest.mark.parametrize("data", [True, False])
-def test_a_restart_does_not_wait_for_a_paused_sibling_whose_entries_it_has(
-    tmp_path: Path, *, data: bool
+@pytest.mark.parametrize("stalls_at", [0.3, 1.5])
+def test_a_starter_that_stalls_forms_no_cluster_beside_a_resumed_worker(
+    tmp_path: Path, stalls_at: float
 ) -> None:
-    """Each start may spend one request on the paused sibling, instead of `leave_timeout`."""
+    """Worker 0 has replaced worker 1. That is no reason for worker 2 to shorten its join."""
+    history = f"+ 0.3 + 0.3 4 p1 4 t0 2 + {stalls_at} p2 0.05 r1 4 r2 ~ 4"
 
-    async def scenario(cluster: TestCluster) -> None:
-        paused = await cluster.add_member(peers=(), data=data)
-        await cluster.wait_for_convergence()
-        await cluster.member(0).map("shop").set_many(dict.fromkeys(blocked.KEYS, 100))
-        await cluster.pause(paused.index)
-        await cluster.sleep(6.0)
-        running = [0, 1]
-        for total in (101, 102):
-            await asyncio.gather(*map(cluster.remove_member, running))
-            began_at, worker = cluster.now(), await cluster.add_member(peers=())
-
-            assert cluster.now() - began_at < 2 * EXCHANGE_TIMEOUT
-            assert {total} == {await worker.map("shop").incr(key) for key in blocked.KEYS}
-            running = [worker.index]
-
-        await cluster.resume(paused.index)
-        await cluster.wait_for_convergence()
-        assert {103} == {await paused.map("shop").incr(key) for key in blocked.KEYS}
-
-    blocked.run_on_workers(scenario, tmp_path)
-
-
-@pytest.mark.parametrize(
-    "history",
-    ["+ 4 p0 p1 7 t2 1 + 10 r0 r1 7", "p0 4 p1 r0 4 t0 1 + 10 r1 7"],
-    ids=["only replicas", "later table"],
-)
-def test_a_restart_waits_for_paused_siblings_whose_entries_no_dump_has(
-    tmp_path: Path, history: str
-) -> None:
-    assert [] == blocked.play(TWO_WORKERS + history, tmp_path, partition_count=12)
+    assert [] == blocked.play(history, tmp_path, leave_timeout=20.0)
 
 
 def test_a_wait_that_has_timed_out_is_not_repeated_at_the_next_stall(tmp_path: Path) -> None:
