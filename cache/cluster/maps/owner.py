@@ -467,13 +467,23 @@ class MapOwner:
             self._check_counter_is_known(message, ownership.replica, entry)
         if outdates:
             self._leases.outdate((message.partition, message.map, message.key))
-        if entry is None and is_removal(message) and stamper.needs_tombstone_if_absent:
+        if entry is None and self._needs_tombstone(message, stamper):
             entry = stamper.tombstone()
         if entry is None:
             self._expire_idle(ownership, message.map, (message.key,))
         if entry is None and may_run_again:
             self._remember_unchanged(message, reply)
         return entry, reply, () if entry is None else _records(message, pack_reply(reply))
+
+    def _needs_tombstone(self, message: Set | Modify | Execute, stamper: Stamper) -> bool:
+        """Return whether a request for an absent key must remove a value that may exist elsewhere.
+
+        A `pop` spares the value on the other side of a split, because no caller has received it.
+        """
+        is_delete = type(message) is Modify and message.name == Modification.DELETE
+        if is_delete and self._replication.may_regain_entries(message.partition):
+            return True
+        return is_removal(message) and stamper.needs_tombstone_if_absent
 
     def _check_counter_is_known(
         self, message: Set | Modify | Execute, replica: PartitionReplica, entry: Entry

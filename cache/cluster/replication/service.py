@@ -78,8 +78,6 @@ class ReplicationService:
     """Whether this member loads dumps, which can bring the writes of a substitute that has stopped."""
     late_dumps_until = -math.inf
     """The instant until which an absent key may still arrive in the dump of a host that starts late."""
-    _lost_entries_until = -math.inf
-    """The instant until which an absent key may still arrive from the holders of a lost partition."""
     lacks_dump = False
     """Whether the cluster serves without a dump that has the only replicas of some partitions."""
     on_left_alone: Callable[[Ownership], None]
@@ -142,6 +140,7 @@ class ReplicationService:
         self.on_taken_over: Callable[[Ownership], None] = lambda _: None
         """Called when the owner of a new epoch is up to date, before it admits a write."""
         self.on_serving: ServingHook | None = None
+        self._lost_until: dict[int, float] = {}
         self._former_holders = FormerHolders(former_seconds(config.gossip))
         self._table_hooks: list[Callable[[Table, Table], None]] = []
         self._absurd = metrics.counter("replication.absurd_versions")
@@ -227,9 +226,12 @@ class ReplicationService:
         """Return the `Stamper` for one operation on a map."""
         lifetime, ttl = self.config.tombstone_lifetime, self.policies.of(map_name).ttl
         stamper = Stamper(self.clock.monotonic(), self.next_timestamp, self.origin, lifetime, ttl)
-        now = stamper.now
-        stamper.may_arrive_late = now < self.late_dumps_until or now < self._lost_entries_until
+        stamper.may_be_in_late_dump = stamper.now < self.late_dumps_until
         return stamper
+
+    def may_regain_entries(self, partition: int) -> bool:
+        """Return whether a partition has lost all replicas, which may still return from a split."""
+        return self.clock.monotonic() < self._lost_until.get(partition, -math.inf)
 
     @property
     def stalled(self) -> bool:
@@ -539,8 +541,8 @@ class ReplicationService:
     def _on_table(self, old: Table, new: Table) -> None:
         rows, owned = new.rows, self.owned
         self._former_holders.follow(old, new, self.clock.monotonic())
-        if self.partitions.just_lost:  # Their holders may be on the other side of a split.
-            self._lost_entries_until = self.clock.monotonic() + self.config.tombstone_lifetime
+        for partition in self.partitions.just_lost:
+            self._lost_until[partition] = self.clock.monotonic() + self.config.tombstone_lifetime
         if is_doubtful := may_have_lost_table(old, new):
             self._doubts_table_until = self.clock.monotonic() + former_seconds(self.config.gossip)
         frozen = [partition for partition, ownership in owned.items() if ownership.frozen]

@@ -316,7 +316,10 @@ def test_the_removal_of_a_key_that_another_call_has_expired_waits_for_the_backup
 
 
 @pytest.mark.sim
-def test_a_key_that_only_the_other_side_of_a_split_has_stays_deleted() -> None:
+@pytest.mark.parametrize(("call", "value"), [("delete", None), ("pop", 1)])
+def test_only_a_delete_removes_a_key_that_the_other_side_of_a_split_has(
+    call: str, value: int | None
+) -> None:
     async def scenario(cluster: TestCluster) -> None:
         alone = ({0, 1, 2} - {*replicas_of_first(cluster)}).pop()
         users = cluster.member(alone).map("users")
@@ -324,10 +327,10 @@ def test_a_key_that_only_the_other_side_of_a_split_has_stays_deleted() -> None:
         cluster.isolate(alone)
         await cluster.sleep(20.0)
 
-        assert not await users.delete(KEY)
+        assert not await getattr(users, call)(KEY)
         cluster.heal()
         await cluster.wait_for_convergence()
 
-        assert await users.get(KEY) is None
+        assert value == await users.get(KEY)
 
     run_cluster(scenario, size=3, partition_count=1)
