@@ -108,7 +108,9 @@ class Inspection:
         replication.on_table(self._on_table)
 
     def _on_table(self, old: Table, new: Table) -> None:
-        if not self.has_seen_no_transfer and self._replication.member in new.addresses:
+        has_met_others = self.has_met_others or len(new.addresses) >= self._config.min_members
+        is_listed = self._replication.member in new.addresses
+        if has_met_others and is_listed and not self.has_seen_no_transfer:
             self.has_seen_no_transfer = not any(row.joining for row in new.rows)
 
     def _on_members(self) -> None:

@@ -39,6 +39,7 @@ from cache.cluster.ids import (
     new_member_id,
     parse_address,
     reachable,
+    tagged_hostname,
 )
 from cache.cluster.inspection import NodeStats
 from cache.cluster.leaving import DrainReceipt
@@ -569,8 +570,9 @@ class Node:
         if is_leaving and not any(one.holds_data and not one.leaving for one in siblings):
             return "not ready: the member is leaving"
         # A rollout stops the next member when this one is ready. A replaced worker is no such step.
-        seniority = self._services.membership.local().seniority
-        is_first = not any(one.holds_data and one.seniority < seniority for one in siblings)
+        local = self._services.membership.local()
+        pod = [one for one in siblings if tagged_hostname(one.tags) == tagged_hostname(local.tags)]
+        is_first = not any(one.holds_data and one.seniority < local.seniority for one in pod)
         if is_first and not inspection.has_seen_no_transfer:
             return "not ready: partitions have been moving since this member joined"
         return None

@@ -18,7 +18,7 @@ import pytest
 
 import cache
 from cache.cluster import ClusterConfig, Node, Siblings, siblings_config
-from cache.cluster.ids import Address, parse_address
+from cache.cluster.ids import PROCESS_TAG, Address, parse_address
 from cache.cluster.monitoring.port import BODY_BYTES_MAX, CONNECTIONS_MAX, HttpPort
 from cache.cluster.replication.copying import Copier
 from cache.errors import ConfigError, NoQuorumError
@@ -112,6 +112,21 @@ async def test_a_new_member_is_ready_once_the_partitions_have_moved() -> None:
 
                 assert (200, 503, True) == (old_status, answer.status, "moving" in answer.text)
                 await status_becomes(new.http_address, "/readyz", 200)
+
+
+@pytest.mark.parametrize(("hostname", "status"), [("old", 200), ("new", 503)])
+async def test_only_a_worker_of_the_same_pod_is_ready_while_partitions_move(
+    tmp_path: Path, hostname: str, status: int
+) -> None:
+    def worker(name: str) -> Node:
+        siblings, tags = Siblings("shop", directory=str(tmp_path)), {PROCESS_TAG: f"1@{name}"}
+        return node_with(discovery=siblings, tags=tags, leave_timeout=0.1)
+
+    with patch.object(Copier, "send", lambda *_: asyncio.Event().wait()):
+        async with worker("old") as old:
+            await old.map("users").set("ada", 1)
+            async with worker(hostname) as new:
+                assert status == (await fetch(new.http_address, "/readyz")).status
 
 
 async def test_a_member_that_expects_others_is_ready_once_it_has_met_them() -> None:
