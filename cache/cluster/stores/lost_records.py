@@ -7,7 +7,7 @@ owner cannot know whether the row includes the first attempt. It reports that, i
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from cache.cluster.config.cluster import OPERATION_TIMEOUT_MAX
 from cache.cluster.ids import MemberId
@@ -26,6 +26,8 @@ class _Failures:
     """The replicas before the first of these failures."""
     latest_at: float
     has_lost_owner: bool = False
+    failed: set[MemberId] = field(default_factory=set)
+    """A member stays in this set when it returns, because its replica has missed writes."""
 
 
 class LostRecords:
@@ -49,6 +51,7 @@ class LostRecords:
                 if failures is None or len(replicas) >= len(failures.replicas):
                     failures = self._failures[partition] = _Failures(replicas, self._now())
                 failures.latest_at = self._now()
+                failures.failed |= failed
                 failures.has_lost_owner |= replicas[0] in failed
 
     def _failed(self, members: Iterable[MemberId]) -> set[MemberId]:
@@ -68,7 +71,7 @@ class LostRecords:
             return
         if (failures := self._recent(request.partition)) is None or not failures.has_lost_owner:
             return
-        absent = self._failed(failures.replicas).union(ownership.unheard) & {*failures.replicas}
+        absent = failures.failed.union(ownership.unheard).intersection(failures.replicas)
         if len(absent) >= min(self._needed, len(failures.replicas)):
             raise ResultLostError(
                 f"the replicas of a key of map {request.map!r} were lost during its update, which the"

@@ -20,10 +20,10 @@ RETRY = Modify("sums", 0, b"key", 1, Modification.INCREMENT, b"", -1.0, 1, may_h
 
 
 def table_of(members: str) -> Table:
-    """Return a table with one partition. Each letter of `members` names one of its replicas."""
-    replicas = tuple(map(MemberId, members))
-    addresses = {one: Address(f"{one}:7000") for one in replicas}
-    return Table(TableVersion(1, replicas[0]), (), (Row(1, replicas, ()),), addresses)
+    """Return a table with one partition. Each letter names a replica. Those after + are joining."""
+    replicas, _, joining = (tuple(map(MemberId, part)) for part in members.partition("+"))
+    addresses = {one: Address(f"{one}:7000") for one in replicas + joining}
+    return Table(TableVersion(1, replicas[0]), (), (Row(1, replicas, joining),), addresses)
 
 
 @pytest.mark.parametrize(
@@ -33,6 +33,8 @@ def table_of(members: str) -> Table:
         ("abc c", True),
         ("abc ac c", True),
         ("abc bc c", True),
+        ("ab a a+b b", True),
+        ("ab a a+b ab b", False),
         ("abc ac a", False),
         ("abc ac acd cd", False),
     ],
