@@ -97,8 +97,7 @@ class ReplicationService:
         scope: Scope,
         guard: LoopGuard,
     ) -> None:
-        self.config = config
-        self.member = member
+        self.config, self.member = config, member
         self.partitions = partitions
         self.rpc = rpc
         self.clock = clock

@@ -4,7 +4,7 @@ Delivery is at least once. After the store accepts a write, the owner dequeues i
 key was written again. If the owner dies in between, the next owner repeats the write. Each map has one call
 at a time, so that the writes of a key reach the store in order. The owner flushes only writes that the
 replicas have confirmed. An overdue write may stay unconfirmed throughout a split, so the owner flushes the
-write that it replaced instead. `retries.py` handles failed calls.
+write that it replaced instead, as for a hold (`held_rows.py`). `retries.py` handles failed calls.
 
 A write-through map has a queue only if it inherits one from a member or a dump with write-behind.
 """
@@ -92,8 +92,8 @@ class WriteBehind:
             if bookkeeping is None or not bookkeeping.pending:
                 continue
             keys: Collection[bytes] = bookkeeping.pending
-            if overdue := ownership.overdue(queue):
-                keys = [key for key in keys if _queued(ownership, queue, key, overdue)]
+            if (overdue := ownership.overdue(queue)) or self._stores.held:
+                keys = [key for key in keys if self._queued(ownership, queue, key, overdue)]
             if keys:
                 yield ownership, keys
 
@@ -133,7 +133,7 @@ class WriteBehind:
             if ownership is not None and ownership.serving:
                 if ownership not in overdue:
                     overdue[ownership] = ownership.overdue(queue)
-                if (entry := _queued(ownership, queue, key, overdue[ownership])) is not None:
+                if (entry := self._queued(ownership, queue, key, overdue[ownership])) is not None:
                     found.append((ownership, key, entry))
         return found
 
@@ -241,9 +241,6 @@ class WriteBehind:
                 )
                 if replication.stalled or replication.awaits_dumps:
                     break
-                if due_at < math.inf:  # A shutdown cannot wait for a request.
-                    is_held = self._stores.held.is_held
-                    batch = [one for one in batch if not is_held(store.map, one[1])]
                 calls = store.group_by_call(batch, lambda one: one[2].value == DELETED)
                 try:
                     while calls and not replication.stalled:
@@ -311,7 +308,13 @@ class WriteBehind:
             one
             for one, write in zip(found, writes, strict=True)
             if (write is None or _stands(write)) and self._stores.may_write(one[0])
+            if not self._is_held(queue, *one)
         ]
+
+    def _is_held(self, queue: str, ownership: Ownership, key: bytes, entry: Entry) -> bool:
+        """Return whether a write counts as confirmed only because its last backup was dropped."""
+        hold = self._stores.held.find(ownership, queue, key)
+        return hold is not None and entry is not hold.replaced
 
     def _dequeue(self, store: Store, batch: list[Waiting]) -> None:
         """Dequeue flushed writes on all replicas, except for keys that were written again."""
@@ -322,27 +325,32 @@ class WriteBehind:
         for ownership, key, entry in batch:
             if self._replication.owned.get(ownership.partition) is not ownership:
                 continue  # The next owner repeats the write.
-            held = _queued(ownership, queue, key, overdue[ownership])
+            held = self._queued(ownership, queue, key, overdue[ownership])
             if held is None or held.version != entry.version:
                 continue
             tombstone = Entry(None, entry.hlc, entry.origin, ends_at)
+            if hold := self._stores.held.find(ownership, queue, key):
+                hold.replaced = None
             if key in overdue[ownership]:
                 write, index = overdue[ownership][key]
                 write.replace_before(index, tombstone)
-            else:
+            elif hold is None:
                 changes.setdefault(ownership, []).append((queue, key, tombstone))
         for ownership, done in changes.items():
             self._commits.commit(ownership, done, merging=True)
 
-
-def _queued(ownership: Ownership, queue: str, key: bytes, overdue: Overdue) -> Entry | None:
-    """Return the write that waits for a key, disregarding overdue ones."""
-    if key in overdue:
-        write, index = overdue[key]
-        entry = write.before[index]
-    else:
-        entry = ownership.replica.entry(queue, key)
-    return None if entry is None or entry.value is None else entry
+    def _queued(
+        self, ownership: Ownership, queue: str, key: bytes, overdue: Overdue
+    ) -> Entry | None:
+        """Return the write that waits for a key, disregarding overdue and held ones."""
+        if key in overdue:
+            write, index = overdue[key]
+            entry = write.before[index]
+        elif hold := self._stores.held.find(ownership, queue, key):
+            entry = hold.replaced
+        else:
+            entry = ownership.replica.entry(queue, key)
+        return None if entry is None or entry.value is None else entry
 
 
 def _unpacked(entry: Entry) -> tuple[bytes | None, int]:

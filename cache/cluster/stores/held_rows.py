@@ -7,58 +7,95 @@ A store keeps no operation records, so an increment could count twice:
 
 An owner that loses its last backup therefore fails its unconfirmed writes, and *holds* their rows. The
 writes stay applied, but no background task stores them. The key's next request ends the hold, because it
-comes from this side of the split. That is usually the caller's retry.
+comes from this side of the split. That is usually the caller's retry. A merge ends it, too.
+
+A hold must not end earlier, because the row would then overwrite the later writes of the other side.
 """
 
 from __future__ import annotations
 
-import math
+from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import Final
 
 from cache.cluster.config.maps import INTENTS, QUEUE
+from cache.cluster.ids import MemberId
+from cache.cluster.partitions.table import Table
 from cache.cluster.replication.differences import Key
+from cache.cluster.replication.entries import Entry
 from cache.cluster.replication.ownership import Ownership, PendingWrite
 from cache.cluster.replication.service import ReplicationService
-from cache.cluster.stores.intents import INTENT_LIFETIME
 from cache.errors import IndeterminateError
 
-HOLD_SECONDS: Final = INTENT_LIFETIME
-"""Maximum seconds of a hold. An intent has expired by then, and a queued write goes to the store."""
+MERGE_SECONDS: Final = 60.0
+"""Seconds for which a hold outlasts the return of its backup, so that later writes can arrive."""
+
+
+@dataclass(slots=True)
+class HeldRow:
+    """A queued write or an intent that must not reach its store."""
+
+    version: tuple[int, int]
+    replaced: Entry | None
+    """The confirmed queue entry that the write has replaced, until the store has it."""
+    backups: Sequence[MemberId]
+    until: float
 
 
 class HeldRows:
-    """The keys of one member whose writes wait for a request, before they may reach a store."""
+    """The holds of one member, by the name of the queue or of the intents, and the key."""
 
     def __init__(self, replication: ReplicationService) -> None:
         self._now = replication.clock.monotonic
-        self._until: dict[Key, float] = {}
+        self._lifetime = replication.config.tombstone_lifetime
+        self._holds: dict[Key, HeldRow] = {}
         replication.on_left_alone = self._hold
+        replication.on_table(self._on_table)
+
+    def __bool__(self) -> bool:
+        return bool(self._holds)
 
     def _hold(self, ownership: Ownership) -> None:
-        now = self._now()
-        for key in [key for key, until in self._until.items() if until <= now]:
-            del self._until[key]
+        now, backups = self._now(), ownership.row.replicas[1:]
+        self._holds = {key: hold for key, hold in self._holds.items() if hold.until > now}
+        confirmed: dict[Key, Entry | None] = {}
         for write in ownership.writes():
-            if keys := _unstored_keys(write):
-                self._until.update(dict.fromkeys(keys, now + HOLD_SECONDS))
-                if write.error is None:
-                    write.time_out(IndeterminateError("the owner lost its backup during the write"))
+            unstored = _unstored(write)
+            for key, entry, before in unstored:
+                replaced = confirmed.setdefault(key, before)
+                self._holds[key] = HeldRow(entry.version, replaced, backups, now + self._lifetime)
+            if unstored and write.error is None:
+                write.time_out(IndeterminateError("the owner lost its backup during the write"))
 
-    def is_held(self, map_name: str, key: bytes) -> bool:
-        """Return whether background tasks must not store a key yet."""
-        return self._now() < self._until.get((map_name, key), -math.inf)
+    def _on_table(self, old: Table, new: Table) -> None:
+        returned = new.addresses.keys() - old.addresses.keys() if self._holds else set()
+        for hold in self._holds.values():
+            if not returned.isdisjoint(hold.backups):
+                hold.until = min(hold.until, self._now() + MERGE_SECONDS)
+
+    def find(self, ownership: Ownership, name: str, key: bytes) -> HeldRow | None:
+        """Return the hold of a key in the queue or the intents `name`, if it has one."""
+        if (hold := self._holds.get((name, key))) is None:
+            return None
+        entry = ownership.replica.entry(name, key)
+        is_same = entry is not None and entry.value is not None and entry.version == hold.version
+        if is_same and self._now() < hold.until:
+            return hold
+        del self._holds[name, key]
+        return None
 
     def release(self, map_name: str, key: bytes) -> None:
         """End the hold of a key, if it has one."""
-        if self._until:
-            self._until.pop((map_name, key), None)
+        if self._holds:
+            self._holds.pop((QUEUE + map_name, key), None)
+            self._holds.pop((INTENTS + map_name, key), None)
 
 
-def _unstored_keys(write: PendingWrite) -> list[Key]:
-    """Return the keys that an unconfirmed write has queued for a store, or has given an intent."""
+def _unstored(write: PendingWrite) -> list[tuple[Key, Entry, Entry | None]]:
+    """Return the queue entries and intents of an unconfirmed write, each with the entry that it replaced."""
     return [
-        (name.removeprefix(QUEUE).removeprefix(INTENTS), key)
-        for name, key, entry in write.changes
+        ((name, key), entry, before)
+        for (name, key, entry), before in zip(write.changes, write.before, strict=False)
         if not (write.is_over or write.merging)
         if entry.value is not None and name.startswith((QUEUE, INTENTS))
     ]

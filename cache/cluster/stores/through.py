@@ -447,6 +447,11 @@ class WriteThrough:
         name, now, owned = intents_of(map_name), self._now(), self._replication.owned.values()
         return [(one.partition, key) for one in owned for key in one.replica.keys(name, now)]
 
+    def _is_held(self, map_name: str, place: Place) -> bool:
+        if (ownership := self._replication.owned.get(place[0])) is None:
+            return False
+        return self._stores.held.find(ownership, intents_of(map_name), place[1]) is not None
+
     def below_intent(self, ownership: Ownership, invalidation: Change) -> Change:
         """Return `invalidation` with a version below the key's unfinished write, if there is one.
 
@@ -510,7 +515,7 @@ class WriteThrough:
             with suppress(CacheError):  # `locked` reports a damaged intent.
                 self._invalidate(map_name, self._begun(map_name, places))
             for place in places:
-                if self._stores.held.is_held(map_name, place[1]):
+                if self._is_held(map_name, place):
                     continue
                 try:
                     async with self.locked(map_name, [place], self._stores.deadline()):

@@ -11,7 +11,7 @@ import pytest
 
 from cache.cluster import GossipConfig, Node, StoreConfig
 from cache.cluster.replication.repair import Repair
-from cache.cluster.stores.held_rows import HOLD_SECONDS
+from cache.cluster.stores.held_rows import MERGE_SECONDS
 from cache.errors import ResultLostError
 from cache.testing import RecordingStore, TestCluster, run_cluster
 from tests.integration.inside import node_of, replicas_of_first
@@ -297,12 +297,60 @@ def test_a_write_without_a_retry_is_held_only_if_its_backup_may_still_run(
         await cluster.sleep(5.0)
 
         assert (101 if has_crashed else 100) == rows.rows["ada"]
-        await cluster.sleep(HOLD_SECONDS)
+        await cluster.sleep(150.0)
         total = 101 if has_crashed or write == "behind" else 100
         assert (total, total) == (
             rows.rows["ada"],
             await cluster.member(owner).map("users").get("ada"),
         )
         await asyncio.gather(counting, return_exceptions=True)
+
+    run_cluster(scenario, **rows.settings(write), tombstone_lifetime=150.0)
+
+
+@pytest.mark.parametrize("ending", ["merge", "stop"])
+def test_a_held_write_overwrites_no_later_write_of_the_other_side(write: Mode, ending: str) -> None:
+    rows = Rows(compares=False)
+
+    async def scenario(cluster: TestCluster) -> None:
+        owner, _, caller = _roles(cluster)
+        users = cluster.member(caller).map("users")
+        counting = asyncio.ensure_future(users.incr("ada"))
+        await cluster.sleep(0.01)
+        cluster.isolate(owner)
+        assert [101, True] == [await counting, await users.delete("ada")]
+
+        await (cluster.sleep(200.0) if ending == "merge" else cluster.remove_member(owner))
+        await _merge(cluster)
+
+        assert ({}, None) == (rows.rows, await users.get("ada"))
+
+    run_cluster(scenario, **rows.settings(write))
+
+
+def test_a_hold_delays_no_acknowledged_write_and_ends_when_the_backup_returns(
+    write: Mode,
+) -> None:
+    """The store is down until the hold has begun. The caller is the backup, so no retry arrives."""
+    rows = Rows()
+
+    async def scenario(cluster: TestCluster) -> None:
+        owner, backup, _ = _roles(cluster)
+        rows.is_down = write == "behind"
+        await cluster.member(owner).map("users").set("ada", 1)
+        cluster.link(backup, owner, latency=0.1)
+        setting = asyncio.ensure_future(cluster.member(backup).map("users").set("ada", 2))
+        await cluster.sleep(0.05)
+        await cluster.pause(backup)
+        await cluster.sleep(10.0)
+
+        rows.is_down = False
+        await cluster.sleep(40.0)
+        assert 1 == rows.rows["ada"]
+
+        await cluster.resume(backup)
+        await asyncio.gather(setting, return_exceptions=True)
+        await cluster.sleep(MERGE_SECONDS + 20.0)
+        assert 2 == rows.rows["ada"] == await cluster.member(owner).map("users").get("ada")
 
     run_cluster(scenario, **rows.settings(write))
