@@ -238,6 +238,7 @@ class Leaving:
             )
         await self._share_table(deadline, is_last=is_last)
         await self._finder.withdraw()
+        await self._replication.rpc.until_replies_are_sent(deadline)  # The leave ends all calls.
         await self._membership.leave()
         return DrainReceipt(
             complete=remaining == queued == voting == 0,

@@ -9,6 +9,7 @@ from cache.cluster.loads.messages import BeginLoad, EndLoad, RenewLoad
 from cache.cluster.locks.messages import AcquireLock, CheckLock, ReleaseLock, RenewLock
 from cache.cluster.maps.messages import (
     ClearEntries,
+    CountEntries,
     DeleteMany,
     Execute,
     Get,
@@ -23,12 +24,23 @@ from cache.cluster.maps.messages import (
 )
 from cache.cluster.near.messages import GetNear
 from cache.cluster.partitions.table import Table
+from cache.cluster.queries.messages import ScanEntries
+from cache.cluster.topics.messages import AppendMessage
 from cache.cluster.transport.messages import Traced
 from cache.cluster.wire.encoding import decode_request
 
 _ON_ONE_KEY = (
-    *(Get, GetEntry, GetNear, TimeToLive, Set, Modify, Execute),
+    *(Get, GetEntry, GetNear, TimeToLive, Set, Modify, Execute, AppendMessage),
     *(BeginLoad, RenewLoad, EndLoad, AcquireLock, RenewLock, ReleaseLock, CheckLock),
+)
+_ON_PARTITIONS = (
+    GetMany,
+    SetMany,
+    DeleteMany,
+    ClearEntries,
+    InvalidateTags,
+    CountEntries,
+    ScanEntries,
 )
 
 
@@ -44,7 +56,7 @@ def _partitions_of(request: object) -> Sequence[int]:
         return ()
     if isinstance(request, _ON_ONE_KEY):
         return (request.partition,)
-    if isinstance(request, GetMany | SetMany | DeleteMany | ClearEntries | InvalidateTags):
+    if isinstance(request, _ON_PARTITIONS):
         return request.partitions
     if isinstance(request, Pipelined | Traced):
         bodies = request.requests if isinstance(request, Pipelined) else [request.request]

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final, TypeVar
 
 import msgspec
@@ -74,8 +75,8 @@ ATTEMPT_MIN: Final = 0.001
 SILENT: Final = (OperationTimeoutError, StalledLinkError)
 """Errors of an attempt whose member does not respond."""
 
-FORMER_OWNER_TIMEOUT: Final = 0.2
-"""Seconds for which a member may still respond to earlier calls after a table has named the next owner."""
+FORMER_OWNER_INTERVAL: Final = 0.14
+"""Seconds between the pings of a former owner while calls wait for it. A reroute takes at most two."""
 
 READ_TIMEOUT: Final = 1.0
 """Seconds an owner has to respond to a read before the router tries a backup. The timeout doubles with each
@@ -133,6 +134,7 @@ class Router:
         """The calls that wait to retry. With one shared future, each timeout would scan all of them."""
         site.on_table(self._on_table)
         self._closed = False
+        self._watches_former_owners = False
         self._has_peers = True
         self.read_through = [name for name, store in config.stores.items() if store.read]
         """See `ClusterView.read_through`. A client learns it from the members."""
@@ -206,15 +208,19 @@ class Router:
         self._retrying.wake_all()
         if self._next_table is not None and not self._next_table.done():
             self._next_table.set_result(None)
-        if old.owners != new.owners:
-            asyncio.get_running_loop().call_later(FORMER_OWNER_TIMEOUT, self._fail_misdirected, new)
+        if old.owners != new.owners and not self._watches_former_owners:
+            self._watches_former_owners = True
+            asyncio.get_running_loop().call_soon(self._check_former_owners)
 
-    def _fail_misdirected(self, table: Table) -> None:
-        """Let the calls to former owners retry. A later table may have returned their partitions."""
-        current = self._tables.table
-        self.site.rpc.fail_calls(
-            lambda to, request: all(is_misdirected(one, to, request) for one in (table, current))
-        )
+    def _check_former_owners(self) -> None:
+        """Let the calls to silent former owners retry. The others keep waiting, and are checked again.
+
+        A retry would not do for a member that responds: it may have discarded a large result.
+        """
+        is_doubtful = partial(is_misdirected, self._tables.table)
+        self._watches_former_owners = self.site.rpc.fail_if_silent(is_doubtful)
+        if self._watches_former_owners:
+            asyncio.get_running_loop().call_later(FORMER_OWNER_INTERVAL, self._check_former_owners)
 
     async def call_owner(
         self, partition: int, request: Any, deadline: float | None = None, *, timeout_name: str = ""

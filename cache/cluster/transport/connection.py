@@ -23,6 +23,7 @@ from cache.cluster.transport.handshake import Handshake, HandshakeState, quote
 from cache.cluster.transport.in_place import InPlace
 from cache.cluster.transport.messages import Hello
 from cache.cluster.transport.seals import Opener, Sealer, is_of_same_user, seal_large
+from cache.cluster.transport.throughput import Traffic
 from cache.cluster.wire import frames
 from cache.cluster.wire.encoding import encode_apart
 from cache.cluster.wire.out_of_band import OUT_OF_BAND_BYTES_MIN, M, OutOfBand, attach
@@ -141,7 +142,7 @@ class Connection(asyncio.Protocol):
         self.has_received = False
         """Whether data has arrived since this flag was last cleared."""
         self.batch_bytes = 0
-        self._exchanged_bytes = 0
+        self._received_bytes = self._written_bytes = 0
         """Bytes that were received, or passed to the stream in a batch."""
         self.looks_at = 0
         """Number of upcoming messages to check for large values before encoding."""
@@ -225,7 +226,7 @@ class Connection(asyncio.Protocol):
         if self.ended or (self._may_defer and self.defer(data)):
             return
         self.has_received = True
-        self._exchanged_bytes += len(data)
+        self._received_bytes += len(data)
         # Marked as due, so that `send` does not schedule what happens at the end of this method.
         self._flush_is_due = True
         try:
@@ -255,7 +256,7 @@ class Connection(asyncio.Protocol):
 
     def _note_progress(self, size: int) -> None:
         self.has_received = True
-        self._exchanged_bytes += size
+        self._received_bytes += size
 
     def take_out_of_band(self, index: int, value: bytes) -> None:
         """Store an out-of-band value for the next message.
@@ -346,10 +347,11 @@ class Connection(asyncio.Protocol):
             return self.batch_bytes
         return self.batch_bytes + self.stream.get_write_buffer_size()
 
-    def carried_bytes(self) -> int:
-        """Return approximately how many bytes the stream has carried in both directions."""
+    def traffic(self) -> Traffic:
+        """Return the approximate byte counts of the stream."""
         in_kernel = 0 if self.stream is None else unacknowledged_bytes(self.stream)
-        return self._exchanged_bytes + self.batch_bytes - self.buffered_bytes() - in_kernel
+        waiting = self.buffered_bytes() - self.batch_bytes + in_kernel
+        return Traffic(self._received_bytes, self._written_bytes - waiting, waiting)
 
     def flush(self) -> None:
         """Write the batch now."""
@@ -365,7 +367,7 @@ class Connection(asyncio.Protocol):
         joined = self.batch_bytes <= JOIN_BYTES_MAX
         self._was_unbatched = len(batch) == 1
         self._batch = []
-        self._exchanged_bytes += self.batch_bytes
+        self._written_bytes += self.batch_bytes
         self.batch_bytes = 0
         if self.stream.is_closing():
             return

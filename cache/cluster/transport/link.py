@@ -258,11 +258,9 @@ class Link(Connection):
         """
         self.context.overloads.add()
         if self._open and self._pinged_at is None:
-            self._pinged_at, self.has_received = now, False
-            self._search_at = now + SILENCE_BEFORE_PING + self.round_trip + SILENCE_BEFORE_SEARCH
-            self.ping()
+            self._probe(now)
         # A healthy peer that holds long polls gets pings, too, and needs a round trip to respond.
-        allowed = self.round_trip + SILENCE_BEFORE_SEARCH
+        allowed = self._response_time()
         is_ping_recent = self._pinged_at is not None and now - self._pinged_at < allowed
         kind = StalledLinkError if self.is_unresponsive and not is_ping_recent else OverloadedError
         return kind(f"{self.address}: {reason}")
@@ -366,7 +364,7 @@ class Link(Connection):
         soonest = math.inf
         over: list[int] = []
         if self._pending:
-            self.throughput.measure(now, self.carried_bytes())
+            self.throughput.measure(now, self.traffic())
         busy_until = self.throughput.busy_until
         for request_id, (future, own_deadline, is_patient, _) in self._pending.items():
             deadline = max(own_deadline, busy_until) if is_patient else own_deadline
@@ -381,13 +379,38 @@ class Link(Connection):
             self._watch_silence(now)
         return min(soonest, now + SILENCE_BEFORE_PING) if is_one_way_pending else soonest
 
-    def fail_calls(self, is_pointless: Callable[[Address, Request], bool]) -> None:
-        """Fail the calls whose address and request satisfy `is_pointless`."""
-        for request_id, (future, *_, request) in list(self._pending.items()):
-            if not future.done() and is_pointless(self.address, request):
-                kind = UnavailableError if request_id in self._unsent else ReroutedError
-                future.set_exception(self._error(kind, "another member has taken over"))
-                self._time_out(request_id)
+    def fail_if_silent(self, is_doubtful: Callable[[Address, Request], bool], now: float) -> bool:
+        """Fail the calls that satisfy `is_doubtful` if the peer has missed a ping. Otherwise ping it.
+
+        Returns:
+            Whether such calls are still pending.
+        """
+        doubtful = {
+            request_id: future
+            for request_id, (future, *_, request) in self._pending.items()
+            if not future.done() and is_doubtful(self.address, request)
+        }
+        if not doubtful:
+            return False
+        if self._open and (self._pinged_at is None or self.has_received):
+            self._probe(now)
+        if self._pinged_at is not None and now - self._pinged_at < self._response_time():
+            return True
+        for request_id, future in doubtful.items():
+            kind = UnavailableError if request_id in self._unsent else ReroutedError
+            future.set_exception(self._error(kind, "another member has taken over"))
+            self._time_out(request_id)
+        return False
+
+    def _response_time(self) -> float:
+        """Return the seconds in which a healthy peer responds to a ping."""
+        return self.round_trip + SILENCE_BEFORE_SEARCH
+
+    def _probe(self, now: float) -> None:
+        """Ping the peer before `SILENCE_BEFORE_PING` has passed, and watch for its response."""
+        self._pinged_at, self.has_received = now, False
+        self._search_at = now + SILENCE_BEFORE_PING + self.round_trip + SILENCE_BEFORE_SEARCH
+        self.ping()
 
     def _time_out(self, request_id: int) -> None:
         future, *_ = self._pending.pop(request_id)

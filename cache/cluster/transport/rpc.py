@@ -61,6 +61,9 @@ With the timings of `lan()`, a hung member is dead by then.
 CLOSE_TIME: Final = 0.25
 """Seconds that `close` gives to bytes still to be written."""
 
+BACKLOG_BYTES: Final = 16 * 1024
+"""Undelivered replies above this size delay a leave. The next owner still has smaller results."""
+
 M = TypeVar("M", bound=msgspec.Struct)
 
 
@@ -323,10 +326,11 @@ class RpcEndpoint:
         """Return whether a link reaches the member that advertises `to`, and awaits no response to a ping."""
         return (link := self._links.get(to)) is not None and not link.is_unresponsive
 
-    def fail_calls(self, is_pointless: Callable[[Address, Request], bool]) -> None:
-        """Fail the pending calls whose address and request satisfy `is_pointless`, so that callers retry."""
-        for link in list(self._links.values()):
-            link.fail_calls(is_pointless)
+    def fail_if_silent(self, is_doubtful: Callable[[Address, Request], bool]) -> bool:
+        """Call `Link.fail_if_silent` on all links; return whether doubtful calls are still pending."""
+        now = self._clock.monotonic()
+        waiting = [link.fail_if_silent(is_doubtful, now) for link in list(self._links.values())]
+        return any(waiting)
 
     def open_link(self, to: Address) -> object | None:
         """Return the identity of the open link to `to`, or None. Only an open link keeps calls in order."""
@@ -374,6 +378,15 @@ class RpcEndpoint:
         for connection in connections:
             if connection.stream is not None:
                 abort_stream(connection.stream)
+
+    async def until_replies_are_sent(self, deadline: float) -> None:
+        """Wait while a backlog of replies shrinks, at most until the instant `deadline`."""
+        before = math.inf
+        while BACKLOG_BYTES < (waiting := sum(c.traffic().waiting for c in self._inbound)) < before:
+            if (seconds := deadline - self._clock.monotonic()) <= 0:
+                return
+            before = waiting
+            await asyncio.sleep(min(seconds, CLOSE_TIME))
 
     def _connect(self, to: Address) -> Link:
         link = self._links[to] = self._dial(to, None)

@@ -9,7 +9,7 @@ from unittest.mock import patch
 
 import pytest
 
-from cache.cluster import Node
+from cache.cluster import LimitsConfig, Node
 from cache.cluster.transport.detours import Detours
 from cache.testing import TestCluster, run_cluster
 from tests.integration.inside import node_of, run_on
@@ -63,3 +63,30 @@ def test_a_call_follows_the_table_although_the_former_owner_lives(name: str) -> 
 
     with patch.object(Detours, "search", lambda *_: None):  # A tunnel would end the wait, too.
         run_cluster(scenario, size=3, partition_count=1)
+
+
+@pytest.mark.parametrize("leaves", [False, True])
+def test_a_migration_discards_no_reply_that_the_former_owner_still_sends(*, leaves: bool) -> None:
+    """The values exceed the memory for results, so a retry could not return them."""
+    value = bytes(400_000)
+
+    async def pop_all(node: Node) -> list[object]:
+        async with node.map("users").pipeline() as batch:
+            popped = [batch.pop(key) for key in KEYS]
+        return [one.result() for one in popped]
+
+    async def scenario(cluster: TestCluster) -> None:
+        caller = await cluster.add_member(data=False)
+        await cluster.wait_for_convergence()
+        await caller.map("users").set_many(dict.fromkeys(KEYS, value))
+        cluster.link(0, caller.index, bandwidth=12.5e6)
+        popping = asyncio.ensure_future(caller.run(pop_all))
+        await cluster.sleep(0.01)
+
+        await cluster.add_member()
+        if leaves:
+            await cluster.remove_member(0)
+
+        assert [value] * len(KEYS) == await popping
+
+    run_cluster(scenario, size=1, limits=LimitsConfig(memory_bytes_max=64 * 2**20))

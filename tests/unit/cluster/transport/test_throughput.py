@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from cache.cluster.transport.base import unacknowledged_bytes
-from cache.cluster.transport.throughput import BUSY_BANDWIDTH, BUSY_SECONDS, Throughput
+from cache.cluster.transport.throughput import BUSY_BANDWIDTH, BUSY_SECONDS, Throughput, Traffic
 
 
 @pytest.mark.parametrize(("share", "is_busy"), [(0.9, False), (1.1, True)])
@@ -17,7 +17,7 @@ def test_a_link_is_busy_from_a_certain_bandwidth(share: float, *, is_busy: bool)
     throughput = Throughput(0.0)
 
     for second in range(1, 10):
-        throughput.measure(second, int(second * share * BUSY_BANDWIDTH))
+        throughput.measure(second, Traffic(0, int(second * share * BUSY_BANDWIDTH), 2**30))
 
     assert is_busy == (throughput.busy_until > 9)
 
@@ -25,9 +25,18 @@ def test_a_link_is_busy_from_a_certain_bandwidth(share: float, *, is_busy: bool)
 def test_a_fast_link_stays_busy_only_briefly_after_its_last_data() -> None:
     throughput = Throughput(0.0)
 
-    throughput.measure(1.0, 100 * BUSY_BANDWIDTH)
+    throughput.measure(1.0, Traffic(100 * BUSY_BANDWIDTH, 0, 0))
 
     assert 1.0 + BUSY_SECONDS == throughput.busy_until
+
+
+def test_a_link_is_not_busy_while_a_frozen_peer_takes_each_write_at_once() -> None:
+    throughput = Throughput(0.0)
+
+    for second in range(1, 5):
+        throughput.measure(second, Traffic(0, second * 2 * BUSY_BANDWIDTH, 0))
+
+    assert throughput.busy_until < 4
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux reports a socket's queue")
