@@ -84,6 +84,7 @@ def test_a_row_loaded_after_an_invalidation_hides_no_write_of_a_late_host(tmp_pa
         rows.is_down = False
         await (await cluster.restart(0)).run(_load_invalidate_and_load)
         users = (await cluster.restart(1)).map("users")
+        await cluster.sleep(2.0)  # Until then, the early host rejects increments of loaded rows.
 
         assert [101] * len(KEYS) == [await users.incr(key) for key in KEYS]
 
