@@ -16,6 +16,7 @@ from cache.cluster.maps.messages import (
     GetEntry,
     GetMany,
     InvalidateTags,
+    Modification,
     Modify,
     Pipelined,
     Set,
@@ -23,6 +24,7 @@ from cache.cluster.maps.messages import (
     TimeToLive,
 )
 from cache.cluster.near.messages import GetNear
+from cache.cluster.owner.builtin import INCREMENTS
 from cache.cluster.partitions.table import Table
 from cache.cluster.queries.messages import ScanEntries
 from cache.cluster.topics.messages import AppendMessage
@@ -45,8 +47,14 @@ _ON_PARTITIONS = (
 
 
 def is_misdirected(table: Table, to: Address, request: object) -> bool:
-    """Return whether `table` names another owner than the member at `to` for a part of `request`."""
-    owners = (table.owners[partition] for partition in _partitions_of(request))
+    """Return whether `table` names another owner than the member at `to` for a part of `request`.
+
+    A write that may return a large value never counts, because the next owner may have discarded it.
+    """
+    parts = _parts_of(request)
+    if any(map(_may_lose_result, parts)):
+        return False
+    owners = (table.owners[partition] for part in parts for partition in _partitions_of(part))
     return any(owner is not None and table.addresses.get(owner) != to for owner in owners)
 
 
@@ -58,7 +66,17 @@ def _partitions_of(request: object) -> Sequence[int]:
         return (request.partition,)
     if isinstance(request, _ON_PARTITIONS):
         return request.partitions
+    return ()
+
+
+def _parts_of(request: object) -> list[object]:
     if isinstance(request, Pipelined | Traced):
         bodies = request.requests if isinstance(request, Pipelined) else [request.request]
-        return [one for body in bodies for one in _partitions_of(decode_request(body))]
-    return ()
+        return [part for body in bodies for part in _parts_of(decode_request(body))]
+    return [request]
+
+
+def _may_lose_result(request: object) -> bool:
+    if isinstance(request, Execute):
+        return request.function not in INCREMENTS
+    return isinstance(request, Modify) and request.name == Modification.POP

@@ -215,7 +215,7 @@ class Router:
     def _check_former_owners(self) -> None:
         """Let the calls to silent former owners retry. The others keep waiting, and are checked again.
 
-        A retry would not do for a member that responds: it may have discarded a large result.
+        A retry would only repeat the transfer that a responding member is about to finish.
         """
         is_doubtful = partial(is_misdirected, self._tables.table)
         self._watches_former_owners = self.site.rpc.fail_if_silent(is_doubtful)

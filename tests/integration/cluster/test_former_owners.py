@@ -65,8 +65,8 @@ def test_a_call_follows_the_table_although_the_former_owner_lives(name: str) -> 
         run_cluster(scenario, size=3, partition_count=1)
 
 
-@pytest.mark.parametrize("leaves", [False, True])
-def test_a_migration_discards_no_reply_that_the_former_owner_still_sends(*, leaves: bool) -> None:
+@pytest.mark.parametrize("event", ["join", "cut", "leave"])
+def test_a_migration_discards_no_reply_that_the_former_owner_still_sends(event: str) -> None:
     """The values exceed the memory for results, so a retry could not return them."""
     value = bytes(400_000)
 
@@ -83,8 +83,13 @@ def test_a_migration_discards_no_reply_that_the_former_owner_still_sends(*, leav
         popping = asyncio.ensure_future(caller.run(pop_all))
         await cluster.sleep(0.01)
 
+        if event == "cut":
+            cluster.cut(0, caller.index)
         await cluster.add_member()
-        if leaves:
+        if event == "cut":
+            await cluster.sleep(0.5)
+            cluster.set_cuts([])
+        elif event == "leave":
             await cluster.remove_member(0)
 
         assert [value] * len(KEYS) == await popping
