@@ -325,8 +325,8 @@ class WriteBehind:
         for ownership, key, entry in batch:
             if self._replication.owned.get(ownership.partition) is not ownership:
                 continue  # The next owner repeats the write.
-            held = self._queued(ownership, queue, key, overdue[ownership])
-            if held is None or held.version != entry.version:
+            waiting = self._queued(ownership, queue, key, overdue[ownership])
+            if waiting is None or waiting.version != entry.version:
                 continue
             tombstone = Entry(None, entry.hlc, entry.origin, ends_at)
             if hold := self._stores.held.find(ownership, queue, key):

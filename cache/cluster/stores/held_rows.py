@@ -59,12 +59,14 @@ class HeldRows:
         now, backups = self._now(), ownership.row.replicas[1:]
         self._holds = {key: hold for key, hold in self._holds.items() if hold.until > now}
         confirmed: dict[Key, Entry | None] = {}
-        for write in ownership.writes():
-            unstored = _unstored(write)
-            for key, entry, before in unstored:
+        writes = [write for write in ownership.writes() if not write.is_over]
+        for write in writes:
+            for key, entry, before in _unstored(write):
                 replaced = confirmed.setdefault(key, before)
                 self._holds[key] = HeldRow(entry.version, replaced, backups, now + self._lifetime)
-            if unstored and write.error is None:
+        # This includes the repetition for a retry, which would otherwise acknowledge a held write.
+        for write in writes:
+            if write.error is None and any(change[:2] in confirmed for change in write.changes):
                 write.time_out(IndeterminateError("the owner lost its backup during the write"))
 
     def _on_table(self, old: Table, new: Table) -> None:
@@ -74,7 +76,7 @@ class HeldRows:
                 hold.until = min(hold.until, self._now() + MERGE_SECONDS)
 
     def find(self, ownership: Ownership, name: str, key: bytes) -> HeldRow | None:
-        """Return the hold of a key in the queue or the intents `name`, if it has one."""
+        """Return the hold of a key in the queue or the intents `name`. Discard one that has ended."""
         if (hold := self._holds.get((name, key))) is None:
             return None
         entry = ownership.replica.entry(name, key)
@@ -90,12 +92,17 @@ class HeldRows:
             self._holds.pop((QUEUE + map_name, key), None)
             self._holds.pop((INTENTS + map_name, key), None)
 
+    def release_queue(self, ownership: Ownership, map_name: str) -> None:
+        """End the holds of all queued writes of a map in one partition."""
+        for key in ownership.replica.entries(QUEUE + map_name) if self._holds else ():
+            self.release(map_name, key)
+
 
 def _unstored(write: PendingWrite) -> list[tuple[Key, Entry, Entry | None]]:
     """Return the queue entries and intents of an unconfirmed write, each with the entry that it replaced."""
     return [
         ((name, key), entry, before)
         for (name, key, entry), before in zip(write.changes, write.before, strict=False)
-        if not (write.is_over or write.merging)
+        if not write.merging
         if entry.value is not None and name.startswith((QUEUE, INTENTS))
     ]

@@ -10,6 +10,7 @@ from unittest.mock import patch
 import pytest
 
 from cache.cluster import GossipConfig, Node, StoreConfig
+from cache.cluster.replication import sending
 from cache.cluster.replication.repair import Repair
 from cache.cluster.stores.held_rows import MERGE_SECONDS
 from cache.errors import ResultLostError
@@ -354,3 +355,26 @@ def test_a_hold_delays_no_acknowledged_write_and_ends_when_the_backup_returns(
         assert 2 == rows.rows["ada"] == await cluster.member(owner).map("users").get("ada")
 
     run_cluster(scenario, **rows.settings(write))
+
+
+@pytest.mark.parametrize("call", ["clear", "set_many"])
+@pytest.mark.parametrize("seconds", [1.0, 2.8])
+def test_an_acknowledged_retry_is_never_held(write: Mode, call: str, seconds: float) -> None:
+    """The backup hangs. After `seconds` it is dropped, which is before or after the retry of a batch."""
+    rows = Rows()
+
+    async def scenario(cluster: TestCluster) -> None:
+        _, backup, caller = _roles(cluster)
+        users = cluster.member(caller).map("users")
+        await users.set("ada", 1)
+        await cluster.sleep(1.0)
+        await cluster.pause(backup)
+
+        with patch.object(sending, "CONFIRM_TIMEOUT", seconds):
+            await (users.clear() if call == "clear" else users.set_many({"ada": 2}))
+        await cluster.sleep(1.0)
+
+        assert ({} if call == "clear" else {"ada": 2}) == rows.rows
+        await cluster.resume(backup)
+
+    run_cluster(scenario, **rows.settings(write), gossip=SLOW_PROBES)
