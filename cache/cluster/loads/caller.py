@@ -51,7 +51,7 @@ from cache.errors import (
 )
 from cache.flights import Factory, Loaded, SingleFlight
 from cache.keys import Key
-from cache.load_attempts import Attempt
+from cache.load_attempts import LEASE_SECONDS, Attempt
 from cache.remote_errors import unpack_error
 from cache.unusable_values import LoadResult
 from cache.waits import current_waits
@@ -186,7 +186,10 @@ class Loader:
         new_attempt = partial(
             OwnerAttempt, access, self._flights, key=key, factory=factory, ttl=ttl, tags=tags
         )
-        for _ in range(LOADS_MAX):
+        gives_up_at = access.router.clock.monotonic() + 2 * LEASE_SECONDS
+        for count in range(LOADS_MAX):
+            if count > 1 and min_ttl < math.inf and access.router.clock.monotonic() > gives_up_at:
+                break  # A factory that blocks its loop loses every lease.
             with new_attempt(until=until) as attempt:
                 try:
                     raw = await attempt.acquire(needed_ttl)
@@ -206,7 +209,7 @@ class Loader:
                     # A former owner may have stored the value, if its response was lost.
                     fault = IndeterminateError(
                         f"a key of {access.name!r} may keep its old value, because its owner changed or its"
-                        f" lease ended during each of {LOADS_MAX} loads; repeat the call"
+                        f" lease ended during each of {count + 1} loads; repeat the call"
                     )
                 elif (value := self._unusable.read(access.decode, raw)) is not ABSENT:
                     self._counts.hits += is_counted(factory)
