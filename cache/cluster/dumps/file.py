@@ -102,6 +102,8 @@ class Header(_Record, frozen=True, tag=1):
     """Whether a dump that the writer's cluster lacked could still arrive. It stays valid in the next run."""
     lacks_dump: bool = False
     """The writer's `ReplicationService.lacks_dump`."""
+    hosts: dict[str, int] = {}
+    """The writer's `DumpFolder.hosts`."""
 
     def known_span(self) -> Span | None:
         """Return the dump's delete history in agreed time, or None if no majority has confirmed any time."""

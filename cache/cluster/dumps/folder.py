@@ -6,6 +6,7 @@ import errno
 import math
 import os
 import tempfile
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -167,6 +168,8 @@ class DumpFolder:
         self.footprint = Footprint()
         """The footprint with the most members among the dumps that the cluster has loaded."""
         self.awaited = AwaitedDumps()
+        self.hosts = Counter[str]()
+        """The number of data members on each host whose dumps may be awaited."""
         self.last_run: list[str] = []
         """Names of the other dumps that the found ones mention."""
         self.expects_late_dumps = False
@@ -283,6 +286,7 @@ class DumpFolder:
                 self._replication.hlc.next_timestamp(header.agreed)
             self.owned.update(header.owned)
             self.last_run += header.others
+            self.hosts |= Counter(header.hosts)
             self.expects_late_dumps |= header.expects_late_dumps
             self._replication.lacks_dump |= header.lacks_dump
             self.awaited.merge(header.awaited, self.clock.monotonic())

@@ -121,3 +121,5 @@ class StartProgress(WireMessage, frozen=True, tag=56):
     """Whether the requester's table may have owners that still lack the member's entries."""
     lacks_dump: bool = False
     """The member's `ReplicationService.lacks_dump`."""
+    hosts: dict[str, int] = msgspec.field(default_factory=dict)
+    """The member's `DumpFolder.hosts`."""

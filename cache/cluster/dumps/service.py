@@ -25,6 +25,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import Final
@@ -45,7 +46,7 @@ from cache.cluster.dumps.start import Phase, Start, common_history, history_of, 
 from cache.cluster.dumps.vote import ClockVote
 from cache.cluster.dumps.writing import DumpWriter, dump_name, other_data_members
 from cache.cluster.hlc import wall_of
-from cache.cluster.ids import Address, MemberId
+from cache.cluster.ids import Address, MemberId, parse_address
 from cache.cluster.membership.joining import JOIN_SECONDS
 from cache.cluster.membership.members import Member, MemberState
 from cache.cluster.membership.service import MembershipService
@@ -559,9 +560,19 @@ class Dumps:
         self._replication.lacks_dump |= self._awaits_dump() and not self.folder.is_only_host
 
     def _awaits_dump(self) -> bool:
-        """Return whether a named dump is missing. The last run also names members that still run."""
+        """Return whether a named dump is missing, and a host that may have it.
+
+        The last run also names members that still run, and members that have written no dump.
+        """
+        if not self.folder.hosts - self._hosts():
+            return False
         running = {dump_name(one.id) for one in self._membership.members()}
         return bool(self.folder.awaited.names(self._clock.monotonic()) - running)
+
+    def _hosts(self) -> Counter[str]:
+        """Return the number of live data members on each host."""
+        members = (one for one in self._membership.members() if one.holds_data)
+        return Counter(one.host or parse_address(one.address)[0] for one in members)
 
     def _expect_late_dumps(self, seconds: float) -> None:
         """Let deletes of absent keys leave tombstones for `seconds`, or a late dump would undo them.
@@ -766,6 +777,7 @@ class Dumps:
             footprint=self.folder.footprint,
             late_dumps_seconds=self._late_dumps_seconds(),
             lacks_dump=self._replication.lacks_dump,
+            hosts=dict(self.folder.hosts),
         )
 
     def _on_fetch_progress(self, message: FetchProgress, peer: Peer) -> Reply | Awaitable[Reply]:
@@ -868,6 +880,7 @@ class Dumps:
             self._expect_late_dumps(response.late_dumps_seconds)
             if self.folder.path is not None:
                 self._replication.lacks_dump |= response.lacks_dump
+                self.folder.hosts |= Counter(response.hosts)
                 self._hold.follow(response, self._awake())
                 self._apply_hold()
             version = epoch_of(self._replication.partitions.table.id)
@@ -991,6 +1004,9 @@ class Dumps:
         """Record that this member begins to leave: from now on other leavers may write dumps."""
         if self._opening is not None and self._opening.cancel() and not self._progress().was_last:
             self._await_dumps(self.folder.last_run)
+        if self._stage is Stage.SERVING and not self._replication.lacks_dump:
+            self.folder.hosts.clear()
+        self.folder.hosts |= self._hosts()
         self._stage = Stage.MIGRATING
         if self.folder.path is not None:
             self._replication.partitions.expects_dumps = True

@@ -493,6 +493,8 @@ class MapOwner:
         A counter that expires soon is exempt, so that rate limits work if that dump never arrives.
         The row of a write-behind store may lack that sum, and it never expires.
         """
+        if message.map in self.stores.through and message.map in self.stores.reading:
+            return  # The store has every acknowledged sum.
         held = replica.entry(message.map, message.key)
         if message.map in self.stores.behind:
             may_be_dumped = held is None or is_loaded(held)
@@ -612,13 +614,17 @@ class MapOwner:
         """Run one operation of a pipeline."""
         if (request.map, request.key) in run.broken:
             return UnavailableError("an earlier operation on the key failed")
+        reply_bytes = run.reply_bytes
         try:
             self._replication.check_same_epoch(request.partition, run.table)
             if run.peer is not None and _may_return_value(request):
                 self._reserve_reply(request, run)
-            return self._in_pipelines[type(request)](request, run.peer)
+            response = self._in_pipelines[type(request)](request, run.peer)
         except CacheError as error:
             return error
+        if isinstance(response, Value):  # A processor may return much less than its key's value.
+            run.reply_bytes = reply_bytes + len(response.value or b"")
+        return response
 
     def _reserve_reply(self, request: Part, run: _PipelineRun) -> None:
         """Raise `OverloadedError`, which callers retry, if the key's value makes the reply too large.

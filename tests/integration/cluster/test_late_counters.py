@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import shutil
 from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
@@ -156,6 +157,28 @@ def test_no_counter_continues_from_a_row_that_lacks_the_queued_sum(
 
 async def _increment(node: Node, key: int, ttl: float | None) -> object:
     return await node.map("shop").incr(key, ttl=ttl)
+
+
+def test_counters_are_accepted_once_all_hosts_are_back_without_the_dump(tmp_path: Path) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        shutil.rmtree(tmp_path / "2")
+        for index in (1, 2):
+            await _check_rejected(cluster)
+            await cluster.restart(index)
+        await cluster.sleep(2.0)
+
+        assert {1} == {await cluster.member(0).map("shop").incr(key) for key in KEYS}
+
+    _run(scenario, tmp_path)
+
+
+def test_a_write_through_counter_needs_no_dump(tmp_path: Path) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        shop = cluster.member(0).map("shop")
+
+        assert [101, 1] == [await shop.incr(0), await shop.incr("new")]
+
+    _run(scenario, tmp_path, stores={"shop": StoreConfig(store=RecordingStore(), write="through")})
 
 
 def test_a_missing_host_blocks_no_counter_if_the_others_have_every_partition(
