@@ -830,9 +830,9 @@ class Dumps:
         self.folder.uptime = max(
             [self._replication.partitions.stalls.uptime, *(one.uptime for one in responses)]
         )
-        may_be_loading = len(responses) < len(others) or any(
-            one.is_loading for one in (mine, *responses)
-        )
+        # A member that has joined during the requests may be loading, too.
+        may_be_loading = any(one.id not in by_member for one in (*others, *self._others()))
+        may_be_loading |= any(one.is_loading for one in (mine, *responses))
         if self._replication.lacks_dump and not (may_be_loading or self._awaits_dump()):
             self._replication.lacks_dump = False
         if not self._history.is_known and len(responses) == len(others):
