@@ -54,7 +54,7 @@ FEATURE_MUTATIONS: Final = (
     Mutation(
         "take a write out of the queue that came after the one that was stored",
         "WriteBehind._dequeue",
-        (drop("version"), assign("tombstone", "Entry(None, held.hlc, held.origin, ends_at)")),
+        (drop("version"), assign("tombstone", "Entry(None, waiting.hlc, waiting.origin, ends_at)")),
         BEHIND_LOAD,
     ),
 )

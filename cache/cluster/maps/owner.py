@@ -431,6 +431,7 @@ class MapOwner:
             if message.map in self.stores.reading:
                 self.stores.lost_records.check(message, ownership)
             return None
+        self.stores.held.release(message.map, message.key)
         reply = unpack_reply(done.result)
         if isinstance(reply, Failure):
             raise failure_to_exception(reply)
@@ -494,7 +495,7 @@ class MapOwner:
         The row of a write-behind store may lack that sum, and it never expires.
         """
         if message.map in self.stores.through and message.map in self.stores.reading:
-            return  # The store has every acknowledged sum.
+            return  # A sum reaches the store before it is acknowledged.
         held = replica.entry(message.map, message.key)
         if message.map in self.stores.behind:
             may_be_dumped = held is None or is_loaded(held)

@@ -154,7 +154,7 @@ class Removals:
         starts, has_store = key_starts(message.prefix), message.map in self._stores.writing
         with self._attempt(message.operation) as attempt:
             for ownership in self._admitted(message, attempt):
-                self._stores.held.release_queue(ownership, message.map)
+                self._stores.held.release_queue(ownership, message.map, starts)
                 self._stores.queue_intents(message.map, ownership)
                 self._leases.outdate_map(ownership.partition, message.map, starts)
                 if has_store and self._has_steps(ownership, message):

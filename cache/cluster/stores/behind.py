@@ -188,6 +188,7 @@ class WriteBehind:
         `is_last_chance`. Otherwise one bad row or steady writes would delay every shutdown, and the process
         might be killed before it has migrated or dumped anything.
         """
+        self._stores.held.release_merged()
         stores = self._stores.writing.values()
         await asyncio.gather(
             *(self._empty(store, deadline, is_last_chance=is_last_chance) for store in stores)

@@ -6,8 +6,10 @@ A store keeps no operation records, so an increment could count twice:
 2. The backup is promoted. It loads that sum, and runs the caller's retry.
 
 An owner that loses its last backup therefore fails its unconfirmed writes, and *holds* their rows. The
-writes stay applied, but no background task stores them. The key's next request ends the hold, because it
-comes from this side of the split. That is usually the caller's retry. A merge ends it, too.
+writes stay applied, but no background task stores them. The caller's retry ends the hold, because it
+comes from this side of the split. So do the key's next write and a change of owner.
+
+After a merge, the other side may have acknowledged the same write. The hold then ends soon, or at a stop.
 
 A hold must not end earlier, because the row would then overwrite the later writes of the other side.
 """
@@ -35,11 +37,13 @@ MERGE_SECONDS: Final = 60.0
 class HeldRow:
     """A queued write or an intent that must not reach its store."""
 
+    ownership: Ownership
     version: tuple[int, int]
     replaced: Entry | None
     """The confirmed queue entry that the write has replaced, until the store has it."""
     backups: Sequence[MemberId]
     until: float
+    has_merged: bool = False
 
 
 class HeldRows:
@@ -58,12 +62,13 @@ class HeldRows:
     def _hold(self, ownership: Ownership) -> None:
         now, backups = self._now(), ownership.row.replicas[1:]
         self._holds = {key: hold for key, hold in self._holds.items() if hold.until > now}
+        until = now + self._lifetime
         confirmed: dict[Key, Entry | None] = {}
         writes = [write for write in ownership.writes() if not write.is_over]
         for write in writes:
             for key, entry, before in _unstored(write):
                 replaced = confirmed.setdefault(key, before)
-                self._holds[key] = HeldRow(entry.version, replaced, backups, now + self._lifetime)
+                self._holds[key] = HeldRow(ownership, entry.version, replaced, backups, until)
         # This includes the repetition for a retry, which would otherwise acknowledge a held write.
         for write in writes:
             if write.error is None and any(change[:2] in confirmed for change in write.changes):
@@ -73,7 +78,7 @@ class HeldRows:
         returned = new.addresses.keys() - old.addresses.keys() if self._holds else set()
         for hold in self._holds.values():
             if not returned.isdisjoint(hold.backups):
-                hold.until = min(hold.until, self._now() + MERGE_SECONDS)
+                hold.until, hold.has_merged = min(hold.until, self._now() + MERGE_SECONDS), True
 
     def find(self, ownership: Ownership, name: str, key: bytes) -> HeldRow | None:
         """Return the hold of a key in the queue or the intents `name`. Discard one that has ended."""
@@ -81,7 +86,7 @@ class HeldRows:
             return None
         entry = ownership.replica.entry(name, key)
         is_same = entry is not None and entry.value is not None and entry.version == hold.version
-        if is_same and self._now() < hold.until:
+        if is_same and hold.ownership is ownership and self._now() < hold.until:
             return hold
         del self._holds[name, key]
         return None
@@ -92,10 +97,20 @@ class HeldRows:
             self._holds.pop((QUEUE + map_name, key), None)
             self._holds.pop((INTENTS + map_name, key), None)
 
-    def release_queue(self, ownership: Ownership, map_name: str) -> None:
-        """End the holds of all queued writes of a map in one partition."""
+    def release_queue(self, ownership: Ownership, map_name: str, starts: tuple[bytes, ...]) -> None:
+        """End the holds of one partition's queued writes whose keys begin with one of `starts`."""
         for key in ownership.replica.entries(QUEUE + map_name) if self._holds else ():
-            self.release(map_name, key)
+            if key.startswith(starts):
+                self.release(map_name, key)
+
+    def release_merged(self) -> None:
+        """End the holds whose backups have returned."""
+        self._holds = {key: hold for key, hold in self._holds.items() if not hold.has_merged}
+
+    def count(self, name: str) -> int:
+        """Return approximately how many writes of the queue `name` are held."""
+        now = self._now()
+        return sum(key[0] == name and hold.until > now for key, hold in self._holds.items())
 
 
 def _unstored(write: PendingWrite) -> list[tuple[Key, Entry, Entry | None]]:

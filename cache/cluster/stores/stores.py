@@ -400,7 +400,6 @@ class Stores:
         """
         ownership = self._replication.admit(partition, frees=frees)
         if map_name in self.behind:
-            self.held.release(map_name, key)
             if self.queue_intents(map_name, ownership):
                 raise UnavailableError(f"map {map_name!r} first finished earlier writes")
             waiting = ownership.replica.entry(queue_of(map_name), key)
@@ -499,7 +498,10 @@ class Stores:
         return self._replication.budget.usage.of(queue_of(store.map)).pending
 
     def _is_queue_full(self, store: Store) -> bool:
-        return self._queued(store) >= store.config.queue_max
+        excess = self._queued(store) - store.config.queue_max
+        return excess >= 0 and excess >= self.held.count(
+            queue_of(store.map)
+        )  # No flush frees those.
 
     def _check_capacity(self, store: Store) -> None:
         if self._is_queue_full(store):

@@ -378,3 +378,62 @@ def test_an_acknowledged_retry_is_never_held(write: Mode, call: str, seconds: fl
         await cluster.resume(backup)
 
     run_cluster(scenario, **rows.settings(write), gossip=SLOW_PROBES)
+
+
+@pytest.mark.parametrize("isolated", range(3))
+def test_a_stop_after_a_merge_stores_what_the_other_side_has_acknowledged(
+    write: Mode, isolated: int
+) -> None:
+    """The backup has the first attempt. The store is down from then on, until the merge is over."""
+    rows, values = Rows(), dict.fromkeys(range(30), 2)
+
+    async def scenario(cluster: TestCluster) -> None:
+        users = (await cluster.add_member(data=False)).map("users")
+        await cluster.wait_for_convergence()
+        await users.set_many(dict.fromkeys(values, 1))
+        await cluster.sleep(1.0)
+        rows.is_down = write == "behind"
+        for other in {0, 1, 2} - {isolated}:
+            cluster.link(isolated, other, latency=0.02)
+        setting = asyncio.ensure_future(users.set_many(values))
+        await cluster.sleep(0.01)
+        cluster.isolate(isolated)
+        await setting
+        await _merge(cluster)
+        rows.is_down = False
+
+        await asyncio.gather(*map(cluster.remove_member, range(3)))
+
+        assert values == {key: rows.rows[key] for key in values}
+
+    run_cluster(scenario, **rows.settings(write, partition_count=12))
+
+
+async def _clear_another_namespace(node: Node) -> object:
+    return await node.map("users").namespace("other").clear()
+
+
+async def _add(node: Node) -> object:
+    return await node.map("users").add("ada", 5)
+
+
+@pytest.mark.parametrize("call", [_clear_another_namespace, _add])
+def test_a_call_that_does_not_write_the_key_ends_no_hold(write: Mode, call: Call) -> None:
+    rows = Rows()
+
+    async def scenario(cluster: TestCluster) -> None:
+        owner, _, caller = _roles(cluster)
+        counting = asyncio.ensure_future(cluster.member(caller).run(_increment))
+        await cluster.sleep(0.01)
+        cluster.isolate(owner)
+        await cluster.sleep(0.05)
+        await cluster.member(owner).map("other").set("key", 1)
+
+        await cluster.member(owner).run(call)
+
+        assert 101 == await counting
+        cluster.heal()
+
+    if write == "through" and call is _add:
+        pytest.skip("write-through finishes a key's intent before any update")
+    run_cluster(scenario, **rows.settings(write))
