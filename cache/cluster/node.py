@@ -569,7 +569,7 @@ class Node:
         is_leaving = self._draining.locked() or self._drain_result is not None
         if is_leaving and not any(one.holds_data and not one.leaving for one in siblings):
             return "not ready: the member is leaving"
-        # A rollout stops the next member when this one is ready. A replaced worker is no such step.
+        # A rollout stops the next pod when this one is ready. Only a pod's oldest worker waits.
         local = self._services.membership.local()
         pod = [one for one in siblings if tagged_hostname(one.tags) == tagged_hostname(local.tags)]
         is_first = not any(one.holds_data and one.seniority < local.seniority for one in pod)

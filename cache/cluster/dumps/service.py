@@ -560,7 +560,7 @@ class Dumps:
         self._replication.lacks_dump |= self._awaits_dump() and not self.folder.is_only_host
 
     def _awaits_dump(self) -> bool:
-        """Return whether a named dump is missing, and a host that may have it.
+        """Return whether a named dump is missing while a host of the last run is still absent.
 
         The last run also names members that still run, and members that have written no dump.
         """

@@ -31,7 +31,7 @@ from cache.cluster.topics.messages import AppendMessage
 from cache.cluster.transport.messages import Traced
 from cache.cluster.wire.encoding import decode_request
 
-_ON_ONE_KEY = (
+_ON_ONE_PARTITION = (
     *(Get, GetEntry, GetNear, TimeToLive, Set, Modify, Execute, AppendMessage),
     *(BeginLoad, RenewLoad, EndLoad, AcquireLock, RenewLock, ReleaseLock, CheckLock),
 )
@@ -62,7 +62,7 @@ def _partitions_of(request: object) -> Sequence[int]:
     """Return the partitions whose owner `request` needs."""
     if isinstance(request, Get | GetMany) and request.backup:
         return ()
-    if isinstance(request, _ON_ONE_KEY):
+    if isinstance(request, _ON_ONE_PARTITION):
         return (request.partition,)
     if isinstance(request, _ON_PARTITIONS):
         return request.partitions

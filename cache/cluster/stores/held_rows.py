@@ -9,9 +9,9 @@ An owner that loses its last backup therefore fails its unconfirmed writes, and 
 writes stay applied, but no background task stores them. The caller's retry ends the hold, because it
 comes from this side of the split. So do the key's next write and a change of owner.
 
-After a merge, the other side may have acknowledged the same write. The hold then ends soon, or at a stop.
-
-A hold must not end earlier, because the row would then overwrite the later writes of the other side.
+A hold outlasts the call's timeout, because the row would otherwise overwrite the other side's later writes.
+It ends `MERGE_SECONDS` after the backup's return, or at a stop in that time. The other side may have
+acknowledged the same write.
 """
 
 from __future__ import annotations

@@ -498,10 +498,9 @@ class Stores:
         return self._replication.budget.usage.of(queue_of(store.map)).pending
 
     def _is_queue_full(self, store: Store) -> bool:
+        """Return whether a queue has reached `queue_max`. Held writes do not count, because they stay."""
         excess = self._queued(store) - store.config.queue_max
-        return excess >= 0 and excess >= self.held.count(
-            queue_of(store.map)
-        )  # No flush frees those.
+        return excess >= 0 and excess >= self.held.count(queue_of(store.map))
 
     def _check_capacity(self, store: Store) -> None:
         if self._is_queue_full(store):
