@@ -106,7 +106,15 @@ class _PipelineRun:
     broken: dict[tuple[str, bytes], None] = field(default_factory=dict)
     """The (map, key) of each failed part. A later part on that key would overtake the retry."""
     reply_bytes: int = 0
-    """Bytes of the values that the parts may return."""
+    """Bytes of the values that the finished parts may return."""
+    expected_bytes: int = 0
+    """Bytes of the stored value that the current part may return."""
+
+    def count(self, response: ReplyOrAwaitable | CacheError) -> None:
+        """Add the current part to `reply_bytes`. A load or a processor can differ from the stored value."""
+        size = len(response.value or b"") if isinstance(response, Value) else self.expected_bytes
+        self.reply_bytes += size
+        self.expected_bytes = 0
 
 
 class MapOwner:
@@ -600,11 +608,9 @@ class MapOwner:
             if is_overdue:
                 responses.append(overdue(request.map))
                 continue
-            reply_bytes, response = run.reply_bytes, self._start_part(request, run)
+            response = self._start_part(request, run)
             if asyncio.iscoroutine(response):  # Without a verdict, the next part would overtake it.
                 response = await outcome(response, None)
-                if isinstance(response, Value):  # A load may have brought the value.
-                    run.reply_bytes = reply_bytes + len(response.value or b"")
                 is_overdue = self.stores.is_overdue(deadline)
                 if isinstance(response, IndeterminateError):
                     run.broken[request.map, request.key] = None  # The store may lack the write.
@@ -615,17 +621,13 @@ class MapOwner:
         """Run one operation of a pipeline."""
         if (request.map, request.key) in run.broken:
             return UnavailableError("an earlier operation on the key failed")
-        reply_bytes = run.reply_bytes
         try:
             self._replication.check_same_epoch(request.partition, run.table)
             if run.peer is not None and _may_return_value(request):
                 self._reserve_reply(request, run)
-            response = self._in_pipelines[type(request)](request, run.peer)
+            return self._in_pipelines[type(request)](request, run.peer)
         except CacheError as error:
             return error
-        if isinstance(response, Value):  # A processor may return much less than its key's value.
-            run.reply_bytes = reply_bytes + len(response.value or b"")
-        return response
 
     def _reserve_reply(self, request: Part, run: _PipelineRun) -> None:
         """Raise `OverloadedError`, which callers retry, if the key's value makes the reply too large.
@@ -637,12 +639,13 @@ class MapOwner:
         size = 0 if entry is None else len(entry.value or b"")
         if run.reply_bytes and run.reply_bytes + size > self._config.limits.frame_bytes_max // 2:
             raise OverloadedError("the reply to a pipeline is full")
-        run.reply_bytes += size
+        run.expected_bytes = size
 
     def _end_part(
         self, request: Part, response: ReplyOrAwaitable | CacheError, run: _PipelineRun
     ) -> ReplyOrAwaitable | CacheError:
         """Record a rejection or a result without effect; return the response for the caller."""
+        run.count(response)
         if isinstance(response, RejectedError):
             run.broken[request.map, request.key] = None
         elif not (
