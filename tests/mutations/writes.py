@@ -23,6 +23,8 @@ SENT: Final = "tests/unit/cluster/replication/test_sending.py"
 MEMORY: Final = "tests/integration/cluster/test_memory.py"
 EVICTED: Final = "tests/integration/structures/test_evicted_records.py"
 RELOADS: Final = "tests/integration/structures/test_store_reloads.py"
+UPDATES: Final = "tests/integration/structures/test_retried_updates.py"
+LOADS: Final = "tests/integration/structures/test_loads.py"
 REPEATED: Final = "tests/integration/cluster/test_repeated_writes.py"
 
 CONFIRMATIONS: Final = "tests/integration/cluster/test_confirmations.py"
@@ -135,5 +137,53 @@ WRITE_MUTATIONS: Final[tuple[Mutation, ...]] = (
         "Stores._poll_delete",
         skip("finish"),
         f"{RELOADS}::test_all_callers_that_wait_for_a_queued_delete_fail_after_one_timeout",
+    ),
+    Mutation(
+        "let a held delete block a factory",
+        "Stores._poll_delete",
+        skip("held release"),
+        f"{UPDATES}::test_a_held_delete_does_not_block_a_factory",
+    ),
+    Mutation(
+        "count held rows toward queue_max",
+        "Stores._is_queue_full",
+        drop("excess held count"),
+        f"{UPDATES}::test_held_rows_do_not_fill_the_queue",
+    ),
+    Mutation(
+        "reload an absent key that another caller is loading",
+        "Leases.must_reload",
+        drop("key granted"),
+        f"{LOADS}::test_a_load_whose_lease_expired_does_not_wait_for_its_successor",
+    ),
+    Mutation(
+        "repeat a factory that outlasts every lease",
+        "Loader._load",
+        never("gives_up_at"),
+        f"{LOADS}::test_a_factory_that_loses_every_lease_runs_only_twice",
+    ),
+    Mutation(
+        "keep the large results that a pipeline has received",
+        "Delivery._settle",
+        skip("note_reply"),
+        f"{MEMORY}::test_finished_results_do_not_displace_the_result_of_a_pending_call",
+    ),
+    Mutation(
+        "charge a processor its key's value in a pipeline's reply",
+        "_PipelineRun.count",
+        never("Value"),
+        "tests/integration/structures/test_pipelines.py::test_small_results_of_large_values_share_one_reply",
+    ),
+    Mutation(
+        "accept new counters although a host has joined during the poll",
+        "Dumps._query_others",
+        assign("any by_member", "len(responses) < len(others)"),
+        "tests/integration/cluster/test_late_counters.py::test_no_counter_restarts_while_the_last_host_loads_its_dump",
+    ),
+    Mutation(
+        "count a lone member's table as the end of its migrations",
+        "Inspection._on_table",
+        assign("min_members", "True"),
+        "tests/integration/servers/test_http.py::test_a_new_member_is_ready_once_the_partitions_have_moved",
     ),
 )

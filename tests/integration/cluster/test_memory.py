@@ -179,19 +179,23 @@ async def test_large_results_under_way_leave_room_for_writes(cluster: TestCluste
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("is_client", [False, True])
+@pytest.mark.parametrize("caller_kind", ["member", "client", "pipeline"])
 @pytest.mark.parametrize("hung", [0, 1])
 def test_finished_results_do_not_displace_the_result_of_a_pending_call(
-    hung: int, *, is_client: bool
+    hung: int, caller_kind: str
 ) -> None:
     """While the call waits for a failover, its caller pops more than the results may take."""
-    value = bytes(50_000)
+    value, is_client = bytes(50_000), caller_kind == "client"
 
     async def pop_others(user: Node | ClusterClient, partitions: list[int]) -> None:
         jobs = user.map("jobs")
         for key in [key for key in range(400) if jobs.partition_of(key) in partitions]:
             await jobs.set(key, value)
-            await jobs.pop(key)
+            if caller_kind == "pipeline":
+                async with jobs.pipeline() as batch:
+                    batch.pop(key)
+            else:
+                await jobs.pop(key)
 
     async def scenario(cluster: TestCluster) -> None:
         caller = await (

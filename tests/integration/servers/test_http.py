@@ -8,6 +8,7 @@ import json
 import re
 import sys
 from contextlib import AsyncExitStack, suppress
+from functools import partial
 from pathlib import Path
 from subprocess import PIPE, check_output
 from typing import Any
@@ -17,7 +18,7 @@ import aiohttp
 import pytest
 
 import cache
-from cache.cluster import ClusterConfig, Node, Siblings, siblings_config
+from cache.cluster import ClusterConfig, Node, PeersFunction, Siblings, siblings_config
 from cache.cluster.ids import PROCESS_TAG, Address, parse_address
 from cache.cluster.monitoring.port import BODY_BYTES_MAX, CONNECTIONS_MAX, HttpPort
 from cache.cluster.replication.copying import Copier
@@ -94,18 +95,30 @@ async def test_a_member_below_its_quorum_lives_but_is_not_ready() -> None:
             await status_becomes(node.http_address, "/readyz", 200)
 
 
-async def test_a_new_member_is_ready_once_the_partitions_have_moved() -> None:
+@pytest.mark.parametrize("is_alone_at_first", [False, True])
+async def test_a_new_member_is_ready_once_the_partitions_have_moved(
+    *, is_alone_at_first: bool
+) -> None:
     """A rollout would otherwise stop all old members before the new ones have their entries."""
-    may_copy, send = asyncio.Event(), Copier.send
+    may_copy, send, peers = asyncio.Event(), Copier.send, list[str]()
 
     async def send_later(*args: Any) -> None:  # Any: passed on
         await may_copy.wait()
         await send(*args)
 
+    async def find() -> list[str]:
+        return peers
+
+    async def is_moving(node: Node) -> bool:
+        return any(row.joining for row in node.partition_table().rows)
+
     with patch.object(Copier, "send", send_later):
         async with node_with(host="a") as old:
             await old.map("users").set("ada", 1)
-            async with node_with(host="b", peers=(old.address,)) as new:
+            peers += [] if is_alone_at_first else [old.address]
+            async with node_with(host="b", discovery=PeersFunction(find), min_members=2) as new:
+                peers[:] = [old.address]
+                await eventually(partial(is_moving, new), within=60, what="a migration")
                 answer = await fetch(new.http_address, "/readyz")
                 old_status = (await fetch(old.http_address, "/readyz")).status
                 may_copy.set()

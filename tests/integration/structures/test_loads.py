@@ -248,15 +248,9 @@ async def test_a_value_loaded_anew_while_its_owner_changes_replaces_the_old_one(
         assert 2 == len(loads.started)
 
 
-async def _check_reload_after_expiry(cluster: TestCluster) -> None:
-    """Another caller took the lease over, and its loader failed. Nobody wrote the key."""
-    users, client = cluster.member(0).map("users"), await cluster.client()
-    loads = Loads("new", released=False)
-    caller = asyncio.ensure_future(
-        client.run(lambda one: one.map("users").get_or_set(KEY, loads.on(0), min_ttl=math.inf))
-    )
-    await _begun(cluster, loads)
-    cluster.partition([client.index], [0, 1])
+async def _take_expired_lease(cluster: TestCluster, holder: int) -> None:
+    """Cut the holder off until another caller has taken its lease. That caller's factory fails."""
+    cluster.partition([holder], [0, 1])
     await cluster.sleep(LEASE_SECONDS)
     with pytest.raises(ZeroDivisionError):
         await run_on(
@@ -266,6 +260,16 @@ async def _check_reload_after_expiry(cluster: TestCluster) -> None:
         )
     cluster.heal()
     await cluster.sleep(3.0)
+
+
+async def _check_reload_after_expiry(cluster: TestCluster) -> None:
+    users, client = cluster.member(0).map("users"), await cluster.client()
+    loads = Loads("new", released=False)
+    caller = asyncio.ensure_future(
+        client.run(lambda one: one.map("users").get_or_set(KEY, loads.on(0), min_ttl=math.inf))
+    )
+    await _begun(cluster, loads)
+    await _take_expired_lease(cluster, client.index)
 
     loads.released.set()
 
@@ -281,6 +285,54 @@ async def test_a_reload_whose_lease_expired_replaces_the_old_value(cluster: Test
 @cluster_test("simulated", size=2, partition_count=1)
 async def test_a_load_whose_lease_expired_fills_an_absent_key(cluster: TestCluster) -> None:
     await _check_reload_after_expiry(cluster)
+
+
+def test_a_factory_that_loses_every_lease_runs_only_twice() -> None:
+    """Its member is stalled for longer than a lease, and another caller takes that lease meanwhile."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        client, loads = await cluster.client(), Loads(released=False)
+        caller = asyncio.ensure_future(
+            client.run(lambda one: one.map("users").get_or_set(KEY, loads.on(0)))
+        )
+        for count in (1, 2):
+            await _begun(cluster, loads, count)
+            await _take_expired_lease(cluster, client.index)
+            loads.released.set()
+            loads.released.clear()
+        loads.released.set()
+
+        assert ("loaded", 2) == (await caller, len(loads.started))
+
+    run_cluster(scenario, size=2, partition_count=1)
+
+
+def test_a_load_whose_lease_expired_does_not_wait_for_its_successor() -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        client, first, second = (
+            await cluster.client(),
+            Loads(1, released=False),
+            Loads(2, released=False),
+        )
+        caller = asyncio.ensure_future(
+            client.run(lambda one: one.map("users").get_or_set(KEY, first.on(0)))
+        )
+        await _begun(cluster, first)
+        cluster.partition([client.index], [0, 1])
+        successor = _get(cluster, 0, second)
+        await cluster.sleep(LEASE_SECONDS + 1.0)
+        await _begun(cluster, second)
+        cluster.heal()
+        await cluster.sleep(3.0)
+
+        first.released.set()
+        await cluster.sleep(1.0)
+        has_returned = caller.done()
+        second.released.set()
+
+        assert (True, 1, 2) == (has_returned, await caller, await successor)
+
+    run_cluster(scenario, size=2, partition_count=1)
 
 
 def test_a_reload_spares_a_write_of_the_same_size() -> None:

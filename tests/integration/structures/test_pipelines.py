@@ -288,6 +288,28 @@ async def test_a_pipeline_pops_more_than_a_reply_holds(cluster: TestCluster) -> 
     assert values == [one.result() for one in pending]
 
 
+def length(entry: MutableEntry) -> int:
+    """Return the length of the value."""
+    return len(entry.value)
+
+
+@pytest.mark.sim
+@pytest.mark.parametrize("has_store", [False, True])
+def test_small_results_of_large_values_share_one_reply(*, has_store: bool) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        key = key_of(cluster, 1)
+        cluster.member(1).node.register_processor("size", length)
+        await cluster.member(0).map("users").set(key, bytes(8000))
+        sent = count_messages(cluster.member(0).node)
+
+        pending = await piped(cluster, 0, lambda one: [one.execute(key, "size") for _ in range(30)])
+
+        assert ([30], {8000}) == (sent, {one.result() for one in pending})
+
+    stores = {"users": StoreConfig(store=RecordingStore(), write="through")} if has_store else {}
+    run_cluster(scenario, size=2, limits=SMALL_FRAMES, stores=stores)
+
+
 @pytest.mark.sim
 @pytest.mark.parametrize("write", ["through", "behind"])
 def test_a_pipeline_pops_more_rows_of_a_store_than_a_reply_holds(write: Any) -> None:  # Any: a mode

@@ -437,3 +437,51 @@ def test_a_call_that_does_not_write_the_key_ends_no_hold(write: Mode, call: Call
     if write == "through" and call is _add:
         pytest.skip("write-through finishes a key's intent before any update")
     run_cluster(scenario, **rows.settings(write))
+
+
+async def _hold(cluster: TestCluster, call: Call) -> int:
+    """Let the owner hold the rows of a call that nobody retries, and return that owner."""
+    owner, backup, _ = _roles(cluster)
+    cluster.link(backup, owner, latency=0.1)
+    calling = asyncio.ensure_future(cluster.member(backup).run(call))
+    await cluster.sleep(0.05)
+    await cluster.pause(backup)
+    await cluster.sleep(10.0)
+    await cluster.kill(backup)
+    await asyncio.gather(calling, return_exceptions=True)
+    await cluster.wait_for_convergence()
+    return owner
+
+
+def test_held_rows_do_not_fill_the_queue(write: Mode) -> None:
+    rows = Rows()
+
+    async def scenario(cluster: TestCluster) -> None:
+        owner = await _hold(cluster, lambda node: node.map("users").set_many({1: 1, 2: 2}))
+
+        await cluster.member(owner).map("users").set("other", 3)
+        await cluster.sleep(1.0)
+
+        assert {"ada": 100, "other": 3} == rows.rows
+
+    stores = {"users": StoreConfig(store=rows, write=write, delay=0.1, queue_max=2)}
+    run_cluster(scenario, **rows.settings(write, stores=stores))
+
+
+def test_a_held_delete_does_not_block_a_factory(write: Mode) -> None:
+    rows = Rows()
+
+    async def read_row() -> object:
+        return rows.rows.get("ada", "absent")
+
+    async def scenario(cluster: TestCluster) -> None:
+        owner = await _hold(cluster, lambda node: node.map("users").delete("ada"))
+        assert "ada" in rows.rows
+
+        value = await cluster.member(owner).run(
+            lambda node: node.map("users").get_or_set("ada", read_row)
+        )
+
+        assert await read_row() == value
+
+    run_cluster(scenario, **rows.settings(write))
