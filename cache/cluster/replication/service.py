@@ -37,7 +37,7 @@ from cache.cluster.replication.ownership import (
 from cache.cluster.replication.recent import RecentReads
 from cache.cluster.replication.replica import PartitionReplica, apply_plain
 from cache.cluster.replication.transit import DelayedTtls, RoundTrips
-from cache.cluster.replication.usage import RESULT_BYTES_MIN, MapUsage
+from cache.cluster.replication.usage import MapUsage
 from cache.cluster.replication.window import Windows
 from cache.cluster.scope import Scope
 from cache.cluster.transport.rpc import RpcEndpoint
@@ -434,11 +434,13 @@ class ReplicationService:
 
     def check_capacity(self, *, frees: bool = False) -> None:
         """Raise `OverloadedError` when too much memory is held or too many writes are unconfirmed."""
-        if self.budget.usage.bytes > self.budget.full_bytes and not frees and self.budget.is_full():
-            raise OverloadedError(
-                f"{self.member} holds {self.budget.usage.bytes} bytes, far over "
-                f"limits.memory_bytes_max={self.budget.usage.limit}"
-            )
+        if self.budget.usage.bytes > self.budget.full_bytes and not frees:
+            self.limit_results()
+            if self.budget.is_full():
+                raise OverloadedError(
+                    f"{self.member} holds {self.budget.usage.bytes} bytes, far over "
+                    f"limits.memory_bytes_max={self.budget.usage.limit}"
+                )
         if self.unconfirmed_count >= self.config.limits.pending_writes_max:
             raise OverloadedError(
                 f"{self.unconfirmed_count} writes of {self.member} wait for other replicas "
@@ -513,27 +515,26 @@ class ReplicationService:
                 replica.operations.remember(operation)
             else:
                 replica.operations.inherit(operation, self.clock.monotonic())
-        self._limit_results()
+        self.limit_results()
 
     def remember_unchanged(self, replica: PartitionReplica, operation: OperationRecord) -> None:
         """Record an operation that changed nothing, and free results if they use too much memory."""
         replica.operations.remember_unchanged(operation)
-        self._limit_results()
+        self.limit_results()
 
-    def _limit_results(self) -> None:
-        """Discard finished operations if a search is due, and large results if the rest exceeds the limit.
+    def limit_results(self) -> None:
+        """Discard finished operations if a search is due, and large results if memory is still short.
 
-        The search visits every replica, so the next one is due only when the results have doubled.
+        The search visits every replica, so it runs rarely, see `Usage.plan_result_search`.
         """
         usage = self.budget.usage
-        if usage.result_bytes > usage.result_bytes_due:
+        if usage.result_bytes > usage.result_bytes_due or usage.bytes > usage.bytes_due:
             for held in self.replicas.values():
                 held.operations.discard_finished(self.callers)
-            if usage.result_bytes > usage.result_bytes_max:
+            if usage.has_excess_results():
                 for held in self.replicas.values():
                     held.operations.drop_results()
-            least = min(RESULT_BYTES_MIN, usage.result_bytes_max)
-            usage.result_bytes_due = max(least, 2 * usage.result_bytes)
+            usage.plan_result_search()
 
     # -- following the table -----------------------------------------------------------------
 

@@ -178,6 +178,7 @@ class Upkeep:
             for sweep in self._sweeps:
                 sweep(now)
             replication.unsorted.discard_finished()
+            replication.limit_results()
             is_rotation = number % generation == 0
             if is_rotation:
                 replication.unsorted.sort()

@@ -12,7 +12,7 @@ RESULT_BYTES_MIN: Final = 1024 * 1024
 """Bytes of results that may wait for the next sweep."""
 
 RESULT_SHARE: Final = 8
-"""Results of operations are dropped above approximately the memory limit divided by this number."""
+"""Large results of operations may take the memory limit divided by this number, and any free memory."""
 
 MAPS_MAX: Final = 4096
 """Number of most recently active maps whose statistics are kept."""
@@ -38,6 +38,7 @@ class Usage:
     __slots__ = (
         "_maps",
         "bytes",
+        "bytes_due",
         "limit",
         "policies",
         "result_bytes",
@@ -50,13 +51,28 @@ class Usage:
         self.result_bytes = 0
         """The part of `bytes` that results of operations use."""
         self.result_bytes_max = math.inf if limit is None else limit / RESULT_SHARE
-        """Bytes of results above which large ones are dropped."""
+        """Bytes of results that may stay although the member is full."""
         self.result_bytes_due: float = min(RESULT_BYTES_MIN, self.result_bytes_max)
         """Bytes of results that trigger a search for results that no caller needs."""
+        self.bytes_due = math.inf
+        """The value of `bytes` that triggers such a search, because results occupy free memory."""
         self.limit = limit
         """Bytes above which entries are evicted; None means no limit."""
         self.policies = policies or Policies()
         self._maps: OrderedDict[str, MapUsage] = OrderedDict()
+
+    def has_excess_results(self) -> bool:
+        """Return whether results exceed their share, and the member has no free memory for them."""
+        limit = self.limit or 0
+        return min(self.result_bytes, self.bytes - limit) > self.result_bytes_max
+
+    def plan_result_search(self) -> None:
+        """Make the next search due when the results, or their part above the limit, have doubled."""
+        least = min(RESULT_BYTES_MIN, self.result_bytes_max)
+        self.result_bytes_due = max(least, 2 * self.result_bytes)
+        self.bytes_due = math.inf
+        if self.result_bytes > self.result_bytes_max and not self.has_excess_results():
+            self.bytes_due = (self.limit or 0) + 2 * self.result_bytes_max
 
     def evictions(self) -> dict[str, int]:
         """Return the number of evicted entries of each map that has any."""

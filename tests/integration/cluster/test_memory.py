@@ -175,7 +175,54 @@ async def test_large_results_under_way_leave_room_for_writes(cluster: TestCluste
 
     for index in range(3):
         usage = _node(cluster, index)._services.replication.budget.usage
-        assert usage.result_bytes <= 2 * usage.result_bytes_max
+        assert usage.bytes <= 1.25 * 2**20
+
+
+@pytest.mark.sim
+def test_results_may_take_the_memory_that_their_pops_have_freed() -> None:
+    """Half of the memory is popped at once, and the responses are lost with their owner."""
+    values = dict.fromkeys(range(60), bytes(8 * 1024))
+
+    async def scenario(cluster: TestCluster) -> None:
+        jobs = (client := await cluster.client()).map("jobs")
+        await jobs.set_many(values)
+        cluster.cut(0, client.index)
+        popping = asyncio.gather(*map(jobs.pop, values))
+        await cluster.sleep(0.1)
+
+        await cluster.kill(0)
+        cluster.heal()
+
+        assert list(values.values()) == await popping
+
+    run_cluster(scenario, size=2, partition_count=2, limits=LimitsConfig(memory_bytes_max=2**20))
+
+
+@pytest.mark.sim
+@pytest.mark.parametrize("batch_size", [1, 10])
+def test_the_results_of_a_dead_caller_give_way_to_new_entries(batch_size: int) -> None:
+    value, limit = bytes(16 * 1024), 4 * 2**20
+
+    async def scenario(cluster: TestCluster) -> None:
+        caller, jobs = await cluster.add_member(data=False), cluster.member(0).map("jobs")
+        await jobs.set_many(dict.fromkeys(range(200), value))
+        for index in (0, 1):
+            cluster.cut(index, caller.index)
+        popping = asyncio.gather(*map(caller.map("jobs").pop, range(200)), return_exceptions=True)
+        await cluster.sleep(0.1)
+        await cluster.kill(caller.index)
+        await popping
+        cluster.heal()
+        usages = [_node(cluster, index)._services.replication.budget.usage for index in (0, 1)]
+        assert all(usage.result_bytes > 200 * len(value) for usage in usages)
+
+        for first in range(0, 300, batch_size):
+            await jobs.set_many(dict.fromkeys(range(first, first + batch_size), value))
+        await cluster.sleep(1.0)
+
+        assert all(usage.bytes <= 1.25 * limit for usage in usages)
+
+    run_cluster(scenario, size=2, partition_count=2, limits=LimitsConfig(memory_bytes_max=limit))
 
 
 @pytest.mark.slow
@@ -185,7 +232,7 @@ def test_finished_results_do_not_displace_the_result_of_a_pending_call(
     hung: int, caller_kind: str
 ) -> None:
     """While the call waits for a failover, its caller pops more than the results may take."""
-    value, is_client = bytes(50_000), caller_kind == "client"
+    value, is_client = bytes(200_000), caller_kind == "client"
 
     async def pop_others(user: Node | ClusterClient, partitions: list[int]) -> None:
         jobs = user.map("jobs")
@@ -235,8 +282,7 @@ async def test_large_results_without_effect_stay_within_their_limit(cluster: Tes
 
     await cluster.member(0).run(swap)
 
-    usage = _node(cluster, 0)._services.replication.budget.usage
-    assert usage.result_bytes <= 2 * usage.result_bytes_max
+    assert _node(cluster, 0)._services.replication.budget.usage.bytes <= 1.25 * LIMIT
 
 
 @pytest.mark.slow
