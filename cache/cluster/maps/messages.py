@@ -45,6 +45,10 @@ class GetMany(WireMessage, frozen=True, tag=62):
     partitions: list[int]
     keys: list[bytes]
     backup: bool
+    is_gathered: bool = False
+    """Whether the keys belong to unrelated calls. If one key waits for long, the response has no values,
+    and the caller requests each key separately.
+    """
 
     def __post_init__(self) -> None:
         require_equal_lengths(self.partitions, self.keys)

@@ -56,6 +56,7 @@ from cache.cluster.owner.replies import (
     after_each,
     outcome,
     outcomes,
+    reply_within,
     settle_each,
 )
 from cache.cluster.partitions.table import Table
@@ -94,6 +95,9 @@ Part = Get | Set | Modify | Execute | TimeToLive | GetEntry
 """One operation of a pipeline."""
 
 DONE: Final = Done()
+
+GATHERED_WAIT: Final = 0.1
+"""Seconds for which a key's unconfirmed write or load may delay the unrelated reads of its batch."""
 
 
 @dataclass(slots=True)
@@ -177,6 +181,8 @@ class MapOwner:
         # `_on_get` skips the wrappers above, so it must exclude every read on which one of them acts.
         self._wrapped_get = self._handlers[Get]
         self._handlers[Get] = self._on_get
+        if self._config.read_quorum == 1:  # With a higher quorum, every key waits for the backups.
+            self._handlers[GetMany] = partial(_unless_delayed, self._handlers[GetMany])
         shared.wrap(self._handlers)
         for message_type, handler in self._handlers.items():
             replication.rpc.register(message_type, handler)
@@ -671,6 +677,14 @@ class MapOwner:
             reply = exception_to_failure(response) if isinstance(response, CacheError) else response
             for record in _records(request, pack_reply(reply)):
                 self._replication.remember_unchanged(ownership.replica, record)
+
+
+def _unless_delayed(handler: Handler, message: GetMany, peer: Peer | None) -> ReplyOrAwaitable:
+    """Run `handler`, but return gathered reads to their caller if they wait for over `GATHERED_WAIT`."""
+    response = handler(message, peer)
+    if message.is_gathered and isinstance(response, Awaitable):
+        return reply_within(response, GATHERED_WAIT, Many([]))
+    return response
 
 
 def _writes_counter(message: Set | Modify | Execute) -> bool:

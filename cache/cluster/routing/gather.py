@@ -4,7 +4,7 @@ A lone request is not delayed: it is sent at once if no other is pending and the
 Large values are sent one by one, because batching them saves nothing and makes each wait for all.
 Reads of large values queue here, so that their replies fill neither the stream nor the owner's memory.
 
-When a store fails a batch of reads, or its keys exceed a frame, each key is resent separately.
+When one key fails or delays a batch of reads, or the keys exceed a frame, each key is resent separately.
 The router handles all other failures.
 """
 
@@ -197,7 +197,9 @@ class Reads(_Gatherer[tuple[Address, str]]):
         if large is not None or len(batch.keys) == 1:
             request = Get(map_name, batch.partitions[rows.start], batch.keys[rows.start], False)
         else:
-            request = GetMany(map_name, batch.partitions[part], batch.keys[part], False)
+            request = GetMany(
+                map_name, batch.partitions[part], batch.keys[part], False, len(rows) > 1
+            )
         try:
             response = self._rpc.call(address, request, timeout=self._timeout)
         except CacheError as error:
@@ -215,12 +217,8 @@ class Reads(_Gatherer[tuple[Address, str]]):
         large: _LargeReads | None,
         response: asyncio.Future[Reply],
     ) -> None:
-        if (
-            len(rows) > 1
-            and not response.cancelled()
-            and isinstance(response.exception(), (StoreError, CodecError))
-        ):
-            for row in rows:  # One key's load or length must not fail the reads of other callers.
+        if len(rows) > 1 and _needs_single_reads(response):
+            for row in rows:
                 single = _Batch(batch.address, batch.opened_at)
                 single.partitions, single.keys = [batch.partitions[row]], [batch.keys[row]]
                 single.waiters = [batch.waiters[row]]
@@ -353,6 +351,15 @@ class Sets(_Gatherer[tuple[Route, str, float]]):
     def number_of(self, writing: object) -> int:
         """Return the operation id of a failed write, or 0 if it was not sent."""
         return self._numbers.get(writing, 0)
+
+
+def _needs_single_reads(response: asyncio.Future[Reply]) -> bool:
+    """Return whether one key's load, length or unconfirmed write may have stopped a batch of reads."""
+    if response.cancelled():
+        return False
+    if (error := response.exception()) is not None:
+        return isinstance(error, StoreError | CodecError)
+    return isinstance(reply := response.result(), Many) and not reply.values
 
 
 def _settle_reads(

@@ -8,7 +8,9 @@ from functools import partial
 from itertools import product
 from typing import Any
 
-from cache.cluster import DistributedMap, MapPolicy
+import pytest
+
+from cache.cluster import DistributedMap, MapPolicy, StoreConfig
 from cache.cluster.ids import MemberId
 from cache.cluster.maps.messages import Modification, Modify, Set
 from cache.cluster.partitions.messages import CaughtUp, TableId
@@ -18,7 +20,7 @@ from cache.cluster.replication.messages import Offer, ReplicatedEach, ReplicateE
 from cache.cluster.transport.rpc import Peer
 from cache.cluster.wire.messages import NEVER
 from cache.codec import encode_key, encode_value
-from cache.testing import TestCluster, cluster_test
+from cache.testing import RecordingStore, TestCluster, cluster_test, run_cluster
 from tests.integration.inside import forbid_tunnels, node_of, run_on
 
 KEY = "ada"
@@ -356,6 +358,33 @@ async def test_an_unconfirmed_write_delays_no_read_of_another_key(cluster: TestC
     assert 1 == await users.get(KEY)
     assert not writing.done()
     await writing
+
+
+@pytest.mark.sim
+@pytest.mark.parametrize("delay", ["write", "load"])
+def test_a_key_that_waits_delays_no_read_in_the_same_batch(delay: str) -> None:
+    rows = RecordingStore()
+
+    async def scenario(cluster: TestCluster) -> None:
+        _, owner, (holder,) = await placed(cluster)
+        users = cluster.member(3 - owner - holder).map("users")
+        cluster.link(owner, holder, latency=0.5)
+        if delay == "load":
+            rows.rows["other"], rows.before = 2, 0.5
+            writing = asyncio.ensure_future(cluster.sleep(0.0))
+        else:
+            writing = asyncio.ensure_future(users.set("other", 2))
+        await cluster.sleep(0.01)
+
+        # The first read is sent alone, and the others form a batch.
+        first, waiting, last = map(asyncio.ensure_future, map(users.get, (KEY, "other", KEY)))
+
+        assert [1, 1, False] == [await first, await last, waiting.done()]
+        assert 2 == await waiting
+        await writing
+
+    stores = {"users": StoreConfig(store=rows, write=None)} if delay == "load" else {}
+    run_cluster(scenario, partition_count=1, stores=stores)
 
 
 @cluster_test("simulated", size=2, partition_count=1)

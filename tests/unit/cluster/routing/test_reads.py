@@ -146,7 +146,7 @@ async def test_a_lone_read_under_way_is_not_forgotten(peers: Peers, reads: Reads
     await begin(ask(reads, ANN, "users", 3, b"k"))
     await begin(ask(reads, ANN, "users", 4, b"k"), ask(reads, ANN, "users", 5, b"k"))
 
-    assert GetMany("users", [4, 5], [b"k", b"k"], False) == peers.asked[-1][1]
+    assert GetMany("users", [4, 5], [b"k", b"k"], False, True) == peers.asked[-1][1]
 
 
 async def test_a_lone_read_with_a_wrong_answer_is_an_error(peers: Peers, reads: Reads) -> None:
@@ -164,7 +164,7 @@ async def test_company_of_a_lone_read_is_gathered(peers: Peers, reads: Reads) ->
 
     assert [request for _, request in peers.asked] == [
         Get("users", 0, b"0", False),
-        GetMany("users", [1, 2], [b"1", b"2"], False),
+        GetMany("users", [1, 2], [b"1", b"2"], False, True),
     ]
     peers.answers[0].set_result(Value(b"a"))
     peers.answers[1].set_result(Many([b"b", None]))
@@ -195,7 +195,7 @@ async def test_reads_of_a_crowd_are_one_request_for_each_member_and_map(
     )
 
     assert peers.asked == [
-        (ANN, GetMany("users", [0, 1, 2], [b"0", b"1", b"2"], False)),
+        (ANN, GetMany("users", [0, 1, 2], [b"0", b"1", b"2"], False, True)),
         (BOB, Get("users", 7, b"7", False)),
         (ANN, Get("items", 8, b"8", False)),
     ]
@@ -227,7 +227,16 @@ async def test_an_error_reaches_every_reader_of_the_batch(peers: Peers, busy: Re
     assert [NotOwnerError, NotOwnerError] == [type(result) for result in results]
 
 
-@pytest.mark.parametrize("reply", [Done(), Many([]), Many([b"1", b"2", b"3"]), Value(b"1")])
+async def test_a_batch_without_values_is_resent_key_by_key(peers: Peers, busy: Reads) -> None:
+    await begin(*(ask(busy, ANN, "users", n, b"k") for n in range(2)))
+
+    peers.answers[0].set_result(Many([]))
+    await begin()
+
+    assert [Get("users", n, b"k", False) for n in range(2)] == [one for _, one in peers.asked[1:]]
+
+
+@pytest.mark.parametrize("reply", [Done(), Many([b"1", b"2", b"3"]), Value(b"1")])
 async def test_a_wrong_answer_is_an_error_and_no_silence(
     peers: Peers, busy: Reads, reply: Reply
 ) -> None:
@@ -284,9 +293,9 @@ async def test_large_values_are_not_gathered(peers: Peers, busy: Reads) -> None:
 
     assert asked == [
         *(Get("users", n, b"k", False) for n in range(3)),
-        GetMany("others", [0, 1], [b"k", b"k"], False),
+        GetMany("others", [0, 1], [b"k", b"k"], False, True),
     ]
-    assert peers.asked[5:] == [(ANN, GetMany("users", [0, 1], [b"k", b"k"], False))]
+    assert peers.asked[5:] == [(ANN, GetMany("users", [0, 1], [b"k", b"k"], False, True))]
 
 
 async def queue_up(peers: Peers, reads: Reads, count: int) -> list[asyncio.Task[bytes | None]]:
