@@ -101,9 +101,9 @@ class Header(_Record, frozen=True, tag=1):
     expects_late_dumps: bool = False
     """Whether a dump that the writer's cluster lacked could still arrive. It stays valid in the next run."""
     lacks_dump: bool = False
-    """The writer's `ReplicationService.lacks_dump`."""
+    """Whether one of the `awaited` dumps may have the only replicas of some partitions."""
     hosts: dict[str, int] = {}
-    """The writer's `DumpFolder.hosts`."""
+    """The `census` of the members whose dumps may be awaited."""
 
     def known_span(self) -> Span | None:
         """Return the dump's delete history in agreed time, or None if no majority has confirmed any time."""

@@ -169,9 +169,9 @@ class DumpFolder:
         """The footprint with the most members among the dumps that the cluster has loaded."""
         self.awaited = AwaitedDumps()
         self.hosts = Counter[str]()
-        """The number of data members on each host whose dumps may be awaited."""
+        """The `census` of the members whose dumps may be awaited."""
         self.last_run: list[str] = []
-        """Names of the other dumps that the found ones mention."""
+        """Names of the other dumps that the found ones mention, here or on another starting member."""
         self.expects_late_dumps = False
         """Whether a found dump has `Header.expects_late_dumps`."""
         self.uptime = 0.0
@@ -288,7 +288,8 @@ class DumpFolder:
             self.last_run += header.others
             self.hosts |= Counter(header.hosts)
             self.expects_late_dumps |= header.expects_late_dumps
-            self._replication.lacks_dump |= header.lacks_dump
+            if header.lacks_dump:
+                self._replication.needed_dumps |= {one for one, it in header.awaited.items() if it}
             self.awaited.merge(header.awaited, self.clock.monotonic())
             shares = [Share(header.owned)] if self.is_only_host else []
             self.found.append(Dump(path, file, header, self.clock.monotonic() - age, shares))

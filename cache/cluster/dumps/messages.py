@@ -119,7 +119,9 @@ class StartProgress(WireMessage, frozen=True, tag=56):
     """Addresses of the paused siblings that the member's hold waits for."""
     may_await_merge: bool = False
     """Whether the requester's table may have owners that still lack the member's entries."""
-    lacks_dump: bool = False
-    """The member's `ReplicationService.lacks_dump`."""
+    needed_dumps: tuple[str, ...] = ()
+    """Names of the missing dumps, while one of them may have the only replicas of some partitions."""
     hosts: dict[str, int] = msgspec.field(default_factory=dict)
-    """The member's `DumpFolder.hosts`."""
+    """The `census` of the members whose dumps may be awaited."""
+    last_run: tuple[str, ...] = ()
+    """Names of the dumps that the found ones mention. Only a starting member reports them."""

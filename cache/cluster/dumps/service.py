@@ -33,7 +33,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from cache.cluster.discovery.finder import Finder
-from cache.cluster.dumps.awaited import names_of_peers
+from cache.cluster.dumps.awaited import census, names_of_peers
 from cache.cluster.dumps.file import UNLISTED
 from cache.cluster.dumps.folder import Dump, DumpFolder
 from cache.cluster.dumps.hold import CallHold
@@ -46,7 +46,7 @@ from cache.cluster.dumps.start import Phase, Start, common_history, history_of, 
 from cache.cluster.dumps.vote import ClockVote
 from cache.cluster.dumps.writing import DumpWriter, dump_name, other_data_members
 from cache.cluster.hlc import wall_of
-from cache.cluster.ids import Address, MemberId, parse_address
+from cache.cluster.ids import Address, MemberId
 from cache.cluster.membership.joining import JOIN_SECONDS
 from cache.cluster.membership.members import Member, MemberState
 from cache.cluster.membership.service import MembershipService
@@ -556,23 +556,27 @@ class Dumps:
         self.folder.awaited.merge(seconds, self._clock.monotonic())
 
     def _reject_new_counters(self) -> None:
-        """Set `lacks_dump` if a dump is still awaited. `_query_others` clears it."""
-        self._replication.lacks_dump |= self._awaits_dump() and not self.folder.is_only_host
+        """Reject increments of absent keys while a missing dump may have their sums."""
+        if not self.folder.is_only_host:
+            self._replication.needed_dumps |= self._missing_dumps()
 
-    def _awaits_dump(self) -> bool:
-        """Return whether a named dump is missing while a host of the last run is still absent.
+    def _accept_new_counters(self, members: Sequence[StartProgress]) -> None:
+        """Accept increments of absent keys again if no dump can arrive, or a complete one was loaded."""
+        needed = self._replication.needed_dumps
+        is_complete = any(one.was_last and not needed.isdisjoint(one.loaded) for one in members)
+        if is_complete or not self._missing_dumps():
+            self._replication.needed_dumps = frozenset()
+
+    def _missing_dumps(self) -> set[str]:
+        """Return the names of the awaited dumps, or none if all hosts of the last run are back.
 
         The last run also names members that still run, and members that have written no dump.
         """
-        if not self.folder.hosts - self._hosts():
-            return False
-        running = {dump_name(one.id) for one in self._membership.members()}
-        return bool(self.folder.awaited.names(self._clock.monotonic()) - running)
-
-    def _hosts(self) -> Counter[str]:
-        """Return the number of live data members on each host."""
-        members = (one for one in self._membership.members() if one.holds_data)
-        return Counter(one.host or parse_address(one.address)[0] for one in members)
+        members = self._membership.members()
+        if not self.folder.hosts - census(members):
+            return set()
+        running = {dump_name(one.id) for one in members}
+        return self.folder.awaited.names(self._clock.monotonic()) - running
 
     def _expect_late_dumps(self, seconds: float) -> None:
         """Let deletes of absent keys leave tombstones for `seconds`, or a late dump would undo them.
@@ -776,8 +780,9 @@ class Dumps:
             is_late=self._is_late(),
             footprint=self.folder.footprint,
             late_dumps_seconds=self._late_dumps_seconds(),
-            lacks_dump=self._replication.lacks_dump,
+            needed_dumps=tuple(sorted(self._replication.needed_dumps)),
             hosts=dict(self.folder.hosts),
+            last_run=tuple(self.folder.last_run) if stage is Stage.STARTING else (),
         )
 
     def _on_fetch_progress(self, message: FetchProgress, peer: Peer) -> Reply | Awaitable[Reply]:
@@ -833,8 +838,8 @@ class Dumps:
         # A member that has joined during the requests may be loading, too.
         may_be_loading = any(one.id not in by_member for one in (*others, *self._others()))
         may_be_loading |= any(one.is_loading for one in (mine, *responses))
-        if self._replication.lacks_dump and not (may_be_loading or self._awaits_dump()):
-            self._replication.lacks_dump = False
+        if self._replication.needed_dumps and not may_be_loading:
+            self._accept_new_counters([mine, *responses])
         if not self._history.is_known and len(responses) == len(others):
             members, start = [mine, *responses], self._start
             # A history that began now would age during the wait, and outlive the dumps of the peers.
@@ -879,7 +884,8 @@ class Dumps:
             self.folder.note_footprint(response.footprint)
             self._expect_late_dumps(response.late_dumps_seconds)
             if self.folder.path is not None:
-                self._replication.lacks_dump |= response.lacks_dump
+                self._replication.needed_dumps |= set(response.needed_dumps)
+                self.folder.last_run = sorted({*self.folder.last_run, *response.last_run})
                 self.folder.hosts |= Counter(response.hosts)
                 self._hold.follow(response, self._awake())
                 self._apply_hold()
@@ -906,7 +912,7 @@ class Dumps:
             if self._stage is Stage.SERVING:
                 self.folder.find()
                 is_waiting = self.folder.awaited.is_waiting(self._clock.monotonic())
-                is_waiting |= self._replication.lacks_dump
+                is_waiting |= bool(self._replication.needed_dumps)
                 if self.folder.found or self.folder.needs_vote or is_waiting:
                     await self._query_others(is_late=True)
                     await self._send_found()
@@ -1004,9 +1010,9 @@ class Dumps:
         """Record that this member begins to leave: from now on other leavers may write dumps."""
         if self._opening is not None and self._opening.cancel() and not self._progress().was_last:
             self._await_dumps(self.folder.last_run)
-        if self._stage is Stage.SERVING and not self._replication.lacks_dump:
+        if self._stage is Stage.SERVING and not self._replication.needed_dumps:
             self.folder.hosts.clear()
-        self.folder.hosts |= self._hosts()
+        self.folder.hosts |= census(self._membership.members())
         self._stage = Stage.MIGRATING
         if self.folder.path is not None:
             self._replication.partitions.expects_dumps = True

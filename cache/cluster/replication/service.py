@@ -78,8 +78,8 @@ class ReplicationService:
     """Whether this member loads dumps, which can bring the writes of a substitute that has stopped."""
     late_dumps_until = -math.inf
     """The instant until which an absent key may still arrive in the dump of a host that starts late."""
-    lacks_dump = False
-    """Whether the cluster serves without a dump that has the only replicas of some partitions."""
+    needed_dumps: frozenset[str] = frozenset()
+    """Names of the missing dumps, while one of them may have the only replicas of some partitions."""
     on_left_alone: Callable[[Ownership], None]
     """Called before a partition loses a last backup that may still run. `HeldRows` sets this."""
     fence: Callable[[Ownership, int], None]

@@ -16,6 +16,7 @@ from cache.cluster import Node, StoreConfig
 from cache.cluster.dumps.loading import DumpLoader
 from cache.cluster.dumps.messages import StartProgress
 from cache.cluster.dumps.service import Dumps
+from cache.cluster.ids import PROCESS_TAG
 from cache.cluster.membership.members import Member
 from cache.cluster.owner.builtin import ADD_FLOAT, INCREMENTS
 from cache.cluster.resp.processors import PROCESSORS
@@ -70,7 +71,7 @@ async def _until_poll(cluster: TestCluster) -> None:
         response = await query(dumps, member)
         if member.id == cluster.member(1).id:
             has_begun.set()
-            await asyncio.sleep(0.8)
+            await cluster.sleep(0.8)
         return response
 
     with patch.object(Dumps, "_query", query_slowly):
@@ -214,5 +215,58 @@ def test_a_missing_host_blocks_no_counter_if_the_others_have_every_partition(
         shop = (await cluster.restart(0)).map("shop")
 
         assert [101, 1] == [await shop.incr(0), await shop.incr("new")]
+
+    run_cluster(scenario, size=0, partition_count=6)
+
+
+def test_counters_are_accepted_once_the_last_host_is_back_without_the_others(
+    tmp_path: Path,
+) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        await cluster.restart(2)
+        await cluster.sleep(3.0)
+
+        assert {1} == {await cluster.member(0).map("shop").incr(f"new {key}") for key in range(30)}
+
+    _run(scenario, tmp_path)
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_no_counter_restarts_whichever_worker_has_read_the_dumps(tmp_path: Path, seed: int) -> None:
+    """The seeds differ in whether the reader is the first worker whose wait ends."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        for host in "aabb":
+            await cluster.add_member(dump_dir=str(tmp_path / host), host=host)
+        await cluster.wait_for_convergence()
+        await cluster.member(0).map("shop").set_many(dict.fromkeys(KEYS, 100))
+        for workers in ((0, 1), (2, 3)):
+            await asyncio.gather(*map(cluster.remove_member, workers))
+
+        await asyncio.gather(*map(cluster.restart, (0, 1)))
+
+        await _check_rejected(cluster)
+
+    run_cluster(scenario, size=0, partition_count=6, seed=seed)
+
+
+def test_another_worker_does_not_stand_for_an_absent_container(tmp_path: Path) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        async def start(container: str) -> None:
+            tags = {PROCESS_TAG: f"1@{container}"}
+            await cluster.add_member(dump_dir=str(tmp_path / container), host="one", tags=tags)
+
+        await start("a")
+        await start("b")
+        await cluster.wait_for_convergence()
+        await cluster.member(0).map("shop").set_many(dict.fromkeys(KEYS, 100))
+        for index in (0, 1):
+            await cluster.remove_member(index)
+
+        await cluster.restart(0)
+        await start("a")
+        await cluster.sleep(3.0)
+
+        await _check_rejected(cluster)
 
     run_cluster(scenario, size=0, partition_count=6)
