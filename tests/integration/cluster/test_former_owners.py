@@ -25,11 +25,16 @@ async def _increment_in_pipeline(users: Any) -> list[int]:  # Any: a map
     return [total.result() for total in totals]
 
 
+async def _exchange(users: Any) -> None:  # Any: a map
+    assert {None} == set(await asyncio.gather(*(users.get_and_set(key, 1) for key in KEYS)))
+
+
 # Any: a map
 CALLS: Final[Mapping[str, Callable[[Any], Awaitable[object]]]] = {
     "incr": lambda users: asyncio.gather(*map(users.incr, KEYS)),
     "set": lambda users: asyncio.gather(*(users.set(key, 1) for key in KEYS)),
     "set_many": lambda users: users.set_many(dict.fromkeys(KEYS, 1)),
+    "get_and_set": _exchange,
     "pipeline": _increment_in_pipeline,
 }
 
@@ -67,7 +72,7 @@ def test_a_call_follows_the_table_although_the_former_owner_lives(name: str) -> 
 
 @pytest.mark.parametrize("event", ["join", "cut", "leave"])
 def test_a_migration_discards_no_reply_that_the_former_owner_still_sends(event: str) -> None:
-    """The values exceed the memory for results, so a retry could not return them."""
+    """The values exceed the results' own share of the memory."""
     value = bytes(400_000)
 
     async def pop_all(node: Node) -> list[object]:
