@@ -52,6 +52,11 @@ STORE_CALLS_TIMEOUT: Final = 3.0
 STARTER_TIMEOUT: Final = 2.0
 """Seconds that a leave waits for the next starting process, to hand over to it."""
 
+RELOAD_TIMEOUT: Final = 7.0
+"""Seconds that siblings which close together wait for the next process, if the remaining ones would evict.
+In a reload, the new workers first import the application. Docker kills a container after 10 s.
+"""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DrainReceipt:
@@ -306,7 +311,7 @@ class Leaving:
         if footprint.members_needed(config, replaced=footprint.member_count) == 1:
             return
         before: set[MemberId] = set()
-        changed_at = clock.monotonic()
+        changed_at, timeout = clock.monotonic(), STARTER_TIMEOUT
         while True:
             closing = await self._dumps.closing_members()
             staying = self._staying().keys() - closing
@@ -317,12 +322,14 @@ class Leaving:
                 return
             if staying != before:
                 before, changed_at = staying, clock.monotonic()
-            if clock.monotonic() >= min(deadline, changed_at + STARTER_TIMEOUT):
+            if closing and self._finder.is_only_host:
+                timeout = RELOAD_TIMEOUT
+            if clock.monotonic() >= min(deadline, changed_at + timeout):
                 break
             await asyncio.sleep(DRAIN_POLL_INTERVAL)
         logger.warning(
             "leaving.few_members staying=%d needed=%d: entries beyond their limits are evicted."
-            " Start the new members first, or stop all members together",
+            " Start the new members first, stop all members together, or give data=false to those that stay",
             *(len(staying), needed),
         )
 

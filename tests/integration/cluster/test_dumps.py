@@ -2622,6 +2622,7 @@ async def test_a_reload_does_not_migrate_everything_into_the_first_new_worker(
 ) -> None:
     """The old workers keep serving until the other new ones have joined."""
     monkeypatch.setattr("cache.cluster.leaving.STARTER_TIMEOUT", 20.0)
+    monkeypatch.setattr("cache.cluster.leaving.RELOAD_TIMEOUT", 20.0)
     old = await five_with_more_than_one_holds(folder, limit)
     async with AsyncExitStack() as stack:
         new = [await stack.enter_async_context(limited(folder, limit))]
@@ -2640,10 +2641,29 @@ async def test_a_reload_does_not_migrate_everything_into_the_first_new_worker(
 
 
 @pytest.mark.slow
+async def test_a_reload_does_not_migrate_everything_into_a_job_runner(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The new workers need longer to start than a single closing member would wait."""
+    monkeypatch.setattr("cache.cluster.leaving.STARTER_TIMEOUT", 0.0)
+    monkeypatch.setattr("cache.cluster.leaving.RELOAD_TIMEOUT", 20.0)
+    *old, runner = await five_with_more_than_one_holds(folder, "memory")
+    async with AsyncExitStack() as stack:
+        closing = asyncio.gather(*(one.drain() for one in old))
+        new = [await stack.enter_async_context(limited(folder, "memory")) for _ in old]
+        await closing
+        size = await runner.map("shop").size()
+        await asyncio.gather(*(one.close() for one in (*new, runner)))
+
+    assert len(KEYS) == size
+
+
+@pytest.mark.slow
 async def test_members_leave_with_a_warning_if_too_few_stay(
     folder: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr("cache.cluster.leaving.STARTER_TIMEOUT", 0.1)
+    monkeypatch.setattr("cache.cluster.leaving.RELOAD_TIMEOUT", 0.1)
     first, *others, last = await five_with_more_than_one_holds(folder, "memory")
 
     await first.close()
