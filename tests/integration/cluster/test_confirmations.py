@@ -371,9 +371,7 @@ def test_a_key_that_waits_delays_no_read_in_the_same_batch(delay: str) -> None:
         cluster.link(owner, holder, latency=0.5)
         if delay == "load":
             rows.rows["other"], rows.before = 2, 0.5
-            writing = asyncio.ensure_future(cluster.sleep(0.0))
-        else:
-            writing = asyncio.ensure_future(users.set("other", 2))
+        writing = asyncio.gather(*([users.set("other", 2)] if delay == "write" else []))
         await cluster.sleep(0.01)
 
         # The first read is sent alone, and the others form a batch.
