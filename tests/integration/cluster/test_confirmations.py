@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from cache.cluster import DistributedMap, MapPolicy, StoreConfig
+from cache.cluster import ClusterClient, DistributedMap, MapPolicy, StoreConfig
 from cache.cluster.ids import MemberId
 from cache.cluster.maps.messages import Modification, Modify, Set
 from cache.cluster.partitions.messages import CaughtUp, TableId
@@ -365,14 +365,10 @@ async def test_an_unconfirmed_write_delays_no_read_of_another_key(cluster: TestC
 def test_a_key_that_waits_delays_no_read_in_the_same_batch(delay: str) -> None:
     rows = RecordingStore()
 
-    async def scenario(cluster: TestCluster) -> None:
-        _, owner, (holder,) = await placed(cluster)
-        users = cluster.member(3 - owner - holder).map("users")
-        cluster.link(owner, holder, latency=0.5)
-        if delay == "load":
-            rows.rows["other"], rows.before = 2, 0.5
+    async def use(client: ClusterClient) -> None:
+        users = client.map("users")
         writing = asyncio.gather(*([users.set("other", 2)] if delay == "write" else []))
-        await cluster.sleep(0.01)
+        await users.get(KEY)
 
         # The first read is sent alone, and the others form a batch.
         first, waiting, last = map(asyncio.ensure_future, map(users.get, (KEY, "other", KEY)))
@@ -380,6 +376,13 @@ def test_a_key_that_waits_delays_no_read_in_the_same_batch(delay: str) -> None:
         assert [1, 1, False] == [await first, await last, waiting.done()]
         assert 2 == await waiting
         await writing
+
+    async def scenario(cluster: TestCluster) -> None:
+        _, owner, (holder,) = await placed(cluster)
+        client = await cluster.client()
+        cluster.link(owner, holder, latency=0.5)
+        rows.rows["other"], rows.before = 2, 0.5
+        await client.run(use)
 
     stores = {"users": StoreConfig(store=rows, write=None)} if delay == "load" else {}
     run_cluster(scenario, partition_count=1, stores=stores)
