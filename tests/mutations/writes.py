@@ -170,7 +170,7 @@ WRITE_MUTATIONS: Final[tuple[Mutation, ...]] = (
     ),
     Mutation(
         "charge a processor its key's value in a pipeline's reply",
-        "_PipelineRun.count",
+        "_PipelineRun.add_reply",
         never("Value"),
         "tests/integration/structures/test_pipelines.py::test_small_results_of_large_values_share_one_reply",
     ),

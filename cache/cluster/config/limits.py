@@ -61,8 +61,8 @@ class LimitsConfig:
     memory_bytes_max: int | None = None
     """Memory for entries on this member, including backups and 240 bytes of overhead per entry. Above
     it, approximately the oldest entries are evicted from every replica, but never the latest write of an
-    owner. Operation results that are kept for retries may take another quarter. By default nothing is
-    evicted.
+    owner. Operation results that are kept for retries may take the free part and another quarter.
+    By default nothing is evicted.
     """
 
     recent_bytes_max: int = 8 * MIB

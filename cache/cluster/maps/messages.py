@@ -46,12 +46,17 @@ class GetMany(WireMessage, frozen=True, tag=62):
     keys: list[bytes]
     backup: bool
     is_gathered: bool = False
-    """Whether the keys belong to unrelated calls. If one key waits for long, the response has no values,
-    and the caller requests each key separately.
-    """
+    """Whether the keys belong to unrelated calls. The response may then be `Delayed`."""
 
     def __post_init__(self) -> None:
         require_equal_lengths(self.partitions, self.keys)
+
+
+class Delayed(WireMessage, frozen=True, tag=76):
+    """Some keys of a gathered `GetMany` wait for a backup or a store. The caller requests them apart."""
+
+    indexes: list[int]
+    """The positions of these keys in the request."""
 
 
 class Many(WireMessage, frozen=True, tag=63):

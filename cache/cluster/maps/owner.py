@@ -46,6 +46,7 @@ from cache.cluster.near.owner import NearOwner
 from cache.cluster.owner.builtin import INCREMENTS
 from cache.cluster.owner.changes import ChangeFeed
 from cache.cluster.owner.committed import once_committed, read_committed
+from cache.cluster.owner.gathered import GatheredReads
 from cache.cluster.owner.operations import Outcome, modify, pack_reply, unpack_reply
 from cache.cluster.owner.processors import ExecutionError, MutableEntry, Processors
 from cache.cluster.owner.quorum import QuorumReads
@@ -56,7 +57,6 @@ from cache.cluster.owner.replies import (
     after_each,
     outcome,
     outcomes,
-    reply_within,
     settle_each,
 )
 from cache.cluster.partitions.table import Table
@@ -96,9 +96,6 @@ Part = Get | Set | Modify | Execute | TimeToLive | GetEntry
 
 DONE: Final = Done()
 
-GATHERED_WAIT: Final = 0.1
-"""Seconds for which a key's unconfirmed write or load may delay the unrelated reads of its batch."""
-
 
 @dataclass(slots=True)
 class _PipelineRun:
@@ -114,7 +111,7 @@ class _PipelineRun:
     expected_bytes: int = 0
     """Bytes of the stored value that the current part may return."""
 
-    def count(self, response: ReplyOrAwaitable | CacheError) -> None:
+    def add_reply(self, response: ReplyOrAwaitable | CacheError) -> None:
         """Add the current part to `reply_bytes`. A load or a processor can differ from the stored value."""
         size = len(response.value or b"") if isinstance(response, Value) else self.expected_bytes
         self.reply_bytes += size
@@ -181,8 +178,7 @@ class MapOwner:
         # `_on_get` skips the wrappers above, so it must exclude every read on which one of them acts.
         self._wrapped_get = self._handlers[Get]
         self._handlers[Get] = self._on_get
-        if self._config.read_quorum == 1:  # With a higher quorum, every key waits for the backups.
-            self._handlers[GetMany] = partial(_unless_delayed, self._handlers[GetMany])
+        GatheredReads(replication, stores.reading).wrap(self._handlers)
         shared.wrap(self._handlers)
         for message_type, handler in self._handlers.items():
             replication.rpc.register(message_type, handler)
@@ -630,12 +626,12 @@ class MapOwner:
         try:
             self._replication.check_same_epoch(request.partition, run.table)
             if run.peer is not None and _may_return_value(request):
-                self._reserve_reply(request, run)
+                self._check_reply_size(request, run)
             return self._in_pipelines[type(request)](request, run.peer)
         except CacheError as error:
             return error
 
-    def _reserve_reply(self, request: Part, run: _PipelineRun) -> None:
+    def _check_reply_size(self, request: Part, run: _PipelineRun) -> None:
         """Raise `OverloadedError`, which callers retry, if the key's value makes the reply too large.
 
         A reply that exceeds a frame is lost, and a memory limit may discard a popped value before the retry.
@@ -651,7 +647,7 @@ class MapOwner:
         self, request: Part, response: ReplyOrAwaitable | CacheError, run: _PipelineRun
     ) -> ReplyOrAwaitable | CacheError:
         """Record a rejection or a result without effect; return the response for the caller."""
-        run.count(response)
+        run.add_reply(response)
         if isinstance(response, RejectedError):
             run.broken[request.map, request.key] = None
         elif not (
@@ -677,14 +673,6 @@ class MapOwner:
             reply = exception_to_failure(response) if isinstance(response, CacheError) else response
             for record in _records(request, pack_reply(reply)):
                 self._replication.remember_unchanged(ownership.replica, record)
-
-
-def _unless_delayed(handler: Handler, message: GetMany, peer: Peer | None) -> ReplyOrAwaitable:
-    """Run `handler`, but return gathered reads to their caller if they wait for over `GATHERED_WAIT`."""
-    response = handler(message, peer)
-    if message.is_gathered and isinstance(response, Awaitable):
-        return reply_within(response, GATHERED_WAIT, Many([]))
-    return response
 
 
 def _writes_counter(message: Set | Modify | Execute) -> bool:

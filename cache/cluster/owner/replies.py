@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import weakref
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 from cache.asyncio_cleanup import time_limit
@@ -142,25 +142,13 @@ def watch_reply(
             lambda done: on_end(asyncio.CancelledError() if done.cancelled() else done.exception())
         )
     elif isinstance(response, Coroutine):
-        return _closing(_watched(response, on_end, context), response)
+        return closing_with(_watched(response, on_end, context), response)
     else:
         on_end(None)
     return response
 
 
-def reply_within(response: Awaitable[Reply], seconds: float, default: Reply) -> Awaitable[Reply]:
-    """Return an awaitable of the reply in `response`, or of `default` if that takes over `seconds`."""
-
-    async def wait() -> Reply:
-        with suppress(TimeoutError):
-            async with time_limit(seconds):
-                return await response
-        return default
-
-    return _closing(wait(), response)
-
-
-def _closing(outer: Awaitable[Reply], inner: Awaitable[Reply]) -> Awaitable[Reply]:
+def closing_with(outer: Awaitable[Reply], inner: Awaitable[Reply]) -> Awaitable[Reply]:
     """Return `outer`, and close the coroutine `inner` after it, because `outer` may never start."""
     if isinstance(inner, Coroutine):  # At exit, a background loop may still run it.
         weakref.finalize(outer, inner.close).atexit = False

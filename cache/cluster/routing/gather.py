@@ -4,7 +4,8 @@ A lone request is not delayed: it is sent at once if no other is pending and the
 Large values are sent one by one, because batching them saves nothing and makes each wait for all.
 Reads of large values queue here, so that their replies fill neither the stream nor the owner's memory.
 
-When one key fails or delays a batch of reads, or the keys exceed a frame, each key is resent separately.
+When a store fails a batch of reads, or its keys exceed a frame, each key is resent separately.
+When only some keys wait on their owner, they are resent apart from the others, see `owner/gathered.py`.
 The router handles all other failures.
 """
 
@@ -22,6 +23,7 @@ from weakref import WeakKeyDictionary
 from cache.cluster.ids import Address
 from cache.cluster.maps.messages import (
     MANY_BYTES_MAX,
+    Delayed,
     Get,
     GetMany,
     Many,
@@ -68,7 +70,16 @@ P = TypeVar("P")
 class _Batch:
     """The keys of one request, in parallel lists. Only writes have values."""
 
-    __slots__ = ("address", "keys", "opened_at", "partitions", "size", "values", "waiters")
+    __slots__ = (
+        "address",
+        "is_whole",
+        "keys",
+        "opened_at",
+        "partitions",
+        "size",
+        "values",
+        "waiters",
+    )
 
     def __init__(self, address: Address, opened_at: float) -> None:
         self.address = address
@@ -78,6 +89,17 @@ class _Batch:
         self.values: list[bytes] = []
         self.waiters: list[Waiter] = []
         self.size = 0
+        self.is_whole = True
+        """Whether this is no part of an earlier batch. A batch is split only once, so that its calls end."""
+
+    def part(self, rows: Sequence[int]) -> _Batch:
+        """Return a batch with these reads."""
+        part = _Batch(self.address, self.opened_at)
+        part.is_whole = False
+        part.partitions = [self.partitions[row] for row in rows]
+        part.keys = [self.keys[row] for row in rows]
+        part.waiters = [self.waiters[row] for row in rows]
+        return part
 
 
 @dataclass(slots=True)
@@ -198,7 +220,7 @@ class Reads(_Gatherer[tuple[Address, str]]):
             request = Get(map_name, batch.partitions[rows.start], batch.keys[rows.start], False)
         else:
             request = GetMany(
-                map_name, batch.partitions[part], batch.keys[part], False, len(rows) > 1
+                map_name, batch.partitions[part], batch.keys[part], False, batch.is_whole
             )
         try:
             response = self._rpc.call(address, request, timeout=self._timeout)
@@ -217,12 +239,9 @@ class Reads(_Gatherer[tuple[Address, str]]):
         large: _LargeReads | None,
         response: asyncio.Future[Reply],
     ) -> None:
-        if len(rows) > 1 and _needs_single_reads(response):
-            for row in rows:
-                single = _Batch(batch.address, batch.opened_at)
-                single.partitions, single.keys = [batch.partitions[row]], [batch.keys[row]]
-                single.waiters = [batch.waiters[row]]
-                self._send(place, single, range(1), None)
+        if len(rows) > 1 and (groups := _groups_to_resend(rows, response)):
+            for group in groups:
+                self._send(place, batch.part(group), range(len(group)), None)
             return
         values = _settle_reads(batch.waiters[rows.start : rows.stop], response)
         # The rest of the batch may wait for long, and must not keep these values in memory.
@@ -353,13 +372,18 @@ class Sets(_Gatherer[tuple[Route, str, float]]):
         return self._numbers.get(writing, 0)
 
 
-def _needs_single_reads(response: asyncio.Future[Reply]) -> bool:
-    """Return whether one key's load, length or unconfirmed write may have stopped a batch of reads."""
+def _groups_to_resend(rows: range, response: asyncio.Future[Reply]) -> list[list[int]]:
+    """Return the rows of a batch of reads in groups that need their own requests, or no groups."""
     if response.cancelled():
-        return False
+        return []
     if (error := response.exception()) is not None:
-        return isinstance(error, StoreError | CodecError)
-    return isinstance(reply := response.result(), Many) and not reply.values
+        # One key's load or length must not fail the reads of other callers.
+        return [[row] for row in rows] if isinstance(error, StoreError | CodecError) else []
+    if type(reply := response.result()) is not Delayed:
+        return []
+    delayed = {rows.start + index for index in reply.indexes}
+    groups = [[row for row in rows if (row in delayed) is waits] for waits in (False, True)]
+    return groups if all(groups) else []
 
 
 def _settle_reads(

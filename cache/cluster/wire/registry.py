@@ -25,6 +25,7 @@ from cache.cluster.maps.messages import (
     ClearEntries,
     Counted,
     CountEntries,
+    Delayed,
     DeleteMany,
     Execute,
     Found,
@@ -236,6 +237,7 @@ Reply = (
     | StartProgress
     | Value
     | Many
+    | Delayed
     | Outcomes
     | Remaining
     | Counted

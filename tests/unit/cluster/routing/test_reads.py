@@ -12,7 +12,7 @@ from typing import Any, cast
 import pytest
 
 from cache.cluster.ids import Address
-from cache.cluster.maps.messages import MANY_BYTES_MAX, Get, GetMany, Many, Value
+from cache.cluster.maps.messages import MANY_BYTES_MAX, Delayed, Get, GetMany, Many, Value
 from cache.cluster.routing.gather import BATCH_MAX, UNBATCHED_BYTES, Reads
 from cache.cluster.transport.rpc import RpcEndpoint
 from cache.cluster.wire.messages import Done
@@ -227,16 +227,28 @@ async def test_an_error_reaches_every_reader_of_the_batch(peers: Peers, busy: Re
     assert [NotOwnerError, NotOwnerError] == [type(result) for result in results]
 
 
-async def test_a_batch_without_values_is_resent_key_by_key(peers: Peers, busy: Reads) -> None:
-    await begin(*(ask(busy, ANN, "users", n, b"k") for n in range(2)))
+async def test_delayed_keys_are_resent_apart_and_only_once(peers: Peers, busy: Reads) -> None:
+    await begin(*(ask(busy, ANN, "users", n, b"k") for n in range(4)))
 
-    peers.answers[0].set_result(Many([]))
+    peers.answers[0].set_result(Delayed([1, 2]))
     await begin()
 
-    assert [Get("users", n, b"k", False) for n in range(2)] == [one for _, one in peers.asked[1:]]
+    expected = [GetMany("users", rows, [b"k", b"k"], False, False) for rows in ([0, 3], [1, 2])]
+    assert expected == [request for _, request in peers.asked[1:]]
 
 
-@pytest.mark.parametrize("reply", [Done(), Many([b"1", b"2", b"3"]), Value(b"1")])
+@pytest.mark.parametrize(
+    "reply",
+    [
+        Done(),
+        Delayed([]),
+        Delayed([0, 1]),
+        Delayed([7]),
+        Many([]),
+        Many([b"1", b"2", b"3"]),
+        Value(b"1"),
+    ],
+)
 async def test_a_wrong_answer_is_an_error_and_no_silence(
     peers: Peers, busy: Reads, reply: Reply
 ) -> None:
