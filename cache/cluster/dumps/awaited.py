@@ -20,6 +20,9 @@ from cache.cluster.membership.members import Member
 _PEER: Final = "peer/"
 """Prefix of the name that stands for the unknown dumps of a peer. No file has such a name."""
 
+EARLIER_RUN: Final = "earlier run/"
+"""Stands for the dumps that an earlier run already lacked. No file has such a name."""
+
 
 def names_of_peers(peers: Iterable[Address]) -> list[str]:
     """Return the names under which the dumps of these peers are awaited."""

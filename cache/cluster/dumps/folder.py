@@ -16,7 +16,7 @@ from typing import BinaryIO, Final
 from cache.clock import Clock
 from cache.cluster.config import ClusterConfig
 from cache.cluster.discovery.finder import Finder
-from cache.cluster.dumps.awaited import AwaitedDumps
+from cache.cluster.dumps.awaited import EARLIER_RUN, AwaitedDumps
 from cache.cluster.dumps.file import (
     FIRST_LINE,
     MAGIC,
@@ -289,7 +289,7 @@ class DumpFolder:
             self.hosts |= Counter(header.hosts)
             self.expects_late_dumps |= header.expects_late_dumps
             if header.lacks_dump:
-                self._replication.needed_dumps |= {one for one, it in header.awaited.items() if it}
+                self._replication.needed_dumps |= {EARLIER_RUN}
             self.awaited.merge(header.awaited, self.clock.monotonic())
             shares = [Share(header.owned)] if self.is_only_host else []
             self.found.append(Dump(path, file, header, self.clock.monotonic() - age, shares))

@@ -120,7 +120,7 @@ class StartProgress(WireMessage, frozen=True, tag=56):
     may_await_merge: bool = False
     """Whether the requester's table may have owners that still lack the member's entries."""
     needed_dumps: tuple[str, ...] = ()
-    """Names of the missing dumps, while one of them may have the only replicas of some partitions."""
+    """Missing dumps that may have the only replicas of a partition. New counters wait until none is left."""
     hosts: dict[str, int] = msgspec.field(default_factory=dict)
     """The `census` of the members whose dumps may be awaited."""
     last_run: tuple[str, ...] = ()

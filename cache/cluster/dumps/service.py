@@ -33,7 +33,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from cache.cluster.discovery.finder import Finder
-from cache.cluster.dumps.awaited import census, names_of_peers
+from cache.cluster.dumps.awaited import EARLIER_RUN, census, names_of_peers
 from cache.cluster.dumps.file import UNLISTED
 from cache.cluster.dumps.folder import Dump, DumpFolder
 from cache.cluster.dumps.hold import CallHold
@@ -561,10 +561,13 @@ class Dumps:
             self._replication.needed_dumps |= self._missing_dumps()
 
     def _accept_new_counters(self, members: Sequence[StartProgress]) -> None:
-        """Accept increments of absent keys again if no dump can arrive, or a complete one was loaded."""
+        """Accept increments of absent keys again if no dump can arrive, or a complete one was loaded.
+
+        A dump is complete only for its own run. It lacks the writes of a later run that served without it.
+        """
         needed = self._replication.needed_dumps
         is_complete = any(one.was_last and not needed.isdisjoint(one.loaded) for one in members)
-        if is_complete or not self._missing_dumps():
+        if (is_complete and EARLIER_RUN not in needed) or not self._missing_dumps():
             self._replication.needed_dumps = frozenset()
 
     def _missing_dumps(self) -> set[str]:

@@ -79,7 +79,7 @@ class ReplicationService:
     late_dumps_until = -math.inf
     """The instant until which an absent key may still arrive in the dump of a host that starts late."""
     needed_dumps: frozenset[str] = frozenset()
-    """Names of the missing dumps, while one of them may have the only replicas of some partitions."""
+    """Missing dumps that may have the only replicas of a partition. New counters wait until none is left."""
     on_left_alone: Callable[[Ownership], None]
     """Called before a partition loses a last backup that may still run. `HeldRows` sets this."""
     fence: Callable[[Ownership, int], None]

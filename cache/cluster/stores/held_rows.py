@@ -7,7 +7,8 @@ A store keeps no operation records, so an increment could count twice:
 
 An owner that loses its last backup therefore fails its unconfirmed writes, and *holds* their rows. The
 writes stay applied, but no background task stores them. The caller's retry ends the hold, because it
-comes from this side of the split. So do the key's next write and a change of owner.
+comes from this side of the split. So do the key's next write, a `clear`, a change of owner, and a factory
+that waits for a held delete.
 
 A hold outlasts the call's timeout, because the row would otherwise overwrite the other side's later writes.
 It ends `MERGE_SECONDS` after the backup's return, or at a stop in that time. The other side may have

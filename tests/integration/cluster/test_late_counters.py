@@ -270,3 +270,21 @@ def test_another_worker_does_not_stand_for_an_absent_container(tmp_path: Path) -
         await _check_rejected(cluster)
 
     run_cluster(scenario, size=0, partition_count=6)
+
+
+def test_the_last_dump_of_an_earlier_run_ends_no_wait(tmp_path: Path) -> None:
+    """Host 2 has missed a whole run, in which host 1 stopped last."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        shop = (await cluster.restart(1)).map("shop")
+        await shop.set("new", 100)
+        for index in (0, 1):
+            await cluster.remove_member(index)
+        for index in (0, 2):
+            shop = (await cluster.restart(index)).map("shop")
+        await cluster.sleep(3.0)
+
+        with pytest.raises(NoQuorumError):
+            await shop.incr("new")
+
+    _run(scenario, tmp_path)
