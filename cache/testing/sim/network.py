@@ -340,6 +340,11 @@ class SimStream(asyncio.Transport):
             segment = self._outbox.popleft()
             self._put_on_the_way(segment, here, there)
         if self._write_paused and self._outbox_bytes <= self._low:
+            kernel.at(kernel.now, self._loop.lane, Delivery(self._resume_writing))
+
+    def _resume_writing(self) -> None:
+        """Notify the protocol on its own loop. `_pump` runs outside it, even while the process is paused."""
+        if self._write_paused and self._outbox_bytes <= self._low:
             self._write_paused = False
             if self._protocol is not None and not self._lost:
                 self._protocol.resume_writing()

@@ -198,6 +198,20 @@ def test_a_writer_far_ahead_of_its_reader_is_paused_and_resumed() -> None:
     assert pieces == len(pair.there.chunks)
 
 
+def test_a_paused_process_is_not_asked_to_resume_writing() -> None:
+    async def scenario(pair: Pair) -> None:
+        for _ in range(WINDOW_BYTES // HIGH_WATER + 2):
+            pair.stream.write(bytes(HIGH_WATER))
+        pair.client.pause()
+        await asyncio.sleep(5)
+
+        assert ["made", "pause"] == pair.here.events
+
+        pair.client.resume()
+
+    assert ["made", "pause", "resume"] == simulate(scenario).here.events
+
+
 def test_a_reader_that_stopped_reading_gets_nothing_until_it_reads_on() -> None:
     """`pause_reading` keeps what arrives."""
 
