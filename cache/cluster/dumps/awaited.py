@@ -10,39 +10,23 @@ A cluster that has started without any dump knows no names. It awaits its absent
 from __future__ import annotations
 
 import math
-from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import Final
 
-from cache.cluster.ids import Address, parse_address, tagged_hostname
-from cache.cluster.membership.members import Member
+from cache.cluster.ids import GENERATION_SEPARATOR, Address, MemberId
 
 _PEER: Final = "peer/"
 """Prefix of the name that stands for the unknown dumps of a peer. No file has such a name."""
 
-EARLIER_RUN: Final = "earlier run/"
-"""Stands for the dumps that an earlier run already lacked. No file has such a name."""
+
+def dump_name(member: MemberId) -> str:
+    """Return the name of a member's dump, without the suffix."""
+    return member.replace(GENERATION_SEPARATOR, ".")
 
 
 def names_of_peers(peers: Iterable[Address]) -> list[str]:
     """Return the names under which the dumps of these peers are awaited."""
     return [_PEER + peer for peer in peers]
-
-
-def census(members: Iterable[Member]) -> Counter[str]:
-    """Count the data members of each host, and separately its containers.
-
-    Dumps can still be missing while any count is lower than in the last run. Members alone would not show
-    that, because a container that starts another worker would replace an absent container. Names cannot be
-    compared, because a new container has a new hostname.
-    """
-    places = [
-        (one.host or parse_address(one.address)[0], tagged_hostname(one.tags))
-        for one in members
-        if one.holds_data
-    ]
-    containers = Counter(f"{host} containers" for host, _ in dict.fromkeys(places))
-    return Counter(host for host, _ in places) + containers
 
 
 class AwaitedDumps:

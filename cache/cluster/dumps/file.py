@@ -103,7 +103,7 @@ class Header(_Record, frozen=True, tag=1):
     lacks_dump: bool = False
     """Whether one of the `awaited` dumps may have the only replicas of some partitions."""
     hosts: dict[str, int] = {}
-    """The `census` of the members whose dumps may be awaited."""
+    """The writer's `CounterGuard.hosts`."""
 
     def known_span(self) -> Span | None:
         """Return the dump's delete history in agreed time, or None if no majority has confirmed any time."""

@@ -6,17 +6,18 @@ import errno
 import math
 import os
 import tempfile
-from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import BinaryIO, Final
 
 from cache.clock import Clock
 from cache.cluster.config import ClusterConfig
 from cache.cluster.discovery.finder import Finder
-from cache.cluster.dumps.awaited import EARLIER_RUN, AwaitedDumps
+from cache.cluster.dumps.awaited import AwaitedDumps
+from cache.cluster.dumps.counters import EARLIER_RUN, CounterGuard
 from cache.cluster.dumps.file import (
     FIRST_LINE,
     MAGIC,
@@ -168,8 +169,7 @@ class DumpFolder:
         self.footprint = Footprint()
         """The footprint with the most members among the dumps that the cluster has loaded."""
         self.awaited = AwaitedDumps()
-        self.hosts = Counter[str]()
-        """The `census` of the members whose dumps may be awaited."""
+        self.counters = CounterGuard(self.awaited, partial(setattr, replication, "lacks_counters"))
         self.last_run: list[str] = []
         """Names of the other dumps that the found ones mention, here or on another starting member."""
         self.expects_late_dumps = False
@@ -286,10 +286,8 @@ class DumpFolder:
                 self._replication.hlc.next_timestamp(header.agreed)
             self.owned.update(header.owned)
             self.last_run += header.others
-            self.hosts |= Counter(header.hosts)
+            self.counters.merge([EARLIER_RUN] if header.lacks_dump else [], header.hosts)
             self.expects_late_dumps |= header.expects_late_dumps
-            if header.lacks_dump:
-                self._replication.needed_dumps |= {EARLIER_RUN}
             self.awaited.merge(header.awaited, self.clock.monotonic())
             shares = [Share(header.owned)] if self.is_only_host else []
             self.found.append(Dump(path, file, header, self.clock.monotonic() - age, shares))

@@ -120,8 +120,8 @@ class StartProgress(WireMessage, frozen=True, tag=56):
     may_await_merge: bool = False
     """Whether the requester's table may have owners that still lack the member's entries."""
     needed_dumps: tuple[str, ...] = ()
-    """Missing dumps that may have the only replicas of a partition. New counters wait until none is left."""
+    """The member's `CounterGuard.needed`."""
     hosts: dict[str, int] = msgspec.field(default_factory=dict)
-    """The `census` of the members whose dumps may be awaited."""
+    """The member's `CounterGuard.hosts`."""
     last_run: tuple[str, ...] = ()
     """Names of the dumps that the found ones mention. Only a starting member reports them."""

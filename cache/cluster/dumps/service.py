@@ -18,22 +18,22 @@ The steps, from start to shutdown:
    others have the data.
 
 Entries keep their versions, so dumps can be loaded in any order, and more than once. `folder.py` locks the
-files, `loading.py` reads them, and `writing.py` writes them.
+files, `loading.py` reads them, and `writing.py` writes them. `counters.py` decides whether a member that
+serves without a dump may create counters.
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
-from collections import Counter
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Final
 
 from msgspec.structs import replace
 
 from cache.cluster.discovery.finder import Finder
-from cache.cluster.dumps.awaited import EARLIER_RUN, census, names_of_peers
+from cache.cluster.dumps.awaited import dump_name, names_of_peers
 from cache.cluster.dumps.file import UNLISTED
 from cache.cluster.dumps.folder import Dump, DumpFolder
 from cache.cluster.dumps.hold import CallHold
@@ -44,7 +44,7 @@ from cache.cluster.dumps.rules import DeleteHistory
 from cache.cluster.dumps.siblings import PausedSiblings
 from cache.cluster.dumps.start import Phase, Start, common_history, history_of, knows_last_run
 from cache.cluster.dumps.vote import ClockVote
-from cache.cluster.dumps.writing import DumpWriter, dump_name, other_data_members
+from cache.cluster.dumps.writing import DumpWriter, other_data_members
 from cache.cluster.hlc import wall_of
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.membership.joining import JOIN_SECONDS
@@ -536,7 +536,7 @@ class Dumps:
         if start.phase is Phase.INCOMPLETE:
             self._await_dumps(self.folder.last_run)
             if start.lacks_partitions:
-                self._reject_new_counters()
+                self._guard_counters()
             _warn_of_incomplete_start(self._elapsed(start), is_only_host=self.folder.is_only_host)
         may_lack_dumps = self._late_dumps_seconds() > 0 or self.folder.awaited.is_waiting(now)
         if start.phase is Phase.INCOMPLETE or (may_lack_dumps and not start.is_ordinary_join):
@@ -555,31 +555,23 @@ class Dumps:
         seconds = dict.fromkeys(names, self._config.tombstone_lifetime)
         self.folder.awaited.merge(seconds, self._clock.monotonic())
 
-    def _reject_new_counters(self) -> None:
-        """Reject increments of absent keys while a missing dump may have their sums."""
+    def _await_held_dumps(self, names: set[str]) -> None:
+        """Await the dumps that a hold has not received, although its partitions serve or are dumped."""
+        if names:
+            deadline = self._clock.monotonic() + self._config.tombstone_lifetime
+            self.folder.awaited.renew(sorted(names), deadline)
+            self._guard_counters()
+
+    def _guard_counters(self) -> None:
         if not self.folder.is_only_host:
-            self._replication.needed_dumps |= self._missing_dumps()
+            self.folder.counters.begin(self._membership.members(), self._clock.monotonic())
 
-    def _accept_new_counters(self, members: Sequence[StartProgress]) -> None:
-        """Accept increments of absent keys again if no dump can arrive, or a complete one was loaded.
-
-        A dump is complete only for its own run. It lacks the writes of a later run that served without it.
-        """
-        needed = self._replication.needed_dumps
-        is_complete = any(one.was_last and not needed.isdisjoint(one.loaded) for one in members)
-        if (is_complete and EARLIER_RUN not in needed) or not self._missing_dumps():
-            self._replication.needed_dumps = frozenset()
-
-    def _missing_dumps(self) -> set[str]:
-        """Return the names of the awaited dumps, or none if all hosts of the last run are back.
-
-        The last run also names members that still run, and members that have written no dump.
-        """
-        members = self._membership.members()
-        if not self.folder.hosts - census(members):
-            return set()
-        running = {dump_name(one.id) for one in members}
-        return self.folder.awaited.names(self._clock.monotonic()) - running
+    def _count_hosts(self, lost: Iterable[MemberId] = ()) -> None:
+        """Record the hosts of the live and `lost` members. Their return ends the guard of counters."""
+        if self._stage is Stage.SERVING and not self._hold.is_active:
+            self.folder.counters.discard_hosts()
+        ids = {*lost, *(one.id for one in self._membership.members())}
+        self.folder.counters.expect(filter(None, map(self._membership.member, ids)))
 
     def _expect_late_dumps(self, seconds: float) -> None:
         """Let deletes of absent keys leave tombstones for `seconds`, or a late dump would undo them.
@@ -652,6 +644,7 @@ class Dumps:
             else:
                 dumps += self._readers.pop(holder, ())
         if dumps or self.folder.found or self.folder.is_busy():
+            self._count_hosts(holders)
             now = self._awake()
             self._hold.begin(now + self._patience.timeout, holders)
             self._hold.expect(dumps, now)
@@ -783,8 +776,8 @@ class Dumps:
             is_late=self._is_late(),
             footprint=self.folder.footprint,
             late_dumps_seconds=self._late_dumps_seconds(),
-            needed_dumps=tuple(sorted(self._replication.needed_dumps)),
-            hosts=dict(self.folder.hosts),
+            needed_dumps=tuple(sorted(self.folder.counters.needed)),
+            hosts=dict(self.folder.counters.hosts),
             last_run=tuple(self.folder.last_run) if stage is Stage.STARTING else (),
         )
 
@@ -841,8 +834,9 @@ class Dumps:
         # A member that has joined during the requests may be loading, too.
         may_be_loading = any(one.id not in by_member for one in (*others, *self._others()))
         may_be_loading |= any(one.is_loading for one in (mine, *responses))
-        if self._replication.needed_dumps and not may_be_loading:
-            self._accept_new_counters([mine, *responses])
+        if self.folder.counters.is_active and not may_be_loading:
+            live = self._membership.members()
+            self.folder.counters.advance(live, [mine, *responses], self._clock.monotonic())
         if not self._history.is_known and len(responses) == len(others):
             members, start = [mine, *responses], self._start
             # A history that began now would age during the wait, and outlive the dumps of the peers.
@@ -887,9 +881,8 @@ class Dumps:
             self.folder.note_footprint(response.footprint)
             self._expect_late_dumps(response.late_dumps_seconds)
             if self.folder.path is not None:
-                self._replication.needed_dumps |= set(response.needed_dumps)
+                self.folder.counters.merge(response.needed_dumps, response.hosts)
                 self.folder.last_run = sorted({*self.folder.last_run, *response.last_run})
-                self.folder.hosts |= Counter(response.hosts)
                 self._hold.follow(response, self._awake())
                 self._apply_hold()
             version = epoch_of(self._replication.partitions.table.id)
@@ -915,7 +908,7 @@ class Dumps:
             if self._stage is Stage.SERVING:
                 self.folder.find()
                 is_waiting = self.folder.awaited.is_waiting(self._clock.monotonic())
-                is_waiting |= bool(self._replication.needed_dumps)
+                is_waiting |= self.folder.counters.is_active
                 if self.folder.found or self.folder.needs_vote or is_waiting:
                     await self._query_others(is_late=True)
                     await self._send_found()
@@ -947,9 +940,7 @@ class Dumps:
             dumps, remote = self.folder.other_names(), set(self._hold.awaited)
             has_timed_out = self._hold.advance(members, self._awake(), dumps=dumps, paused=paused)
             if has_timed_out:
-                lifetime = self._config.tombstone_lifetime
-                self.folder.awaited.renew(sorted(remote), self._clock.monotonic() + lifetime)
-                self._reject_new_counters()
+                self._await_held_dumps(remote)
                 self._stop_waiting(dumps | remote, paused)
             self._apply_hold()
             if self._hold.is_active:
@@ -1013,13 +1004,11 @@ class Dumps:
         """Record that this member begins to leave: from now on other leavers may write dumps."""
         if self._opening is not None and self._opening.cancel() and not self._progress().was_last:
             self._await_dumps(self.folder.last_run)
-        if self._stage is Stage.SERVING and not self._replication.needed_dumps:
-            self.folder.hosts.clear()
-        self.folder.hosts |= census(self._membership.members())
+        self._count_hosts()
         self._stage = Stage.MIGRATING
         if self.folder.path is not None:
             self._replication.partitions.expects_dumps = True
-        self.writer.begin_leave()
+        self.writer.follow_table()
 
     async def write(self) -> int | None:
         """Stop serving and dump all replicas; return the number of entries, or None if no dump was written.
@@ -1047,7 +1036,8 @@ class Dumps:
             self.folder.unlock()  # The found dumps stay, as in `give_up_start`.
         elif self._stage not in (Stage.MIGRATING, Stage.DUMPING):
             self.writer.measure()
-            self.writer.begin_leave()
+            self._count_hosts()
+            self.writer.follow_table()
         self._stage, self.writer.is_urgent = Stage.DUMPING, True
         run_at_once(self._write(self._replication.replicas))
 
@@ -1084,9 +1074,7 @@ class Dumps:
         if self._start is not None and not self._has_entries():
             self.folder.unlock()  # This member has never served, so a new dump would claim too much.
             return 0
-        # The next start waits for the dumps that the hold still lacks.
-        deadline = self._clock.monotonic() + self._config.tombstone_lifetime
-        self.folder.awaited.renew(sorted(self._hold.awaited), deadline)
+        self._await_held_dumps(self._hold.awaited)
         history = self._history_after_stall() if self._history.is_known else self._early_history
         return await self.writer.write(replicas, history, self._stage)
 

@@ -10,12 +10,12 @@ from itertools import islice, zip_longest
 from pathlib import Path
 from typing import BinaryIO, Final
 
+from cache.cluster.dumps.awaited import dump_name
 from cache.cluster.dumps.file import WAITING, Block, End, Evicted, Header, append, create
 from cache.cluster.dumps.folder import DumpFolder
 from cache.cluster.dumps.footprint import Footprint, footprint_of
 from cache.cluster.dumps.messages import Share, Stage
 from cache.cluster.dumps.rules import DeleteHistory
-from cache.cluster.ids import GENERATION_SEPARATOR, MemberId
 from cache.cluster.membership.members import Member
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.partitions.table import Table
@@ -78,8 +78,8 @@ class DumpWriter:
         self._footprint = measured.inherit(self._folder.footprint, self._config)
         return measured
 
-    def begin_leave(self) -> None:
-        """Follow the table from now on."""
+    def follow_table(self) -> None:
+        """Record the replicas of this member from now on, because it leaves."""
         partitions = self._replication.partitions
         self.version_at_leave = partitions.table.id.version
         if self._folder.path is not None:
@@ -222,8 +222,8 @@ class DumpWriter:
             stalled_seconds=0.0 if stalls.may_be_outlived else max(0.0, stalls.seconds),
             has_majority=has_majority,
             expects_late_dumps=now < self._replication.late_dumps_until,
-            lacks_dump=bool(self._replication.needed_dumps),
-            hosts=dict(self._folder.hosts),
+            lacks_dump=self._folder.counters.is_active,
+            hosts=dict(self._folder.counters.hosts),
             span=history.span_at(
                 now, self._config.tombstone_lifetime, agreed if has_majority else None
             ),
@@ -262,11 +262,6 @@ def _blocks(partition: int, replica: PartitionReplica, now: float) -> Iterator[B
         yield Block(partition, cut.maps, cut.counts, *columns, done)
     if unwritten:  # The entries of these operations were evicted or have expired.
         yield Block(partition, [], [], [], [], [], [], [], list(unwritten.values()))
-
-
-def dump_name(member: MemberId) -> str:
-    """Return the name of a member's dump, without the suffix."""
-    return member.replace(GENERATION_SEPARATOR, ".")
 
 
 def other_data_members(membership: MembershipService) -> list[Member]:

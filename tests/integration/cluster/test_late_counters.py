@@ -21,7 +21,7 @@ from cache.cluster.membership.members import Member
 from cache.cluster.owner.builtin import ADD_FLOAT, INCREMENTS
 from cache.cluster.resp.processors import PROCESSORS
 from cache.errors import NoQuorumError, RejectedError
-from cache.testing import RecordingStore, TestCluster, run_cluster
+from cache.testing import MemberHandle, RecordingStore, TestCluster, run_cluster
 from tests.integration.inside import add_hosts
 
 pytestmark = pytest.mark.sim
@@ -288,3 +288,62 @@ def test_the_last_dump_of_an_earlier_run_ends_no_wait(tmp_path: Path) -> None:
             await shop.incr("new")
 
     _run(scenario, tmp_path)
+
+
+def test_no_counter_restarts_after_exits_without_an_event_loop(tmp_path: Path) -> None:
+    async def dump(node: Node) -> None:
+        node._services.dumps.write_without_loop()
+
+    async def scenario(cluster: TestCluster) -> None:
+        await add_hosts(cluster, tmp_path, 3)
+        await cluster.member(0).map("shop").set_many(dict.fromkeys(range(30), 100))
+        for member in cluster.members:
+            await member.run(dump)
+        await asyncio.gather(*map(cluster.kill, range(3)))
+        await cluster.restart(0)
+
+        assert {101, NoQuorumError} == await _increment_all(cluster.member(0))
+        shutil.rmtree(tmp_path / "1")
+        shutil.rmtree(tmp_path / "2")
+        await asyncio.gather(*map(cluster.restart, (1, 2)))
+        await cluster.sleep(3.0)
+        assert {102, 1} == await _increment_all(cluster.member(0))
+
+    run_cluster(scenario, size=0, partition_count=18)
+
+
+@pytest.mark.parametrize("restarts_after", [None, 1.0, 30.0])
+@pytest.mark.parametrize("has_dump", [True, False])
+def test_no_counter_restarts_while_a_host_with_an_unfinished_leave_is_absent(
+    tmp_path: Path, restarts_after: float | None, *, has_dump: bool
+) -> None:
+    """The other member has never loaded a dump. It restarts during its hold, after it, or never."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await cluster.add_member(dump_dir=str(tmp_path / "0"))
+        await cluster.add_member(dump_dir=str(tmp_path / "1"), leave_timeout=0.1)
+        await cluster.wait_for_convergence()
+        await cluster.member(0).map("shop").set_many(dict.fromkeys(range(30), 100))
+        cluster.link(0, 1, latency=0.05)
+        await cluster.remove_member(1)
+        if restarts_after is not None:
+            await cluster.sleep(restarts_after)
+            await cluster.remove_member(0)
+            await cluster.restart(0)
+        await cluster.sleep(30.0)
+
+        assert {101, NoQuorumError} == await _increment_all(cluster.member(0))
+        if not has_dump:
+            shutil.rmtree(tmp_path / "1")
+        await cluster.restart(1)
+        await cluster.sleep(5.0)
+        assert {102, 101 if has_dump else 1} == await _increment_all(cluster.member(0))
+
+    run_cluster(scenario, size=0, partition_count=18, replica_count=1)
+
+
+async def _increment_all(member: MemberHandle) -> set[object]:
+    """Return the distinct results and types of errors of 30 counters."""
+    calls = (member.map("shop").incr(key) for key in range(30))
+    results = await asyncio.gather(*calls, return_exceptions=True)
+    return {type(one) if isinstance(one, Exception) else one for one in results}
