@@ -45,7 +45,7 @@ class GetMany(WireMessage, frozen=True, tag=62):
     partitions: list[int]
     keys: list[bytes]
     backup: bool
-    is_gathered: bool = False
+    may_split: bool = False
     """Whether the keys belong to unrelated calls. The response may then be `Delayed`."""
 
     def __post_init__(self) -> None:
@@ -53,7 +53,7 @@ class GetMany(WireMessage, frozen=True, tag=62):
 
 
 class Delayed(WireMessage, frozen=True, tag=76):
-    """Some keys of a gathered `GetMany` wait for a backup or a store. The caller requests them apart."""
+    """Some keys of a `GetMany` wait for a backup or a store. The caller resends them separately."""
 
     indexes: list[int]
     """The positions of these keys in the request."""

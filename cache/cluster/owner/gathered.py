@@ -42,7 +42,7 @@ class GatheredReads:
 
     def _handle(self, handler: Handler, message: GetMany, peer: Peer | None) -> ReplyOrAwaitable:
         response = handler(message, peer)
-        if message.is_gathered and isinstance(response, Awaitable):
+        if message.may_split and isinstance(response, Awaitable):
             return closing_with(self._wait_or_split(message, response), response)
         return response
 
@@ -53,9 +53,8 @@ class GatheredReads:
         def split() -> None:
             delayed.extend(self._waiting(message))
             if 0 < len(delayed) < len(message.keys):
-                limit.reschedule(
-                    loop.time()
-                )  # A store's running query continues for the next request.
+                # A store's running query continues for the next request.
+                limit.reschedule(loop.time())
 
         timer = loop.call_later(GATHERED_WAIT, split)
         try:

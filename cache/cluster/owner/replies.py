@@ -149,7 +149,7 @@ def watch_reply(
 
 
 def closing_with(outer: Awaitable[Reply], inner: Awaitable[Reply]) -> Awaitable[Reply]:
-    """Return `outer`, and close the coroutine `inner` after it, because `outer` may never start."""
+    """Return `outer`. Close `inner` when `outer` is garbage collected, because `outer` may never start."""
     if isinstance(inner, Coroutine):  # At exit, a background loop may still run it.
         weakref.finalize(outer, inner.close).atexit = False
     return outer

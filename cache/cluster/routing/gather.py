@@ -72,8 +72,8 @@ class _Batch:
 
     __slots__ = (
         "address",
-        "is_whole",
         "keys",
+        "may_split",
         "opened_at",
         "partitions",
         "size",
@@ -89,13 +89,13 @@ class _Batch:
         self.values: list[bytes] = []
         self.waiters: list[Waiter] = []
         self.size = 0
-        self.is_whole = True
-        """Whether this is no part of an earlier batch. A batch is split only once, so that its calls end."""
+        self.may_split = True
+        """Whether the owner may split this batch. A part is never split again, so that its calls end."""
 
     def part(self, rows: Sequence[int]) -> _Batch:
         """Return a batch with these reads."""
         part = _Batch(self.address, self.opened_at)
-        part.is_whole = False
+        part.may_split = False
         part.partitions = [self.partitions[row] for row in rows]
         part.keys = [self.keys[row] for row in rows]
         part.waiters = [self.waiters[row] for row in rows]
@@ -219,9 +219,8 @@ class Reads(_Gatherer[tuple[Address, str]]):
         if large is not None or len(batch.keys) == 1:
             request = Get(map_name, batch.partitions[rows.start], batch.keys[rows.start], False)
         else:
-            request = GetMany(
-                map_name, batch.partitions[part], batch.keys[part], False, batch.is_whole
-            )
+            partitions, keys = batch.partitions[part], batch.keys[part]
+            request = GetMany(map_name, partitions, keys, backup=False, may_split=batch.may_split)
         try:
             response = self._rpc.call(address, request, timeout=self._timeout)
         except CacheError as error:
