@@ -227,14 +227,18 @@ async def test_an_error_reaches_every_reader_of_the_batch(peers: Peers, busy: Re
     assert [NotOwnerError, NotOwnerError] == [type(result) for result in results]
 
 
-async def test_delayed_keys_are_resent_apart_and_only_once(peers: Peers, busy: Reads) -> None:
-    await begin(*(ask(busy, ANN, "users", n, b"k") for n in range(4)))
+@pytest.mark.parametrize("earlier_batches", [0, 1])
+async def test_delayed_keys_are_resent_apart_and_only_once(
+    peers: Peers, busy: Reads, earlier_batches: int
+) -> None:
+    partitions = [0] * (earlier_batches * BATCH_MAX) + [0, 1, 2, 3]
+    await begin(*(ask(busy, ANN, "users", n, b"k") for n in partitions))
 
-    peers.answers[0].set_result(Delayed([1, 2]))
+    peers.answers[-1].set_result(Delayed([1, 2]))
     await begin()
 
     expected = [GetMany("users", rows, [b"k", b"k"], False, False) for rows in ([0, 3], [1, 2])]
-    assert expected == [request for _, request in peers.asked[1:]]
+    assert expected == [request for _, request in peers.asked[earlier_batches + 1 :]]
 
 
 @pytest.mark.parametrize(
