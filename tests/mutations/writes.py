@@ -25,6 +25,7 @@ EVICTED: Final = "tests/integration/structures/test_evicted_records.py"
 RELOADS: Final = "tests/integration/structures/test_store_reloads.py"
 UPDATES: Final = "tests/integration/structures/test_retried_updates.py"
 LOADS: Final = "tests/integration/structures/test_loads.py"
+COUNTERS: Final = "tests/integration/cluster/test_late_counters.py"
 REPEATED: Final = "tests/integration/cluster/test_repeated_writes.py"
 
 CONFIRMATIONS: Final = "tests/integration/cluster/test_confirmations.py"
@@ -178,7 +179,25 @@ WRITE_MUTATIONS: Final[tuple[Mutation, ...]] = (
         "accept new counters although a host has joined during the poll",
         "Dumps._query_others",
         assign("any by_member", "len(responses) < len(others)"),
-        "tests/integration/cluster/test_late_counters.py::test_no_counter_restarts_while_the_last_host_loads_its_dump",
+        f"{COUNTERS}::test_no_counter_restarts_while_the_last_host_loads_its_dump",
+    ),
+    Mutation(
+        "let any loaded dump end the guard of counters",
+        "CounterGuard.advance",
+        assign("was_last", "{name for one in reports.values() for name in one.loaded}"),
+        f"{COUNTERS}::test_no_counter_restarts_before_the_last_host",
+    ),
+    Mutation(
+        "count a folder as back while another process has its dump",
+        "CounterGuard.advance",
+        assign("is_folder_busy", "set(reports)"),
+        f"{COUNTERS}::test_a_host_is_not_back_while_a_worker_that_has_not_joined_has_its_dump",
+    ),
+    Mutation(
+        "let a pipeline's ttl run again after a later write",
+        "pipeline:_number",
+        never("TimeToLive"),
+        f"{REPEATED}::test_a_repeated_pipeline_repeats_failures_and_reads_as_they_were",
     ),
     Mutation(
         "count a lone member's table as the end of its migrations",

@@ -102,8 +102,8 @@ class Header(_Record, frozen=True, tag=1):
     """Whether a dump that the writer's cluster lacked could still arrive. It stays valid in the next run."""
     lacks_dump: bool = False
     """Whether one of the `awaited` dumps may have the only replicas of some partitions."""
-    hosts: dict[str, int] = {}
-    """The writer's `CounterGuard.hosts`."""
+    folders: list[str] | dict[str, int] = []
+    """The writer's `CounterGuard.folders`. An older dump has a dict, whose keys match no folder."""
 
     def known_span(self) -> Span | None:
         """Return the dump's delete history in agreed time, or None if no majority has confirmed any time."""

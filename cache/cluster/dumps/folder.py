@@ -286,7 +286,7 @@ class DumpFolder:
                 self._replication.hlc.next_timestamp(header.agreed)
             self.owned.update(header.owned)
             self.last_run += header.others
-            self.counters.merge([EARLIER_RUN] if header.lacks_dump else [], header.hosts)
+            self.counters.merge([EARLIER_RUN] if header.lacks_dump else [], header.folders)
             self.expects_late_dumps |= header.expects_late_dumps
             self.awaited.merge(header.awaited, self.clock.monotonic())
             shares = [Share(header.owned)] if self.is_only_host else []

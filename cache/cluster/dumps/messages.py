@@ -40,6 +40,9 @@ class Share(msgspec.Struct, frozen=True, array_like=True):
 class FetchProgress(WireMessage, frozen=True, tag=55):
     """A starting or closing member requests another member's progress. The response is `StartProgress`."""
 
+    folder: str = ""
+    """The requester's `folder_id`."""
+
 
 class StartProgress(WireMessage, frozen=True, tag=56):
     """A member's progress in starting, and how far back the cluster knows every delete."""
@@ -121,7 +124,11 @@ class StartProgress(WireMessage, frozen=True, tag=56):
     """Whether the requester's table may have owners that still lack the member's entries."""
     needed_dumps: tuple[str, ...] = ()
     """The member's `CounterGuard.needed`."""
-    hosts: dict[str, int] = msgspec.field(default_factory=dict)
-    """The member's `CounterGuard.hosts`."""
+    needed_folders: tuple[str, ...] = ()
+    """The member's `CounterGuard.folders`."""
     last_run: tuple[str, ...] = ()
     """Names of the dumps that the found ones mention. Only a starting member reports them."""
+    folder: str = ""
+    """The member's `folder_id`."""
+    is_folder_busy: bool = False
+    """Whether that folder has a dump that another process may still load."""

@@ -34,6 +34,7 @@ from msgspec.structs import replace
 
 from cache.cluster.discovery.finder import Finder
 from cache.cluster.dumps.awaited import dump_name, names_of_peers
+from cache.cluster.dumps.counters import folder_id
 from cache.cluster.dumps.file import UNLISTED
 from cache.cluster.dumps.folder import Dump, DumpFolder
 from cache.cluster.dumps.hold import CallHold
@@ -564,14 +565,22 @@ class Dumps:
 
     def _guard_counters(self) -> None:
         if not self.folder.is_only_host:
-            self.folder.counters.begin(self._membership.members(), self._clock.monotonic())
+            self.folder.counters.begin(self._data_members(), self._clock.monotonic())
 
-    def _count_hosts(self, lost: Iterable[MemberId] = ()) -> None:
-        """Record the hosts of the live and `lost` members. Their return ends the guard of counters."""
+    def _expect_folders(self, lost: Iterable[MemberId] = ()) -> None:
+        """Record the folders of the live and `lost` members. Their return ends the guard of counters."""
         if self._stage is Stage.SERVING and not self._hold.is_active:
-            self.folder.counters.discard_hosts()
-        ids = {*lost, *(one.id for one in self._membership.members())}
-        self.folder.counters.expect(filter(None, map(self._membership.member, ids)))
+            self.folder.counters.discard_folders()
+        self.folder.counters.expect((*lost, *self._data_members()))
+
+    def _note_folder(self, member: MemberId, folder: str) -> None:
+        self.folder.counters.note_folder(member, folder, self._membership.member)
+
+    def _folder_id(self) -> str:
+        return folder_id(self._membership.local(), self.folder.path)
+
+    def _data_members(self) -> list[MemberId]:
+        return [one.id for one in self._membership.members() if one.holds_data]
 
     def _expect_late_dumps(self, seconds: float) -> None:
         """Let deletes of absent keys leave tombstones for `seconds`, or a late dump would undo them.
@@ -644,7 +653,7 @@ class Dumps:
             else:
                 dumps += self._readers.pop(holder, ())
         if dumps or self.folder.found or self.folder.is_busy():
-            self._count_hosts(holders)
+            self._expect_folders(holders)
             now = self._awake()
             self._hold.begin(now + self._patience.timeout, holders)
             self._hold.expect(dumps, now)
@@ -777,12 +786,16 @@ class Dumps:
             footprint=self.folder.footprint,
             late_dumps_seconds=self._late_dumps_seconds(),
             needed_dumps=tuple(sorted(self.folder.counters.needed)),
-            hosts=dict(self.folder.counters.hosts),
+            needed_folders=tuple(sorted(self.folder.counters.folders)),
             last_run=tuple(self.folder.last_run) if stage is Stage.STARTING else (),
+            folder=self._folder_id(),
+            is_folder_busy=self.folder.is_busy(),
         )
 
     def _on_fetch_progress(self, message: FetchProgress, peer: Peer) -> Reply | Awaitable[Reply]:
         self._replication.partitions.stalls.check_not_outlived()  # `resume` may change the history.
+        if peer.member is not None:
+            self._note_folder(peer.member, message.folder)
         has_served = self._stage in (Stage.SERVING, Stage.MIGRATING)
         if self.folder.is_only_host and has_served and self._replication.stalled:
             return self._progress_after_stall(peer)
@@ -834,9 +847,9 @@ class Dumps:
         # A member that has joined during the requests may be loading, too.
         may_be_loading = any(one.id not in by_member for one in (*others, *self._others()))
         may_be_loading |= any(one.is_loading for one in (mine, *responses))
-        if self.folder.counters.is_active and not may_be_loading:
-            live = self._membership.members()
-            self.folder.counters.advance(live, [mine, *responses], self._clock.monotonic())
+        self._note_folder(self._replication.member, mine.folder)
+        reports = {} if may_be_loading else {**by_member, self._replication.member: mine}
+        self.folder.counters.advance(reports, self._clock.monotonic())
         if not self._history.is_known and len(responses) == len(others):
             members, start = [mine, *responses], self._start
             # A history that began now would age during the wait, and outlive the dumps of the peers.
@@ -856,7 +869,7 @@ class Dumps:
         sent_at = self._clock.monotonic()
         try:
             response = await self._replication.rpc.call(
-                address, FetchProgress(), timeout=PROGRESS_TIMEOUT, anybody=anybody
+                address, FetchProgress(self._folder_id()), timeout=PROGRESS_TIMEOUT, anybody=anybody
             )
         except CacheError as error:
             logger.debug("dumps.no_progress address=%s error=%s", address, error)
@@ -876,12 +889,13 @@ class Dumps:
             self._history = history_of(response, self._clock.monotonic())
         self.folder.awaited.merge(response.awaited, self._clock.monotonic())
         self.folder.awaited.mark_found(response.dumps)
+        self._note_folder(member.id, response.folder)
         if self._start is not None:
             self._readers[member.id] = response.kept
             self.folder.note_footprint(response.footprint)
             self._expect_late_dumps(response.late_dumps_seconds)
             if self.folder.path is not None:
-                self.folder.counters.merge(response.needed_dumps, response.hosts)
+                self.folder.counters.merge(response.needed_dumps, response.needed_folders)
                 self.folder.last_run = sorted({*self.folder.last_run, *response.last_run})
                 self._hold.follow(response, self._awake())
                 self._apply_hold()
@@ -1004,7 +1018,7 @@ class Dumps:
         """Record that this member begins to leave: from now on other leavers may write dumps."""
         if self._opening is not None and self._opening.cancel() and not self._progress().was_last:
             self._await_dumps(self.folder.last_run)
-        self._count_hosts()
+        self._expect_folders()
         self._stage = Stage.MIGRATING
         if self.folder.path is not None:
             self._replication.partitions.expects_dumps = True
@@ -1036,7 +1050,7 @@ class Dumps:
             self.folder.unlock()  # The found dumps stay, as in `give_up_start`.
         elif self._stage not in (Stage.MIGRATING, Stage.DUMPING):
             self.writer.measure()
-            self._count_hosts()
+            self._expect_folders()
             self.writer.follow_table()
         self._stage, self.writer.is_urgent = Stage.DUMPING, True
         run_at_once(self._write(self._replication.replicas))

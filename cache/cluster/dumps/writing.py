@@ -223,7 +223,7 @@ class DumpWriter:
             has_majority=has_majority,
             expects_late_dumps=now < self._replication.late_dumps_until,
             lacks_dump=self._folder.counters.is_active,
-            hosts=dict(self._folder.counters.hosts),
+            folders=sorted(self._folder.counters.folders),
             span=history.span_at(
                 now, self._config.tombstone_lifetime, agreed if has_majority else None
             ),

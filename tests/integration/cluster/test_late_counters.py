@@ -13,6 +13,7 @@ from unittest.mock import patch
 import pytest
 
 from cache.cluster import Node, StoreConfig
+from cache.cluster.dumps.file import dumps_in, open_locked
 from cache.cluster.dumps.loading import DumpLoader
 from cache.cluster.dumps.messages import StartProgress
 from cache.cluster.dumps.service import Dumps
@@ -53,6 +54,7 @@ def test_no_counter_restarts_before_the_last_host(tmp_path: Path, delta: float) 
     async def scenario(cluster: TestCluster) -> None:
         await _check_rejected(cluster, delta)
         await cluster.restart(1)
+        await cluster.sleep(3.0)
         await _check_rejected(cluster, delta)
         shop = (await cluster.restart(2)).map("shop")
 
@@ -64,15 +66,14 @@ def test_no_counter_restarts_before_the_last_host(tmp_path: Path, delta: float) 
 
 
 async def _until_poll(cluster: TestCluster) -> None:
-    """Return when member 0 has begun a request for progress, whose response then takes 0.8 s."""
+    """Return when member 0 has begun a poll. Member 1 answers it after its own next poll."""
     has_begun, query = asyncio.Event(), Dumps._query
 
     async def query_slowly(dumps: Dumps, member: Member) -> StartProgress | None:
-        response = await query(dumps, member)
         if member.id == cluster.member(1).id:
             has_begun.set()
-            await cluster.sleep(0.8)
-        return response
+            await cluster.sleep(2.0)
+        return await query(dumps, member)
 
     with patch.object(Dumps, "_query", query_slowly):
         await has_begun.wait()
@@ -95,7 +96,7 @@ def test_no_counter_restarts_while_the_last_host_loads_its_dump(
 
         with patch.object(DumpLoader, "send", send_later):
             starting = asyncio.ensure_future(cluster.restart(2))
-            await cluster.sleep(3.0)
+            await cluster.sleep(4.0)
             calls = (cluster.member(0).map("shop").incr(key) for key in KEYS)
             errors = await asyncio.gather(*calls, return_exceptions=True)
             may_load.set()
@@ -205,6 +206,12 @@ def test_a_write_through_counter_needs_no_dump(tmp_path: Path) -> None:
     _run(scenario, tmp_path, stores={"shop": StoreConfig(store=RecordingStore(), write="through")})
 
 
+def test_a_write_through_counter_that_is_never_loaded_needs_the_dump(tmp_path: Path) -> None:
+    store = StoreConfig(store=RecordingStore(), write="through", read=False)
+
+    _run(_check_rejected, tmp_path, stores={"shop": store})
+
+
 def test_a_missing_host_blocks_no_counter_if_the_others_have_every_partition(
     tmp_path: Path,
 ) -> None:
@@ -250,26 +257,48 @@ def test_no_counter_restarts_whichever_worker_has_read_the_dumps(tmp_path: Path,
     run_cluster(scenario, size=0, partition_count=6, seed=seed)
 
 
-def test_another_worker_does_not_stand_for_an_absent_container(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("containers", "folders"),
+    [("aba", "aba"), ("abc", "abc"), ("aaa", "abc")],
+    ids=["a worker", "a container", "a node"],
+)
+def test_no_new_member_stands_for_an_absent_one_on_its_machine(
+    tmp_path: Path, containers: str, folders: str
+) -> None:
     async def scenario(cluster: TestCluster) -> None:
-        async def start(container: str) -> None:
-            tags = {PROCESS_TAG: f"1@{container}"}
-            await cluster.add_member(dump_dir=str(tmp_path / container), host="one", tags=tags)
+        async def start(index: int) -> None:
+            tags, folder = {PROCESS_TAG: f"1@{containers[index]}"}, tmp_path / folders[index]
+            await cluster.add_member(dump_dir=str(folder), host="one", tags=tags)
 
-        await start("a")
-        await start("b")
+        await start(0)
+        await start(1)
         await cluster.wait_for_convergence()
         await cluster.member(0).map("shop").set_many(dict.fromkeys(KEYS, 100))
         for index in (0, 1):
             await cluster.remove_member(index)
 
         await cluster.restart(0)
-        await start("a")
+        await start(2)
         await cluster.sleep(3.0)
 
         await _check_rejected(cluster)
 
     run_cluster(scenario, size=0, partition_count=6)
+
+
+def test_a_host_is_not_back_while_a_worker_that_has_not_joined_has_its_dump(tmp_path: Path) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        await cluster.restart(1)
+        (path,) = dumps_in(tmp_path / "2")
+        file = open_locked(path)
+        assert file is not None
+        with file:
+            await cluster.restart(2)
+            await cluster.sleep(3.0)
+
+            await _check_rejected(cluster)
+
+    _run(scenario, tmp_path)
 
 
 def test_the_last_dump_of_an_earlier_run_ends_no_wait(tmp_path: Path) -> None:
