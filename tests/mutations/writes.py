@@ -182,15 +182,15 @@ WRITE_MUTATIONS: Final[tuple[Mutation, ...]] = (
         f"{COUNTERS}::test_no_counter_restarts_while_the_last_host_loads_its_dump",
     ),
     Mutation(
-        "let any loaded dump end the guard of counters",
-        "CounterGuard.advance",
-        assign("was_last", "{name for one in reports.values() for name in one.loaded}"),
-        f"{COUNTERS}::test_no_counter_restarts_before_the_last_host",
+        "let the dump of one run end a guard of counters that spans two",
+        "CounterGuard.note_dump",
+        skip("_spans_runs"),
+        f"{COUNTERS}::test_the_last_dump_of_an_earlier_run_ends_no_wait",
     ),
     Mutation(
-        "count a folder as back while another process has its dump",
-        "CounterGuard.advance",
-        assign("is_folder_busy", "set(reports)"),
+        "count a folder as searched while another process has its dump",
+        "DumpFolder.guard_state",
+        assign("all_names", "set()"),
         f"{COUNTERS}::test_a_host_is_not_back_while_a_worker_that_has_not_joined_has_its_dump",
     ),
     Mutation(

@@ -39,11 +39,6 @@ class AwaitedDumps:
         """Return whether a dump is still missing."""
         return any(deadline > now for deadline in self._deadlines.values())
 
-    def names(self, now: float) -> set[str]:
-        """Return the names of the missing dumps. Those of absent peers are unknown."""
-        deadlines = self._deadlines.items()
-        return {name for name, at in deadlines if at > now and not name.startswith(_PEER)}
-
     def peers(self, now: float) -> list[Address]:
         """Return the peers whose dumps are still awaited."""
         names = (name for name, deadline in self._deadlines.items() if deadline > now)

@@ -1,64 +1,87 @@
-"""Decides whether `incr` may create a counter while dumps are missing. Pure.
+"""Decides in which partitions `incr` may create no counter, because their dumps are missing. Pure.
 
-A new counter has a later version than the dumped one, so it would replace the dumped sum. The guard begins
-when a member serves without the only replicas of a partition. It ends in one of three ways:
+A new counter has a later version than the dumped one, so it would replace the dumped sum. A member guards
+each partition that serves without a replica from the dumps. The guard ends in one of three ways:
 
-* Every missing dump has been loaded, or is no longer awaited.
-* Every folder that could have such a dump is back, and empty. A killed member has written no dump.
-* A member has loaded dumps that have all partitions, unless an earlier run has already served without them.
+* A live member has loaded a whole replica of the partition. That does not suffice if an earlier run has
+  already served without it, because the dumps of two runs are then needed.
+* Live members have searched every folder that may have a dump. A killed member has written none.
+* The missing dumps are too old to be loaded.
 """
 
 from __future__ import annotations
 
+import math
 import zlib
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import PurePath
 from typing import Final
 
-from cache.cluster.dumps.awaited import AwaitedDumps, dump_name
-from cache.cluster.dumps.messages import StartProgress
+from cache.cluster.dumps.messages import GuardState, Share
 from cache.cluster.ids import MemberId, parse_address, tagged_hostname
 from cache.cluster.membership.members import Member
-
-EARLIER_RUN: Final = "earlier run/"
-"""Stands for the dumps that an earlier run already lacked. No file has such a name."""
 
 
 def folder_id(member: Member, path: PurePath | None) -> str:
     """Return a name for a member's dump folder that tells hosts and containers apart; empty without one."""
     if path is None:
         return ""
-    place = (
-        member.host or parse_address(member.address)[0],
-        tagged_hostname(member.tags),
-        str(path),
-    )
-    return f"{zlib.crc32(ascii(place).encode()):08x}"
+    host = member.host or parse_address(member.address)[0]
+    return f"{zlib.crc32(ascii((host, tagged_hostname(member.tags), str(path))).encode()):08x}"
 
 
 class CounterGuard:
-    """One member's knowledge of the missing dumps that may have the sums of counters.
+    """One member's knowledge of the partitions whose counters may be in a missing dump."""
 
-    Args:
-        awaited: the dumps that may still arrive.
-        on_change: receives `is_active` whenever it may have changed.
-    """
-
-    def __init__(self, awaited: AwaitedDumps, on_change: Callable[[bool], None]) -> None:
-        self.needed: frozenset[str] = frozenset()
-        """The names of the dumps that were missing when the guard began."""
+    def __init__(self) -> None:
+        self.guarded: Final[set[int]] = set()
+        """The partitions in which this member creates no counter."""
         self.folders: set[str] = set()
-        """The `folder_id` of each member whose dump may be awaited; empty if unknown."""
+        """The `folder_id` of each member whose dump may be missing, or its member id if that is unknown."""
+        self._until = -math.inf
+        self._spans_runs = False
+        self._loaded: set[int] = set()
+        """The partitions of which this member has loaded a whole replica since their last loss."""
+        self._former_ids: set[str] = set()
+        """The names under which earlier members knew this member's folder."""
         self._folder_of: dict[MemberId, str] = {}
-        self._searched: set[MemberId] = set()
-        """The members whose folders had no dump at the last poll."""
-        self._awaited = awaited
-        self._on_change = on_change
+        self._searched: dict[MemberId, tuple[str, ...]] = {}
+        """The `GuardState.searched` of each member at the last poll."""
 
-    @property
-    def is_active(self) -> bool:
-        """Whether increments of absent keys are rejected."""
-        return bool(self.needed)
+    def state(self, folder: str, now: float, *, has_unread_dump: bool) -> GuardState:
+        """Return the state of a member with this `folder_id`, for the other members."""
+        return GuardState(
+            folder=folder,
+            guarded=tuple(sorted(self.guarded)),
+            seconds=max(0.0, self._until - now),
+            spans_runs=self._spans_runs,
+            folders=tuple(sorted(self.folders)),
+            loaded=tuple(sorted(self._loaded)),
+            searched=() if has_unread_dump else (folder, *sorted(self._former_ids)),
+        )
+
+    def merge(self, other: GuardState, now: float, *, is_starting: bool) -> None:
+        """Add the state of another member or of a dump's writer. Only a starting member adopts its guard."""
+        if is_starting and other.guarded:
+            self.guarded.update(other.guarded)
+            self._until = max(self._until, now + other.seconds)
+        if is_starting or self.guarded:
+            self.folders.update(other.folders)
+            self._spans_runs |= other.spans_runs
+
+    def note_dump(self, writer: GuardState, now: float) -> None:
+        """Record the state in a dump that this member has found."""
+        self.merge(writer, now, is_starting=True)
+        self._spans_runs |= bool(writer.guarded)
+        self._former_ids.add(writer.folder)
+
+    def note_loaded(self, shares: Iterable[Share]) -> None:
+        """Record the shares of a dump whose entries have reached their owners."""
+        self._loaded.update(p for share in shares if share.heir is None for p in share.partitions)
+
+    def note_lost(self, partitions: Iterable[int]) -> None:
+        """Record that these partitions have lost all replicas."""
+        self._loaded.difference_update(partitions)
 
     def note_folder(
         self, member: MemberId, folder: str, is_known: Callable[[MemberId], object]
@@ -68,39 +91,26 @@ class CounterGuard:
             self._folder_of = {one: its for one, its in self._folder_of.items() if is_known(one)}
         self._folder_of[member] = folder
 
-    def expect(self, members: Iterable[MemberId]) -> None:
-        """Record that these members may leave dumps. An unknown folder never counts as back."""
+    def expect(self, members: Iterable[MemberId], *, keeps_earlier: bool) -> None:
+        """Record that these members may leave dumps. An active guard always keeps the earlier folders."""
+        if not (keeps_earlier or self.guarded):
+            self.folders.clear()
         self.folders.update(filter(None, (self._folder_of.get(one, one) for one in members)))
 
-    def discard_folders(self) -> None:
-        """Expect no folder of an earlier run any longer, unless the guard waits for one."""
-        if not self.is_active:
-            self.folders.clear()
+    def begin(self, partitions: Iterable[int], live: Iterable[MemberId], until: float) -> None:
+        """Guard `partitions` until that instant at the latest, unless no folder is missing."""
+        if self._lacks_folder(live):
+            self.guarded.update(partitions)
+            self._until = until
 
-    def merge(self, needed: Iterable[str], folders: Iterable[str]) -> None:
-        """Add the knowledge of another member, or of a dump's writer."""
-        self.folders.update(folders)
-        self._set_needed(self.needed.union(needed))
+    def advance(self, states: Mapping[MemberId, GuardState], now: float) -> None:
+        """End the guard where possible. `states` has every data member, or none if one may be loading."""
+        self._searched = {member: one.searched for member, one in states.items()}
+        if now >= self._until or not self._lacks_folder(states):
+            self.guarded.clear()
+        elif not self._spans_runs:
+            self.guarded.difference_update(*(one.loaded for one in states.values()))
+        self._spans_runs &= bool(self.guarded)
 
-    def begin(self, live: Sequence[MemberId], now: float) -> None:
-        """Guard the counters, because the missing dumps may have the only replicas of a partition."""
-        self._set_needed(self.needed | self._missing(live, now))
-
-    def advance(self, reports: Mapping[MemberId, StartProgress], now: float) -> None:
-        """End the guard if possible. `reports` has every data member, or none if one may be loading."""
-        self._searched = {member for member, one in reports.items() if not one.is_folder_busy}
-        loaded = {name for one in reports.values() if one.was_last for name in one.loaded}
-        is_complete = bool(loaded & self.needed) and EARLIER_RUN not in self.needed
-        if reports and (is_complete or not self._missing(list(reports), now)):
-            self._set_needed(frozenset())
-
-    def _missing(self, live: Sequence[MemberId], now: float) -> set[str]:
-        """Return the awaited dumps of the members that are gone, or none if all folders are back."""
-        searched = {self._folder_of.get(one) for one in self._searched.intersection(live)}
-        if self.folders and self.folders <= searched:
-            return set()
-        return self._awaited.names(now) - set(map(dump_name, live))
-
-    def _set_needed(self, needed: frozenset[str]) -> None:
-        self.needed = needed
-        self._on_change(self.is_active)
+    def _lacks_folder(self, live: Iterable[MemberId]) -> bool:
+        return bool(self.folders.difference(*(self._searched.get(one, ()) for one in live)))

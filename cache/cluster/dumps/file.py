@@ -31,7 +31,7 @@ from xxhash import xxh3_64_digest
 
 from cache.clock import Clock
 from cache.cluster.dumps.footprint import Footprint
-from cache.cluster.dumps.messages import Share
+from cache.cluster.dumps.messages import GuardState, Share
 from cache.cluster.dumps.rules import AgreedTime, Runs, Span
 from cache.cluster.hlc import wall_of
 from cache.cluster.replication.messages import Evictions, OperationRecord
@@ -100,10 +100,8 @@ class Header(_Record, frozen=True, tag=1):
     """The time before the dump in which the writer was stalled and missed deletes; 0 if `may_be_outlived`."""
     expects_late_dumps: bool = False
     """Whether a dump that the writer's cluster lacked could still arrive. It stays valid in the next run."""
-    lacks_dump: bool = False
-    """Whether one of the `awaited` dumps may have the only replicas of some partitions."""
-    folders: list[str] | dict[str, int] = []
-    """The writer's `CounterGuard.folders`. An older dump has a dict, whose keys match no folder."""
+    counters: GuardState | bool = False
+    """The state of the writer's `CounterGuard`. An older dump has a flag instead, which is ignored."""
 
     def known_span(self) -> Span | None:
         """Return the dump's delete history in agreed time, or None if no majority has confirmed any time."""

@@ -9,7 +9,6 @@ import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import partial
 from pathlib import Path
 from typing import BinaryIO, Final
 
@@ -17,7 +16,7 @@ from cache.clock import Clock
 from cache.cluster.config import ClusterConfig
 from cache.cluster.discovery.finder import Finder
 from cache.cluster.dumps.awaited import AwaitedDumps
-from cache.cluster.dumps.counters import EARLIER_RUN, CounterGuard
+from cache.cluster.dumps.counters import CounterGuard, folder_id
 from cache.cluster.dumps.file import (
     FIRST_LINE,
     MAGIC,
@@ -36,9 +35,10 @@ from cache.cluster.dumps.file import (
     records,
 )
 from cache.cluster.dumps.footprint import Footprint
-from cache.cluster.dumps.messages import Share
+from cache.cluster.dumps.messages import GuardState, Share
 from cache.cluster.dumps.rules import DeleteHistory, Stop, history_at_start
 from cache.cluster.environment import Environment
+from cache.cluster.membership.members import Member
 from cache.cluster.replication.comparing import CALL_TIMEOUT
 from cache.cluster.replication.service import ReplicationService
 from cache.descriptors import is_descriptor_limit
@@ -169,7 +169,8 @@ class DumpFolder:
         self.footprint = Footprint()
         """The footprint with the most members among the dumps that the cluster has loaded."""
         self.awaited = AwaitedDumps()
-        self.counters = CounterGuard(self.awaited, partial(setattr, replication, "lacks_counters"))
+        self.counters = CounterGuard()
+        replication.guarded_partitions = self.counters.guarded
         self.last_run: list[str] = []
         """Names of the other dumps that the found ones mention, here or on another starting member."""
         self.expects_late_dumps = False
@@ -286,7 +287,8 @@ class DumpFolder:
                 self._replication.hlc.next_timestamp(header.agreed)
             self.owned.update(header.owned)
             self.last_run += header.others
-            self.counters.merge([EARLIER_RUN] if header.lacks_dump else [], header.folders)
+            if isinstance(header.counters, GuardState):
+                self.counters.note_dump(header.counters, self.clock.monotonic())
             self.expects_late_dumps |= header.expects_late_dumps
             self.awaited.merge(header.awaited, self.clock.monotonic())
             shares = [Share(header.owned)] if self.is_only_host else []
@@ -362,6 +364,12 @@ class DumpFolder:
     def all_names(self) -> set[str]:
         """Return the names of the dumps in these folders, except ignored and unconfirmed ones."""
         return self.other_names() | {dump.path.stem for dump in self.found}
+
+    def guard_state(self, local: Member) -> GuardState:
+        """Return the state of `counters` for the other members, or for a dump."""
+        unread = self.all_names() - {dump.path.stem for _, dump in self.kept}
+        folder, now = folder_id(local, self.path), self.clock.monotonic()
+        return self.counters.state(folder, now, has_unread_dump=bool(unread))
 
     def possible_successors(self) -> list[str]:
         """Return the dumps of the last run whose writers may have run long enough to outlive a found one."""
@@ -446,6 +454,7 @@ class DumpFolder:
         self.found.remove(dump)
         self._loaded.add(count)
         self.shares += dump.shares
+        self.counters.note_loaded(dump.shares)
         self.note_footprint(dump.header.footprint)
         age = self.clock.monotonic() - dump.written_at
         logger.info("dumps.loaded path=%s entries=%d age=%.1f", dump.path, count, age)

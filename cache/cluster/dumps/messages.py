@@ -37,6 +37,25 @@ class Share(msgspec.Struct, frozen=True, array_like=True):
     """The member that took the partitions. It has them while it starts; later it may pass them on."""
 
 
+class GuardState(msgspec.Struct, frozen=True, array_like=True):
+    """The state of a member's `CounterGuard`."""
+
+    folder: str = ""
+    """The member's `folder_id`."""
+    guarded: tuple[int, ...] = ()
+    """The partitions in which the member creates no counter."""
+    seconds: SecondsRemaining = 0.0
+    """Maximum seconds for which that lasts."""
+    spans_runs: bool = False
+    """Whether an earlier run has already served without the missing dumps."""
+    folders: tuple[str, ...] = ()
+    """The folders that may have those dumps."""
+    loaded: tuple[int, ...] = ()
+    """The partitions of which the member has loaded a whole replica."""
+    searched: tuple[str, ...] = ()
+    """The present and former names of the member's folder; empty while that has an unread dump."""
+
+
 class FetchProgress(WireMessage, frozen=True, tag=55):
     """A starting or closing member requests another member's progress. The response is `StartProgress`."""
 
@@ -122,13 +141,6 @@ class StartProgress(WireMessage, frozen=True, tag=56):
     """Addresses of the paused siblings that the member's hold waits for."""
     may_await_merge: bool = False
     """Whether the requester's table may have owners that still lack the member's entries."""
-    needed_dumps: tuple[str, ...] = ()
-    """The member's `CounterGuard.needed`."""
-    needed_folders: tuple[str, ...] = ()
-    """The member's `CounterGuard.folders`."""
+    counters: GuardState = GuardState()
     last_run: tuple[str, ...] = ()
     """Names of the dumps that the found ones mention. Only a starting member reports them."""
-    folder: str = ""
-    """The member's `folder_id`."""
-    is_folder_busy: bool = False
-    """Whether that folder has a dump that another process may still load."""

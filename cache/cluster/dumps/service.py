@@ -536,8 +536,7 @@ class Dumps:
         self._await_dumps(names_of_peers(start.absent_peers))
         if start.phase is Phase.INCOMPLETE:
             self._await_dumps(self.folder.last_run)
-            if start.lacks_partitions:
-                self._guard_counters()
+            self._guard_counters(start.missing_partitions)
             _warn_of_incomplete_start(self._elapsed(start), is_only_host=self.folder.is_only_host)
         may_lack_dumps = self._late_dumps_seconds() > 0 or self.folder.awaited.is_waiting(now)
         if start.phase is Phase.INCOMPLETE or (may_lack_dumps and not start.is_ordinary_join):
@@ -556,28 +555,26 @@ class Dumps:
         seconds = dict.fromkeys(names, self._config.tombstone_lifetime)
         self.folder.awaited.merge(seconds, self._clock.monotonic())
 
-    def _await_held_dumps(self, names: set[str]) -> None:
-        """Await the dumps that a hold has not received, although its partitions serve or are dumped."""
+    def _give_up_hold(self, names: set[str]) -> None:
+        """Keep expecting the dumps that a hold has not received, and create no counter that they may have."""
         if names:
             deadline = self._clock.monotonic() + self._config.tombstone_lifetime
             self.folder.awaited.renew(sorted(names), deadline)
-            self._guard_counters()
+            rows = self._replication.partitions.table.rows
+            self._guard_counters({partition for partition, row in enumerate(rows) if row.lost})
 
-    def _guard_counters(self) -> None:
-        if not self.folder.is_only_host:
-            self.folder.counters.begin(self._data_members(), self._clock.monotonic())
+    def _guard_counters(self, partitions: set[int]) -> None:
+        if partitions and not self.folder.is_only_host:
+            until = self._clock.monotonic() + self._config.tombstone_lifetime
+            self.folder.counters.begin(partitions, self._data_members(), until)
 
     def _expect_folders(self, lost: Iterable[MemberId] = ()) -> None:
         """Record the folders of the live and `lost` members. Their return ends the guard of counters."""
-        if self._stage is Stage.SERVING and not self._hold.is_active:
-            self.folder.counters.discard_folders()
-        self.folder.counters.expect((*lost, *self._data_members()))
+        is_waiting = self._stage is not Stage.SERVING or self._hold.is_active
+        self.folder.counters.expect((*lost, *self._data_members()), keeps_earlier=is_waiting)
 
     def _note_folder(self, member: MemberId, folder: str) -> None:
         self.folder.counters.note_folder(member, folder, self._membership.member)
-
-    def _folder_id(self) -> str:
-        return folder_id(self._membership.local(), self.folder.path)
 
     def _data_members(self) -> list[MemberId]:
         return [one.id for one in self._membership.members() if one.holds_data]
@@ -633,6 +630,7 @@ class Dumps:
         lost = [p for p in new.changed_since(old) if new.rows[p].lost > old.rows[p].lost]
         if not lost:
             return
+        self.folder.counters.note_lost(lost)
         is_joining = self.folder.is_only_host or bool(self._start and self._start.is_ordinary_join)
         may_hold = self._stage is Stage.SERVING or (self._stage is Stage.STARTING and is_joining)
         # The first table also shows losses whose hold is over. `_query` follows a hold that is not.
@@ -785,11 +783,8 @@ class Dumps:
             is_late=self._is_late(),
             footprint=self.folder.footprint,
             late_dumps_seconds=self._late_dumps_seconds(),
-            needed_dumps=tuple(sorted(self.folder.counters.needed)),
-            needed_folders=tuple(sorted(self.folder.counters.folders)),
+            counters=self.folder.guard_state(self._membership.local()),
             last_run=tuple(self.folder.last_run) if stage is Stage.STARTING else (),
-            folder=self._folder_id(),
-            is_folder_busy=self.folder.is_busy(),
         )
 
     def _on_fetch_progress(self, message: FetchProgress, peer: Peer) -> Reply | Awaitable[Reply]:
@@ -847,9 +842,10 @@ class Dumps:
         # A member that has joined during the requests may be loading, too.
         may_be_loading = any(one.id not in by_member for one in (*others, *self._others()))
         may_be_loading |= any(one.is_loading for one in (mine, *responses))
-        self._note_folder(self._replication.member, mine.folder)
+        self._note_folder(self._replication.member, mine.counters.folder)
         reports = {} if may_be_loading else {**by_member, self._replication.member: mine}
-        self.folder.counters.advance(reports, self._clock.monotonic())
+        states = {member: one.counters for member, one in reports.items()}
+        self.folder.counters.advance(states, self._clock.monotonic())
         if not self._history.is_known and len(responses) == len(others):
             members, start = [mine, *responses], self._start
             # A history that began now would age during the wait, and outlive the dumps of the peers.
@@ -868,8 +864,9 @@ class Dumps:
         """
         sent_at = self._clock.monotonic()
         try:
+            request = FetchProgress(folder_id(self._membership.local(), self.folder.path))
             response = await self._replication.rpc.call(
-                address, FetchProgress(self._folder_id()), timeout=PROGRESS_TIMEOUT, anybody=anybody
+                address, request, timeout=PROGRESS_TIMEOUT, anybody=anybody
             )
         except CacheError as error:
             logger.debug("dumps.no_progress address=%s error=%s", address, error)
@@ -889,13 +886,15 @@ class Dumps:
             self._history = history_of(response, self._clock.monotonic())
         self.folder.awaited.merge(response.awaited, self._clock.monotonic())
         self.folder.awaited.mark_found(response.dumps)
-        self._note_folder(member.id, response.folder)
+        self._note_folder(member.id, response.counters.folder)
+        if self.folder.path is not None:
+            now, is_starting = self._clock.monotonic(), self._start is not None
+            self.folder.counters.merge(response.counters, now, is_starting=is_starting)
         if self._start is not None:
             self._readers[member.id] = response.kept
             self.folder.note_footprint(response.footprint)
             self._expect_late_dumps(response.late_dumps_seconds)
             if self.folder.path is not None:
-                self.folder.counters.merge(response.needed_dumps, response.needed_folders)
                 self.folder.last_run = sorted({*self.folder.last_run, *response.last_run})
                 self._hold.follow(response, self._awake())
                 self._apply_hold()
@@ -922,7 +921,7 @@ class Dumps:
             if self._stage is Stage.SERVING:
                 self.folder.find()
                 is_waiting = self.folder.awaited.is_waiting(self._clock.monotonic())
-                is_waiting |= self.folder.counters.is_active
+                is_waiting |= bool(self.folder.counters.guarded)
                 if self.folder.found or self.folder.needs_vote or is_waiting:
                     await self._query_others(is_late=True)
                     await self._send_found()
@@ -954,7 +953,7 @@ class Dumps:
             dumps, remote = self.folder.other_names(), set(self._hold.awaited)
             has_timed_out = self._hold.advance(members, self._awake(), dumps=dumps, paused=paused)
             if has_timed_out:
-                self._await_held_dumps(remote)
+                self._give_up_hold(remote)
                 self._stop_waiting(dumps | remote, paused)
             self._apply_hold()
             if self._hold.is_active:
@@ -1088,7 +1087,7 @@ class Dumps:
         if self._start is not None and not self._has_entries():
             self.folder.unlock()  # This member has never served, so a new dump would claim too much.
             return 0
-        self._await_held_dumps(self._hold.awaited)
+        self._give_up_hold(self._hold.awaited)
         history = self._history_after_stall() if self._history.is_known else self._early_history
         return await self.writer.write(replicas, history, self._stage)
 

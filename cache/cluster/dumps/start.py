@@ -77,8 +77,8 @@ class Start:
         """The other members that were starting in the last round."""
         self.dead: set[Address] = set()
         """The addresses of the data members that are known to be dead or paused."""
-        self.lacks_partitions = False
-        """Whether the members had no replica of some partition in the last round."""
+        self.missing_partitions: set[int] = set()
+        """The partitions of which the members had no replica in the last round."""
         self._has_paused_sibling = False
         """Whether a dead data member still has a process. That member may have the only replicas."""
         self._is_restart = False
@@ -200,9 +200,11 @@ class Start:
         self.phase = self._next(
             members, lacks_response=lacks_response, has_unfound_dump=has_unfound_dump
         )
+        has_entries = self.is_ordinary_join or (self._saw_migrating and not self.saw_dumping)
+        self.missing_partitions = set(range(0 if has_entries else self._partition_count)) - _held(
+            members
+        )
         if not self.is_ordinary_join:
-            has_migrated = self._saw_migrating and not self.saw_dumping
-            self.lacks_partitions = not has_migrated and len(_held(members)) < self._partition_count
             self._postpone(members, others, now)
         if not self.is_over and now >= self._deadlines[self.phase] + self.grace:
             may_be_new = self.phase is Phase.AWAITING_HOST and self.absent_peers

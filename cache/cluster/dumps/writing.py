@@ -222,8 +222,7 @@ class DumpWriter:
             stalled_seconds=0.0 if stalls.may_be_outlived else max(0.0, stalls.seconds),
             has_majority=has_majority,
             expects_late_dumps=now < self._replication.late_dumps_until,
-            lacks_dump=self._folder.counters.is_active,
-            folders=sorted(self._folder.counters.folders),
+            counters=self._folder.guard_state(self._membership.local()),
             span=history.span_at(
                 now, self._config.tombstone_lifetime, agreed if has_majority else None
             ),

@@ -474,7 +474,7 @@ class MapOwner:
             if may_run_again and not isinstance(error, RejectedError):
                 self._remember_unchanged(message, error)
             raise
-        if self._replication.lacks_counters and entry is not None:
+        if message.partition in self._replication.guarded_partitions and entry is not None:
             self._check_counter_is_known(message, ownership.replica, entry)
         if outdates:
             self._leases.outdate((message.partition, message.map, message.key))

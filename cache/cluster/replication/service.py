@@ -78,8 +78,8 @@ class ReplicationService:
     """Whether this member loads dumps, which can bring the writes of a substitute that has stopped."""
     late_dumps_until = -math.inf
     """The instant until which an absent key may still arrive in the dump of a host that starts late."""
-    lacks_counters = False
-    """Whether a missing dump may have the sum of an absent key; see `CounterGuard`."""
+    guarded_partitions: Container[int] = ()
+    """The partitions whose counters may be in a missing dump. This is `CounterGuard.guarded`."""
     on_left_alone: Callable[[Ownership], None]
     """Called before a partition loses a last backup that may still run. `HeldRows` sets this."""
     fence: Callable[[Ownership, int], None]

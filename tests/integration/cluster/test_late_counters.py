@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import shutil
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from pathlib import Path
+from random import Random
 from typing import Any, Final
 from unittest.mock import patch
 
@@ -14,6 +15,7 @@ import pytest
 
 from cache.cluster import Node, StoreConfig
 from cache.cluster.dumps.file import dumps_in, open_locked
+from cache.cluster.dumps.folder import Dump
 from cache.cluster.dumps.loading import DumpLoader
 from cache.cluster.dumps.messages import StartProgress
 from cache.cluster.dumps.service import Dumps
@@ -376,3 +378,144 @@ async def _increment_all(member: MemberHandle) -> set[object]:
     calls = (member.map("shop").incr(key) for key in range(30))
     results = await asyncio.gather(*calls, return_exceptions=True)
     return {type(one) if isinstance(one, Exception) else one for one in results}
+
+
+@pytest.mark.parametrize("is_late", [False, True])
+def test_no_counter_restarts_after_the_reader_of_its_dump_is_killed(
+    tmp_path: Path, *, is_late: bool
+) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        await add_hosts(cluster, tmp_path, 2)
+        await cluster.member(0).map("shop").set_many(dict.fromkeys(range(30), 100))
+        peers = (cluster.member(0).address,)
+        for index in (0, 1):
+            await cluster.remove_member(index)
+        first = asyncio.ensure_future(cluster.restart(0))
+        await cluster.sleep(20.0 if is_late else 1.0)
+        await _kill_during_load(cluster, 1, peers)
+        await first
+        await cluster.sleep(15.0)
+
+        assert {NoQuorumError} == await _increment_all(cluster.member(0))
+        assert {101} == await _increment_all(await cluster.restart(1))
+
+    run_cluster(scenario, size=0, partition_count=6)
+
+
+def test_counters_wait_for_a_host_that_only_a_late_one_knows(tmp_path: Path) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        await add_hosts(cluster, tmp_path, 2)
+        await cluster.member(0).map("shop").set_many(dict.fromkeys(KEYS, 100))
+        await cluster.remove_member(0)
+        await cluster.add_member(dump_dir=str(tmp_path / "2"))
+        for index in (1, 2):
+            await cluster.remove_member(index)
+        for index in (0, 1):
+            await cluster.restart(index)
+        await cluster.sleep(3.0)
+
+        await _check_rejected(cluster)
+
+    run_cluster(scenario, size=0, partition_count=6)
+
+
+def test_a_new_container_stands_for_the_writer_of_its_dump(tmp_path: Path) -> None:
+    """Host 0 has restarted, so its guard ends only once all folders are searched."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await cluster.remove_member(0)
+        await cluster.restart(0)
+        for index in (1, 2):
+            await _check_rejected(cluster)
+            await cluster.add_member(dump_dir=str(tmp_path / str(index)), host=f"new-{index}")
+        await cluster.sleep(5.0)
+
+        assert {1, 101} == await _increment_all(cluster.member(0))
+
+    _run(scenario, tmp_path)
+
+
+class _Hosts:
+    """Stops and starts hosts in a random order. A host has one worker and its own folder."""
+
+    def __init__(self, cluster: TestCluster, folder: Path, seed: int) -> None:
+        self._cluster, self._folder, self._rng = cluster, folder, Random(seed)
+        self.running: set[int] = set()
+        self.stopped: set[int] = set()
+        self._peers: list[str] = []
+
+    async def add(self) -> None:
+        member = await self._cluster.add_member(dump_dir=str(self._folder / str(len(self._peers))))
+        self.running.add(member.index)
+        self._peers.append(member.address)
+
+    async def stop_all(self) -> None:
+        """Stop the hosts in groups. A new one may join in between."""
+        while self.running:
+            group = self._some(self.running)
+            await asyncio.gather(*map(self._cluster.remove_member, group))
+            self.running -= group
+            self.stopped |= group
+            if self.running and len(self._peers) < 5 and self._rng.random() < 0.2:
+                await self.add()
+
+    async def start(self, group: set[int]) -> None:
+        await asyncio.gather(
+            *(self._cluster.restart(one, peers=self._peers) for one in sorted(group))
+        )
+        self.stopped -= group
+        self.running |= group
+
+    async def start_some(self) -> None:
+        """Start a group of hosts. If others run, kill one host during its start instead, now and then."""
+        group = self._some(self.stopped)
+        if self.running and self._rng.random() < 0.3:
+            await _kill_during_load(self._cluster, min(group), self._peers)
+        else:
+            await self.start(group)
+        await self._cluster.sleep(self._rng.choice([0.1, 3.0, 15.0]))
+
+    def _some(self, hosts: set[int]) -> set[int]:
+        return set(self._rng.sample(sorted(hosts), self._rng.choice([1, 1, len(hosts) // 2 + 1])))
+
+
+async def _kill_during_load(cluster: TestCluster, index: int, peers: Sequence[str]) -> None:
+    """Start a member, and kill it when it has tried for 3 s to send its dump."""
+    send = DumpLoader.send
+
+    async def never_send(loader: DumpLoader, dump: Dump, *args: Any) -> int:  # Any: passed on
+        if dump.path.parent.name == str(index):
+            await asyncio.Event().wait()
+        return await send(loader, dump, *args)
+
+    with patch.object(DumpLoader, "send", never_send):
+        starting = asyncio.ensure_future(cluster.restart(index, peers=peers))
+        await cluster.sleep(3.0)
+        cluster._world._processes[index].kill()  # type: ignore[attr-defined]
+        starting.cancel()
+    await asyncio.wait([starting])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(6))
+def test_no_counter_restarts_in_any_order_of_stops_and_starts(tmp_path: Path, seed: int) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        hosts = _Hosts(cluster, tmp_path, seed)
+        for _ in range(2 + seed % 2):
+            await hosts.add()
+        await cluster.wait_for_convergence()
+        await cluster.member(0).map("shop").set_many(dict.fromkeys(range(30), 100))
+        for _ in range(3):
+            await hosts.stop_all()
+            for _ in range(1 + seed % 3):
+                if hosts.stopped:
+                    await hosts.start_some()
+                for index in sorted(hosts.running):
+                    assert 1 not in await _increment_all(cluster.member(index))
+        await hosts.start(set(hosts.stopped))
+        await cluster.sleep(5.0)
+
+        assert not {1, NoQuorumError} & await _increment_all(cluster.member(0))
+        assert {1} == {await cluster.member(0).map("new").incr(key) for key in range(30)}
+
+    run_cluster(scenario, size=0, partition_count=6, seed=seed)

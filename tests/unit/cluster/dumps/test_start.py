@@ -311,4 +311,4 @@ def test_a_start_lacks_the_partitions_of_which_no_member_has_a_replica(
 
     play(start, members)
 
-    assert lacks == start.lacks_partitions
+    assert lacks == bool(start.missing_partitions)
