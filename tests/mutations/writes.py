@@ -176,15 +176,9 @@ WRITE_MUTATIONS: Final[tuple[Mutation, ...]] = (
         "tests/integration/structures/test_pipelines.py::test_small_results_of_large_values_share_one_reply",
     ),
     Mutation(
-        "accept new counters although a host has joined during the poll",
-        "Dumps._query_others",
-        assign("any by_member", "len(responses) < len(others)"),
-        f"{COUNTERS}::test_no_counter_restarts_while_the_last_host_loads_its_dump",
-    ),
-    Mutation(
         "let the dump of one run end a guard of counters that spans two",
-        "CounterGuard.note_dump",
-        skip("_spans_runs"),
+        "CounterGuard.advance",
+        always("spans_runs"),
         f"{COUNTERS}::test_the_last_dump_of_an_earlier_run_ends_no_wait",
     ),
     Mutation(

@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterable, Mapping
 from pathlib import PurePath
 from typing import Final
 
-from cache.cluster.dumps.messages import GuardState, Share
+from cache.cluster.dumps.messages import GuardState, Share, StartProgress
 from cache.cluster.ids import MemberId, parse_address, tagged_hostname
 from cache.cluster.membership.members import Member
 
@@ -103,8 +103,10 @@ class CounterGuard:
             self.guarded.update(partitions)
             self._until = until
 
-    def advance(self, states: Mapping[MemberId, GuardState], now: float) -> None:
-        """End the guard where possible. `states` has every data member, or none if one may be loading."""
+    def advance(self, reports: Mapping[MemberId, StartProgress], now: float) -> None:
+        """End the guard where possible. While a member loads, its dump may still have later sums."""
+        is_loading = any(one.is_loading for one in reports.values())
+        states = {} if is_loading else {member: one.counters for member, one in reports.items()}
         self._searched = {member: one.searched for member, one in states.items()}
         if now >= self._until or not self._lacks_folder(states):
             self.guarded.clear()

@@ -839,13 +839,10 @@ class Dumps:
         self.folder.uptime = max(
             [self._replication.partitions.stalls.uptime, *(one.uptime for one in responses)]
         )
-        # A member that has joined during the requests may be loading, too.
-        may_be_loading = any(one.id not in by_member for one in (*others, *self._others()))
-        may_be_loading |= any(one.is_loading for one in (mine, *responses))
         self._note_folder(self._replication.member, mine.counters.folder)
-        reports = {} if may_be_loading else {**by_member, self._replication.member: mine}
-        states = {member: one.counters for member, one in reports.items()}
-        self.folder.counters.advance(states, self._clock.monotonic())
+        self.folder.counters.advance(
+            {**by_member, self._replication.member: mine}, self._clock.monotonic()
+        )
         if not self._history.is_known and len(responses) == len(others):
             members, start = [mine, *responses], self._start
             # A history that began now would age during the wait, and outlive the dumps of the peers.

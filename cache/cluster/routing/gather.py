@@ -90,7 +90,7 @@ class _Batch:
         self.waiters: list[Waiter] = []
         self.size = 0
         self.may_split = True
-        """Whether the owner may split this batch. A part is never split again, so that its calls end."""
+        """Whether the owner may split this batch. A second split could outlast the timeout."""
 
     def part(self, rows: Sequence[int]) -> _Batch:
         """Return a batch with these reads."""

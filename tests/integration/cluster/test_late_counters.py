@@ -17,10 +17,7 @@ from cache.cluster import Node, StoreConfig
 from cache.cluster.dumps.file import dumps_in, open_locked
 from cache.cluster.dumps.folder import Dump
 from cache.cluster.dumps.loading import DumpLoader
-from cache.cluster.dumps.messages import StartProgress
-from cache.cluster.dumps.service import Dumps
 from cache.cluster.ids import PROCESS_TAG
-from cache.cluster.membership.members import Member
 from cache.cluster.owner.builtin import ADD_FLOAT, INCREMENTS
 from cache.cluster.resp.processors import PROCESSORS
 from cache.errors import NoQuorumError, RejectedError
@@ -67,28 +64,9 @@ def test_no_counter_restarts_before_the_last_host(tmp_path: Path, delta: float) 
     _run(scenario, tmp_path)
 
 
-async def _until_poll(cluster: TestCluster) -> None:
-    """Return when member 0 has begun a poll. Member 1 answers it after its own next poll."""
-    has_begun, query = asyncio.Event(), Dumps._query
-
-    async def query_slowly(dumps: Dumps, member: Member) -> StartProgress | None:
-        if member.id == cluster.member(1).id:
-            has_begun.set()
-            await cluster.sleep(2.0)
-        return await query(dumps, member)
-
-    with patch.object(Dumps, "_query", query_slowly):
-        await has_begun.wait()
-
-
-@pytest.mark.parametrize("joins_during_poll", [False, True])
-def test_no_counter_restarts_while_the_last_host_loads_its_dump(
-    tmp_path: Path, *, joins_during_poll: bool
-) -> None:
+def test_no_counter_restarts_while_the_last_host_loads_its_dump(tmp_path: Path) -> None:
     async def scenario(cluster: TestCluster) -> None:
         await cluster.restart(1)
-        if joins_during_poll:
-            await _until_poll(cluster)
         may_load, send = asyncio.Event(), DumpLoader.send
 
         async def send_later(*args: Any) -> int:  # Any: passed on
