@@ -315,7 +315,8 @@ class KeyOperations(OwnedReads[V]):
         Raises:
             KeyError: the key is absent and `initial` is None. Nothing was stored.
             WrongTypeError: the key holds another type, or the sum would overflow 64 bits.
-            NoQuorumError: the key is absent and would not expire soon, and a late host's dump may have it.
+            NoQuorumError: the key is absent, and a late host's dump may have it. If `ttl` is at most
+                `tombstone_lifetime`, the counter restarts instead.
         """
         if not (isinstance(delta, int) and (initial is None or isinstance(initial, int))):
             self._flights.outdate(key)

@@ -515,7 +515,7 @@ class MapOwner:
         if may_be_dumped and _writes_counter(message):
             raise NoQuorumError(
                 f"a counter of map {message.map!r} may be in the dump of a host that has not started; start"
-                " that host, or set the key. The wait ends after tombstone_lifetime (dumps.incomplete)"
+                " that host, or set the key to discard its sum. The wait ends after tombstone_lifetime"
             )
 
     def _may_wait(self, map_name: str) -> bool:
