@@ -434,7 +434,8 @@ class ReplicationService:
 
     def check_capacity(self, *, frees: bool = False) -> None:
         """Raise `OverloadedError` when too much memory is held or too many writes are unconfirmed."""
-        if self.budget.usage.bytes > self.budget.full_bytes and not frees:
+        usage = self.budget.usage
+        if (usage.bytes > usage.bytes_due or usage.bytes > self.budget.full_bytes) and not frees:
             self.limit_results()
             if self.budget.is_full():
                 raise OverloadedError(

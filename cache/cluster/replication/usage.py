@@ -55,7 +55,7 @@ class Usage:
         self.result_bytes_due: float = min(RESULT_BYTES_MIN, self.result_bytes_max)
         """Bytes of results that trigger a search for results that no caller needs."""
         self.bytes_due = math.inf
-        """The value of `bytes` that triggers such a search, because results occupy free memory."""
+        """Total bytes above which a search is due, because results occupy what was free memory."""
         self.limit = limit
         """Bytes above which entries are evicted; None means no limit."""
         self.policies = policies or Policies()

@@ -218,6 +218,8 @@ def test_the_results_of_a_dead_caller_give_way_to_new_entries(batch_size: int) -
 
         for first in range(0, 300, batch_size):
             await jobs.set_many(dict.fromkeys(range(first, first + batch_size), value))
+            peak = max(usage.bytes for usage in usages)
+            assert peak <= 1.3 * limit + batch_size * len(value)
         await cluster.sleep(1.0)
 
         assert all(usage.bytes <= 1.25 * limit for usage in usages)
