@@ -1,10 +1,11 @@
-"""Decides in which partitions `incr` may create no counter, because their dumps are missing. Pure.
+"""Decides in which partitions `incr` must wait, because their dumps are missing. Pure.
 
-A new counter has a later version than the dumped one, so it would replace the dumped sum. A member guards
-each partition that serves without a replica from the dumps. The guard ends in one of three ways:
+A new counter has a later version than the dumped one, so it would replace the dumped sum. So would an
+increment of an older dump's sum. A member guards each partition that serves without a replica from the
+last run. The guard ends in one of three ways:
 
-* A live member has loaded a whole replica of the partition. That does not suffice if an earlier run has
-  already served without it, because the dumps of two runs are then needed.
+* A live member has loaded a whole replica of the partition from the last run. That does not suffice if
+  that run has guarded the partition, too, because the dumps of two runs are then needed.
 * Live members have searched every folder that may have a dump. A killed member has written none.
 * The missing dumps are too old to be loaded.
 """
@@ -20,6 +21,7 @@ from typing import Final
 from cache.cluster.dumps.messages import GuardState, Share, StartProgress
 from cache.cluster.ids import MemberId, parse_address, tagged_hostname
 from cache.cluster.membership.members import Member
+from cache.cluster.replication.entries import Guarded
 
 
 def folder_id(member: Member, path: PurePath | None) -> str:
@@ -34,14 +36,15 @@ class CounterGuard:
     """One member's knowledge of the partitions whose counters may be in a missing dump."""
 
     def __init__(self) -> None:
-        self.guarded: Final[set[int]] = set()
-        """The partitions in which this member creates no counter."""
+        self.guarded: Final = Guarded()
         self.folders: set[str] = set()
         """The `folder_id` of each member whose dump may be missing, or its member id if that is unknown."""
         self._until = -math.inf
         self._spans_runs = False
         self._loaded: set[int] = set()
         """The partitions of which this member has loaded a whole replica since their last loss."""
+        self._oldest_dump = math.inf
+        """The agreed time of the oldest dump that had such a replica."""
         self._former_ids: set[str] = set()
         """The names under which earlier members knew this member's folder."""
         self._folder_of: dict[MemberId, str] = {}
@@ -52,22 +55,25 @@ class CounterGuard:
         """Return the state of a member with this `folder_id`, for the other members."""
         return GuardState(
             folder=folder,
-            guarded=tuple(sorted(self.guarded)),
+            guarded=tuple(sorted(self.guarded.partitions)),
+            served_at=self.guarded.served_at,
             seconds=max(0.0, self._until - now),
             spans_runs=self._spans_runs,
             folders=tuple(sorted(self.folders)),
             loaded=tuple(sorted(self._loaded)),
+            is_outdated=self._oldest_dump < self.guarded.served_at,
             searched=() if has_unread_dump else (folder, *sorted(self._former_ids)),
         )
 
     def merge(self, other: GuardState, now: float, *, is_starting: bool) -> None:
         """Add the state of another member or of a dump's writer. Only a starting member adopts its guard."""
         if is_starting and other.guarded:
-            self.guarded.update(other.guarded)
+            self.guarded.partitions.update(other.guarded)
             self._until = max(self._until, now + other.seconds)
-        if is_starting or self.guarded:
+        if is_starting or self.guarded.partitions:
             self.folders.update(other.folders)
             self._spans_runs |= other.spans_runs
+            self.guarded.served_at = max(self.guarded.served_at, other.served_at)
 
     def note_dump(self, writer: GuardState, now: float) -> None:
         """Record the state in a dump that this member has found."""
@@ -75,9 +81,11 @@ class CounterGuard:
         self._spans_runs |= bool(writer.guarded)
         self._former_ids.add(writer.folder)
 
-    def note_loaded(self, shares: Iterable[Share]) -> None:
-        """Record the shares of a dump whose entries have reached their owners."""
-        self._loaded.update(p for share in shares if share.heir is None for p in share.partitions)
+    def note_loaded(self, shares: Iterable[Share], written_at: float) -> None:
+        """Record the shares of a dump whose entries have reached their owners, and its agreed time."""
+        if whole := {p for share in shares if share.heir is None for p in share.partitions}:
+            self._loaded |= whole
+            self._oldest_dump = min(self._oldest_dump, written_at)
 
     def note_lost(self, partitions: Iterable[int]) -> None:
         """Record that these partitions have lost all replicas."""
@@ -93,14 +101,14 @@ class CounterGuard:
 
     def expect(self, members: Iterable[MemberId], *, keeps_earlier: bool) -> None:
         """Record that these members may leave dumps. An active guard always keeps the earlier folders."""
-        if not (keeps_earlier or self.guarded):
+        if not (keeps_earlier or self.guarded.partitions):
             self.folders.clear()
         self.folders.update(filter(None, (self._folder_of.get(one, one) for one in members)))
 
     def begin(self, partitions: Iterable[int], live: Iterable[MemberId], until: float) -> None:
         """Guard `partitions` until that instant at the latest, unless no folder is missing."""
         if self._lacks_folder(live):
-            self.guarded.update(partitions)
+            self.guarded.partitions.update(partitions)
             self._until = until
 
     def advance(self, reports: Mapping[MemberId, StartProgress], now: float) -> None:
@@ -109,10 +117,11 @@ class CounterGuard:
         states = {} if is_loading else {member: one.counters for member, one in reports.items()}
         self._searched = {member: one.searched for member, one in states.items()}
         if now >= self._until or not self._lacks_folder(states):
-            self.guarded.clear()
+            self.guarded.partitions.clear()
         elif not self._spans_runs:
-            self.guarded.difference_update(*(one.loaded for one in states.values()))
-        self._spans_runs &= bool(self.guarded)
+            loaded = (one.loaded for one in states.values() if not one.is_outdated)
+            self.guarded.partitions.difference_update(*loaded)
+        self._spans_runs &= bool(self.guarded.partitions)
 
     def _lacks_folder(self, live: Iterable[MemberId]) -> bool:
         return bool(self.folders.difference(*(self._searched.get(one, ()) for one in live)))

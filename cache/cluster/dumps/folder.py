@@ -170,7 +170,7 @@ class DumpFolder:
         """The footprint with the most members among the dumps that the cluster has loaded."""
         self.awaited = AwaitedDumps()
         self.counters = CounterGuard()
-        replication.guarded_partitions = self.counters.guarded
+        replication.guarded = self.counters.guarded
         self.last_run: list[str] = []
         """Names of the other dumps that the found ones mention, here or on another starting member."""
         self.expects_late_dumps = False
@@ -454,7 +454,7 @@ class DumpFolder:
         self.found.remove(dump)
         self._loaded.add(count)
         self.shares += dump.shares
-        self.counters.note_loaded(dump.shares)
+        self.counters.note_loaded(dump.shares, dump.header.agreed)
         self.note_footprint(dump.header.footprint)
         age = self.clock.monotonic() - dump.written_at
         logger.info("dumps.loaded path=%s entries=%d age=%.1f", dump.path, count, age)

@@ -43,15 +43,19 @@ class GuardState(msgspec.Struct, frozen=True, array_like=True):
     folder: str = ""
     """The member's `folder_id`."""
     guarded: tuple[int, ...] = ()
-    """The partitions in which the member creates no counter."""
+    """The partitions whose counters wait for a missing dump."""
+    served_at: float = 0.0
+    """See `Guarded.served_at`. A dump has the time of its own writer, if that has served."""
     seconds: SecondsRemaining = 0.0
-    """Maximum seconds for which that lasts."""
+    """Seconds until the guard expires."""
     spans_runs: bool = False
-    """Whether an earlier run has already served without the missing dumps."""
+    """Whether an earlier run has already guarded these partitions."""
     folders: tuple[str, ...] = ()
-    """The folders that may have those dumps."""
+    """The `folder_id` of each folder that may hold a missing dump."""
     loaded: tuple[int, ...] = ()
     """The partitions of which the member has loaded a whole replica."""
+    is_outdated: bool = False
+    """Whether one of those replicas is from an outdated dump, so that none counts."""
     searched: tuple[str, ...] = ()
     """The present and former names of the member's folder; empty while that has an unread dump."""
 
@@ -142,5 +146,6 @@ class StartProgress(WireMessage, frozen=True, tag=56):
     may_await_merge: bool = False
     """Whether the requester's table may have owners that still lack the member's entries."""
     counters: GuardState = GuardState()
+    """The state of the member's `CounterGuard`."""
     last_run: tuple[str, ...] = ()
-    """Names of the dumps that the found ones mention. Only a starting member reports them."""
+    """Names of the last run's dumps, from the headers that starting members have read."""

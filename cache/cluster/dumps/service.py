@@ -153,9 +153,8 @@ class Dumps:
         self._missed_siblings: set[Address] = set()
         """Addresses of running siblings that the cluster did not know at this member's join."""
         self._has_warned_of_host = self._has_warned_of_load = False
-        self._served_at = -math.inf
         self._starters: set[MemberId] = set()
-        """Members that were still starting at `_served_at`. Siblings without other hosts need no wait."""
+        """Members that were still starting when this one served. Siblings alone need no wait."""
         self._members_changed, self._resumed = asyncio.Event(), asyncio.Event()
         self._patience = Patience.of(self._config)
         self._hold = CallHold(self._patience)
@@ -541,7 +540,7 @@ class Dumps:
         may_lack_dumps = self._late_dumps_seconds() > 0 or self.folder.awaited.is_waiting(now)
         if start.phase is Phase.INCOMPLETE or (may_lack_dumps and not start.is_ordinary_join):
             self._expect_late_dumps(self._config.tombstone_lifetime)
-        self._stage, self._start, self._served_at = Stage.SERVING, None, now
+        self._stage, self._start, self.writer.served_at = Stage.SERVING, None, now
         self._starters = set() if self.folder.is_only_host else start.starters
         self.folder.kept = [(now, dump) for _, dump in self.folder.kept]
         self._seen_dumps = {dump.path.stem for _, dump in self.folder.kept}
@@ -569,7 +568,7 @@ class Dumps:
             self.folder.counters.begin(partitions, self._data_members(), until)
 
     def _expect_folders(self, lost: Iterable[MemberId] = ()) -> None:
-        """Record the folders of the live and `lost` members. Their return ends the guard of counters."""
+        """Record the folders of the live and `lost` members. The guard ends once all are searched."""
         is_waiting = self._stage is not Stage.SERVING or self._hold.is_active
         self.folder.counters.expect((*lost, *self._data_members()), keeps_earlier=is_waiting)
 
@@ -912,13 +911,13 @@ class Dumps:
                 self._seen_dumps = self.folder.all_names() - {UNLISTED}
             await self._load_while_held()
             self.discard_copied()
-            is_old = self._clock.monotonic() >= self._served_at + LOADED_LIFETIME
+            is_old = self._clock.monotonic() >= self.writer.served_at + LOADED_LIFETIME
             if self._readers and (is_old or self._has_all_replicas()):
                 self._readers.clear()
             if self._stage is Stage.SERVING:
                 self.folder.find()
                 is_waiting = self.folder.awaited.is_waiting(self._clock.monotonic())
-                is_waiting |= bool(self.folder.counters.guarded)
+                is_waiting |= bool(self.folder.counters.guarded.partitions)
                 if self.folder.found or self.folder.needs_vote or is_waiting:
                     await self._query_others(is_late=True)
                     await self._send_found()
@@ -1002,7 +1001,7 @@ class Dumps:
         They rely on this member's shares until they see it serve with their table. A leave changes the
         table, so they would wait for these shares until `join_timeout`.
         """
-        deadline = min(deadline, self._served_at + STARTERS_TIMEOUT)
+        deadline = min(deadline, self.writer.served_at + STARTERS_TIMEOUT)
         while self._starters and self._clock.monotonic() < deadline:
             starters = [one for one in self._others() if one.id in self._starters]
             responses = await asyncio.gather(*map(self._query, starters))

@@ -121,6 +121,11 @@ class Start:
         """Whether another member has served, migrated or dumped entries during this start."""
         return self.is_ordinary_join or self._saw_migrating or self.saw_dumping
 
+    @property
+    def _has_entries(self) -> bool:
+        """Whether this member gets all entries from a live one, and needs no dump."""
+        return self.is_ordinary_join or (self._saw_migrating and not self.saw_dumping)
+
     def note_peers(self, joined: Collection[Address]) -> None:
         """Stop waiting for the peers whose workers have joined."""
         self.absent_peers = [peer for peer in self.absent_peers if peer not in joined]
@@ -150,9 +155,8 @@ class Start:
         1. Restarted hosts form an empty cluster, because the host that stayed is not among their `peers`.
         2. That host finds them. This member joins before its entries are merged.
         """
-        has_entries = self.is_ordinary_join or (self._saw_migrating and not self.saw_dumping)
         is_other_side = self._may_have_joined_starters and response.may_await_merge
-        is_unrelated = not has_entries and (is_other_side or member not in self._companions)
+        is_unrelated = not self._has_entries and (is_other_side or member not in self._companions)
         if response.stage is Stage.STARTING:
             (self._companions.discard if self._may_merge else self._companions.add)(member)
             self.dead.update(response.dead)
@@ -200,10 +204,8 @@ class Start:
         self.phase = self._next(
             members, lacks_response=lacks_response, has_unfound_dump=has_unfound_dump
         )
-        has_entries = self.is_ordinary_join or (self._saw_migrating and not self.saw_dumping)
-        self.missing_partitions = set(range(0 if has_entries else self._partition_count)) - _held(
-            members
-        )
+        missing = set(range(self._partition_count)) - _held(members)
+        self.missing_partitions = set() if self._has_entries else missing
         if not self.is_ordinary_join:
             self._postpone(members, others, now)
         if not self.is_over and now >= self._deadlines[self.phase] + self.grace:
@@ -267,7 +269,9 @@ def recovered(members: Mapping[MemberId, StartProgress]) -> set[int]:
 
 def _held(members: Mapping[MemberId, StartProgress]) -> set[int]:
     """Return the partitions of which the members have a replica, even if it may lack the last writes."""
-    shares = (share for one in members.values() for share in one.shares)
+    shares = (
+        share for one in members.values() if not one.counters.is_outdated for share in one.shares
+    )
     return {p for share in shares if share.heir in (None, *members) for p in share.partitions}
 
 

@@ -10,6 +10,8 @@ from itertools import islice, zip_longest
 from pathlib import Path
 from typing import BinaryIO, Final
 
+from msgspec.structs import replace
+
 from cache.cluster.dumps.awaited import dump_name
 from cache.cluster.dumps.file import WAITING, Block, End, Evicted, Header, append, create
 from cache.cluster.dumps.folder import DumpFolder
@@ -54,6 +56,8 @@ class DumpWriter:
     ) -> None:
         self.is_urgent = False
         """Whether a dump must be written without suspending, for example because the event loop ends."""
+        self.served_at = -math.inf
+        """The instant at which this member began to serve."""
         self.version_at_leave: float = math.inf
         """Version of the table at which this member began to leave."""
         self.this_run: set[str] = set()
@@ -204,6 +208,9 @@ class DumpWriter:
         remembered, runs = history.to_pass_on(now, self._config.tombstone_lifetime, timestamp)
         agreed, has_majority = self._replication.clock.wall(), self._timekeeping.has_majority
         stalls = self._replication.partitions.stalls
+        guard = self._folder.guard_state(self._membership.local())
+        if self.served_at > -math.inf:
+            guard = replace(guard, served_at=agreed - (now - self.served_at))
         return Header(
             cluster=self._config.cluster_name,
             partition_count=self._config.partition_count,
@@ -222,7 +229,7 @@ class DumpWriter:
             stalled_seconds=0.0 if stalls.may_be_outlived else max(0.0, stalls.seconds),
             has_majority=has_majority,
             expects_late_dumps=now < self._replication.late_dumps_until,
-            counters=self._folder.guard_state(self._membership.local()),
+            counters=guard,
             span=history.span_at(
                 now, self._config.tombstone_lifetime, agreed if has_majority else None
             ),

@@ -315,7 +315,7 @@ class KeyOperations(OwnedReads[V]):
         Raises:
             KeyError: the key is absent and `initial` is None. Nothing was stored.
             WrongTypeError: the key holds another type, or the sum would overflow 64 bits.
-            NoQuorumError: the key is absent, and a late host's dump may have it. If `ttl` is at most
+            NoQuorumError: a late host's dump may have the latest sum. If `ttl` is at most
                 `tombstone_lifetime`, the counter restarts instead.
         """
         if not (isinstance(delta, int) and (initial is None or isinstance(initial, int))):

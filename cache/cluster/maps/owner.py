@@ -16,6 +16,7 @@ from typing import Any, Final, TypeVar, get_args
 
 from msgspec.structs import replace
 
+from cache.cluster.hlc import wall_of
 from cache.cluster.loads.leases import Leases
 from cache.cluster.maps.messages import (
     Counted,
@@ -474,7 +475,7 @@ class MapOwner:
             if may_run_again and not isinstance(error, RejectedError):
                 self._remember_unchanged(message, error)
             raise
-        if message.partition in self._replication.guarded_partitions and entry is not None:
+        if message.partition in self._replication.guarded.partitions and entry is not None:
             self._check_counter_is_known(message, ownership.replica, entry)
         if outdates:
             self._leases.outdate((message.partition, message.map, message.key))
@@ -507,6 +508,8 @@ class MapOwner:
         if message.map in self.stores.through and message.map in self.stores.reading:
             return  # A sum reaches the store before it is acknowledged.
         held = replica.entry(message.map, message.key)
+        if held is not None and wall_of(held.hlc) < self._replication.guarded.served_at:
+            held = None  # It may be from an outdated dump.
         if message.map in self.stores.behind:
             may_be_dumped = held is None or is_loaded(held)
         else:

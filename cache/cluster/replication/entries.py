@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
 from functools import lru_cache
 from itertools import repeat
 from typing import Final, Protocol, TypeVar
@@ -238,3 +239,15 @@ def summary_of(entries: Sequence[Entry], /) -> tuple[int, int, list[int]]:
     values, never = [entry.value for entry in entries], math.inf
     expiring = [place for place, entry in enumerate(entries) if entry.expires_at < never]
     return values.count(None), sum(map(len, filter(None, values))), expiring
+
+
+@dataclass(slots=True)
+class Guarded:
+    """The keys whose latest sums may be in a missing dump. `CounterGuard` maintains this."""
+
+    partitions: set[int] = field(default_factory=set)
+    served_at: float = 0.0
+    """The latest agreed time at which the writer of a found dump began to serve.
+
+    An earlier dump is outdated, because that member has served without it. An earlier entry may be, too.
+    """

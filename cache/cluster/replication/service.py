@@ -23,7 +23,7 @@ from cache.cluster.partitions.table import Row, Table
 from cache.cluster.replication.ahead import may_be_incomplete, may_have_lost_table, members_ahead
 from cache.cluster.replication.budget import MemoryBudget
 from cache.cluster.replication.digest import seed_of
-from cache.cluster.replication.entries import Entry, Stamper, entry_of, shared_origin
+from cache.cluster.replication.entries import Entry, Guarded, Stamper, entry_of, shared_origin
 from cache.cluster.replication.former_holders import FormerHolders, former_seconds
 from cache.cluster.replication.messages import EntryRecord, OperationRecord, OperationsFinished
 from cache.cluster.replication.operations import DROPPED, SPAN_BITS, Callers, Unsorted
@@ -78,8 +78,8 @@ class ReplicationService:
     """Whether this member loads dumps, which can bring the writes of a substitute that has stopped."""
     late_dumps_until = -math.inf
     """The instant until which an absent key may still arrive in the dump of a host that starts late."""
-    guarded_partitions: Container[int] = ()
-    """The partitions whose counters may be in a missing dump. This is `CounterGuard.guarded`."""
+    guarded = Guarded()
+    """`DumpFolder` replaces this with the one of its `CounterGuard`."""
     on_left_alone: Callable[[Ownership], None]
     """Called before a partition loses a last backup that may still run. `HeldRows` sets this."""
     fence: Callable[[Ownership, int], None]

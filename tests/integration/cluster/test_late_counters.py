@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import shutil
+from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from pathlib import Path
@@ -299,6 +300,33 @@ def test_the_last_dump_of_an_earlier_run_ends_no_wait(tmp_path: Path) -> None:
     _run(scenario, tmp_path)
 
 
+@pytest.mark.parametrize("groups", [[(0,), (2,)], [(0, 2)]], ids=["in turn", "together"])
+def test_a_replica_of_an_earlier_run_does_not_count(
+    tmp_path: Path, groups: list[tuple[int, ...]]
+) -> None:
+    """Hosts 0 and 1 have every partition without host 2, so they create and change counters in between."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await add_hosts(cluster, tmp_path, 3)
+        peers = [member.address for member in cluster.members]
+        await cluster.member(0).map("shop").set_many(dict.fromkeys(range(15), 0))
+        await asyncio.gather(*map(cluster.remove_member, range(3)))
+        await asyncio.gather(*(cluster.restart(index, peers=peers) for index in (0, 1)))
+        assert {1} == await _increment_all(cluster.member(0))
+        for index in (0, 1):
+            await cluster.remove_member(index)
+        for group in groups:
+            await asyncio.gather(*(cluster.restart(index, peers=peers) for index in group))
+        await cluster.sleep(3.0)
+
+        assert {NoQuorumError} == await _increment_all(cluster.member(0))
+        await cluster.restart(1, peers=peers)
+        await cluster.sleep(3.0)
+        assert {2} == await _increment_all(cluster.member(0))
+
+    run_cluster(scenario, size=0, partition_count=18)
+
+
 def test_no_counter_restarts_after_exits_without_an_event_loop(tmp_path: Path) -> None:
     async def dump(node: Node) -> None:
         node._services.dumps.write_without_loop()
@@ -421,6 +449,8 @@ class _Hosts:
         self.running: set[int] = set()
         self.stopped: set[int] = set()
         self._peers: list[str] = []
+        self._last_run: set[int] = set()
+        self._sums = Counter[str]()
 
     async def add(self) -> None:
         member = await self._cluster.add_member(dump_dir=str(self._folder / str(len(self._peers))))
@@ -429,11 +459,13 @@ class _Hosts:
 
     async def stop_all(self) -> None:
         """Stop the hosts in groups. A new one may join in between."""
+        self._last_run = set()
         while self.running:
             group = self._some(self.running)
             await asyncio.gather(*map(self._cluster.remove_member, group))
             self.running -= group
             self.stopped |= group
+            self._last_run |= group
             if self.running and len(self._peers) < 5 and self._rng.random() < 0.2:
                 await self.add()
 
@@ -447,11 +479,27 @@ class _Hosts:
     async def start_some(self) -> None:
         """Start a group of hosts. If others run, kill one host during its start instead, now and then."""
         group = self._some(self.stopped)
+        if not self.running:  # Otherwise nobody may know of the last run.
+            group |= self._some(self._last_run)
         if self.running and self._rng.random() < 0.3:
             await _kill_during_load(self._cluster, min(group), self._peers)
         else:
             await self.start(group)
         await self._cluster.sleep(self._rng.choice([0.1, 3.0, 15.0]))
+
+    async def increment(self, runs: int) -> int:
+        """Increment 12 counters for each run, and check their sums; return how many were rejected."""
+        shop = self._cluster.member(self._rng.choice(sorted(self.running))).map("shop")
+        rejected = 0
+        for key in (f"{run} {number}" for run in range(runs) for number in range(12)):
+            try:
+                total = await shop.incr(key)
+            except NoQuorumError:
+                rejected += 1
+            else:
+                self._sums[key] += 1
+                assert self._sums[key] == total
+        return rejected
 
     def _some(self, hosts: set[int]) -> set[int]:
         return set(self._rng.sample(sorted(hosts), self._rng.choice([1, 1, len(hosts) // 2 + 1])))
@@ -475,25 +523,23 @@ async def _kill_during_load(cluster: TestCluster, index: int, peers: Sequence[st
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", range(15, 21))
 def test_no_counter_restarts_in_any_order_of_stops_and_starts(tmp_path: Path, seed: int) -> None:
     async def scenario(cluster: TestCluster) -> None:
         hosts = _Hosts(cluster, tmp_path, seed)
         for _ in range(2 + seed % 2):
             await hosts.add()
         await cluster.wait_for_convergence()
-        await cluster.member(0).map("shop").set_many(dict.fromkeys(range(30), 100))
-        for _ in range(3):
+        await hosts.increment(runs=1)
+        for runs in range(2, 5):
             await hosts.stop_all()
             for _ in range(1 + seed % 3):
                 if hosts.stopped:
                     await hosts.start_some()
-                for index in sorted(hosts.running):
-                    assert 1 not in await _increment_all(cluster.member(index))
+                await hosts.increment(runs)
         await hosts.start(set(hosts.stopped))
         await cluster.sleep(5.0)
 
-        assert not {1, NoQuorumError} & await _increment_all(cluster.member(0))
-        assert {1} == {await cluster.member(0).map("new").incr(key) for key in range(30)}
+        assert 0 == await hosts.increment(runs=5)
 
     run_cluster(scenario, size=0, partition_count=6, seed=seed)

@@ -1,0 +1,53 @@
+"""A guard of two partitions waits for the folder of `GONE`, or for replicas from its dump."""
+
+from __future__ import annotations
+
+import pytest
+
+from cache.cluster.dumps.counters import CounterGuard
+from cache.cluster.dumps.messages import GuardState, Share, Stage, StartProgress
+from cache.cluster.ids import MemberId
+
+ME, GONE, READER = map(MemberId, ("me", "gone", "reader"))
+
+
+def begun() -> CounterGuard:
+    guard = CounterGuard()
+    guard.note_folder(GONE, "theirs", bool)
+    guard.expect([GONE], keeps_earlier=False)
+    guard.begin([0, 1], [ME], until=600.0)
+    return guard
+
+
+@pytest.mark.parametrize(
+    ("reader", "is_loading", "now", "expected"),
+    [
+        (GuardState(), False, 599.0, {0, 1}),
+        (GuardState(), True, 600.0, set()),
+        (GuardState(loaded=(0,)), False, 1.0, {1}),
+        (GuardState(loaded=(0,)), True, 1.0, {0, 1}),
+        (GuardState(loaded=(0,), spans_runs=True), False, 1.0, {0, 1}),
+        (GuardState(loaded=(0,), is_outdated=True), False, 1.0, {0, 1}),
+        (GuardState(searched=("new", "theirs")), False, 1.0, set()),
+        (GuardState(searched=("new",)), False, 1.0, {0, 1}),
+        (GuardState(searched=("theirs",), folders=("third",)), False, 1.0, {0, 1}),
+    ],
+)
+def test_a_guard_ends_for_a_replica_for_all_folders_or_in_time(
+    reader: GuardState, now: float, expected: set[int], *, is_loading: bool
+) -> None:
+    guard = begun()
+
+    guard.merge(reader, now, is_starting=False)
+    guard.advance({READER: StartProgress(Stage.SERVING, is_loading, 0, 0, counters=reader)}, now)
+
+    assert expected == guard.guarded.partitions
+
+
+def test_a_loaded_replica_counts_unless_it_was_handed_over_or_is_lost() -> None:
+    guard = begun()
+
+    guard.note_loaded([Share([0, 1]), Share([2], heir=GONE)], written_at=5.0)
+    guard.note_lost([1])
+
+    assert (0,) == guard.state("mine", 0.0, has_unread_dump=False).loaded
