@@ -1,4 +1,4 @@
-"""Decides in which partitions `incr` must wait, because their dumps are missing. Pure.
+"""Decides which partitions reject `incr`, because their dumps are missing. Pure.
 
 A new counter has a later version than the dumped one, so it would replace the dumped sum. So would an
 increment of an older dump's sum. A member guards each partition that serves without a replica from the
@@ -39,7 +39,6 @@ class CounterGuard:
         self.guarded: Final = Guarded()
         self.folders: set[str] = set()
         """The `folder_id` of each member whose dump may be missing, or its member id if that is unknown."""
-        self._until = -math.inf
         self._spans_runs = False
         self._loaded: set[int] = set()
         """The partitions of which this member has loaded a whole replica since their last loss."""
@@ -51,33 +50,31 @@ class CounterGuard:
         self._searched: dict[MemberId, tuple[str, ...]] = {}
         """The `GuardState.searched` of each member at the last poll."""
 
-    def state(self, folder: str, now: float, *, has_unread_dump: bool) -> GuardState:
+    def state(self, folder: str, *, has_unread_dump: bool) -> GuardState:
         """Return the state of a member with this `folder_id`, for the other members."""
         return GuardState(
             folder=folder,
             guarded=tuple(sorted(self.guarded.partitions)),
-            served_at=self.guarded.served_at,
-            seconds=max(0.0, self._until - now),
+            outdated_before=self.guarded.outdated_before,
             spans_runs=self._spans_runs,
             folders=tuple(sorted(self.folders)),
             loaded=tuple(sorted(self._loaded)),
-            is_outdated=self._oldest_dump < self.guarded.served_at,
+            is_outdated=self._oldest_dump < self.guarded.outdated_before,
             searched=() if has_unread_dump else (folder, *sorted(self._former_ids)),
         )
 
-    def merge(self, other: GuardState, now: float, *, is_starting: bool) -> None:
+    def merge(self, other: GuardState, *, is_starting: bool) -> None:
         """Add the state of another member or of a dump's writer. Only a starting member adopts its guard."""
-        if is_starting and other.guarded:
+        if is_starting:
             self.guarded.partitions.update(other.guarded)
-            self._until = max(self._until, now + other.seconds)
         if is_starting or self.guarded.partitions:
             self.folders.update(other.folders)
             self._spans_runs |= other.spans_runs
-            self.guarded.served_at = max(self.guarded.served_at, other.served_at)
+            self.guarded.outdated_before = max(self.guarded.outdated_before, other.outdated_before)
 
-    def note_dump(self, writer: GuardState, now: float) -> None:
+    def note_dump(self, writer: GuardState) -> None:
         """Record the state in a dump that this member has found."""
-        self.merge(writer, now, is_starting=True)
+        self.merge(writer, is_starting=True)
         self._spans_runs |= bool(writer.guarded)
         self._former_ids.add(writer.folder)
 
@@ -105,18 +102,20 @@ class CounterGuard:
             self.folders.clear()
         self.folders.update(filter(None, (self._folder_of.get(one, one) for one in members)))
 
-    def begin(self, partitions: Iterable[int], live: Iterable[MemberId], until: float) -> None:
-        """Guard `partitions` until that instant at the latest, unless no folder is missing."""
+    def begin(self, partitions: Iterable[int], live: Iterable[MemberId]) -> None:
+        """Guard `partitions`, unless no folder is missing."""
         if self._lacks_folder(live):
             self.guarded.partitions.update(partitions)
-            self._until = until
 
-    def advance(self, reports: Mapping[MemberId, StartProgress], now: float) -> None:
-        """End the guard where possible. While a member loads, its dump may still have later sums."""
+    def advance(self, reports: Mapping[MemberId, StartProgress], *, may_arrive: bool) -> None:
+        """End the guard where possible. `may_arrive` says whether a late dump would still be loaded.
+
+        While a member loads, its dump may still have later sums.
+        """
         is_loading = any(one.is_loading for one in reports.values())
         states = {} if is_loading else {member: one.counters for member, one in reports.items()}
         self._searched = {member: one.searched for member, one in states.items()}
-        if now >= self._until or not self._lacks_folder(states):
+        if not may_arrive or not self._lacks_folder(states):
             self.guarded.partitions.clear()
         elif not self._spans_runs:
             loaded = (one.loaded for one in states.values() if not one.is_outdated)

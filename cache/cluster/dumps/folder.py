@@ -288,7 +288,7 @@ class DumpFolder:
             self.owned.update(header.owned)
             self.last_run += header.others
             if isinstance(header.counters, GuardState):
-                self.counters.note_dump(header.counters, self.clock.monotonic())
+                self.counters.note_dump(header.counters)
             self.expects_late_dumps |= header.expects_late_dumps
             self.awaited.merge(header.awaited, self.clock.monotonic())
             shares = [Share(header.owned)] if self.is_only_host else []
@@ -368,8 +368,7 @@ class DumpFolder:
     def guard_state(self, local: Member) -> GuardState:
         """Return the state of `counters` for the other members, or for a dump."""
         unread = self.all_names() - {dump.path.stem for _, dump in self.kept}
-        folder, now = folder_id(local, self.path), self.clock.monotonic()
-        return self.counters.state(folder, now, has_unread_dump=bool(unread))
+        return self.counters.state(folder_id(local, self.path), has_unread_dump=bool(unread))
 
     def possible_successors(self) -> list[str]:
         """Return the dumps of the last run whose writers may have run long enough to outlive a found one."""

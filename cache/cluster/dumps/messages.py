@@ -44,10 +44,8 @@ class GuardState(msgspec.Struct, frozen=True, array_like=True):
     """The member's `folder_id`."""
     guarded: tuple[int, ...] = ()
     """The partitions whose counters wait for a missing dump."""
-    served_at: float = 0.0
-    """See `Guarded.served_at`. A dump has the time of its own writer, if that has served."""
-    seconds: SecondsRemaining = 0.0
-    """Seconds until the guard expires."""
+    outdated_before: float = 0.0
+    """See `Guarded.outdated_before`."""
     spans_runs: bool = False
     """Whether an earlier run has already guarded these partitions."""
     folders: tuple[str, ...] = ()

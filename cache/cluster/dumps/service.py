@@ -564,8 +564,8 @@ class Dumps:
 
     def _guard_counters(self, partitions: set[int]) -> None:
         if partitions and not self.folder.is_only_host:
-            until = self._clock.monotonic() + self._config.tombstone_lifetime
-            self.folder.counters.begin(partitions, self._data_members(), until)
+            self._expect_late_dumps(self._config.tombstone_lifetime)
+            self.folder.counters.begin(partitions, self._data_members())
 
     def _expect_folders(self, lost: Iterable[MemberId] = ()) -> None:
         """Record the folders of the live and `lost` members. The guard ends once all are searched."""
@@ -839,9 +839,8 @@ class Dumps:
             [self._replication.partitions.stalls.uptime, *(one.uptime for one in responses)]
         )
         self._note_folder(self._replication.member, mine.counters.folder)
-        self.folder.counters.advance(
-            {**by_member, self._replication.member: mine}, self._clock.monotonic()
-        )
+        reports = {**by_member, self._replication.member: mine}
+        self.folder.counters.advance(reports, may_arrive=self._late_dumps_seconds() > 0)
         if not self._history.is_known and len(responses) == len(others):
             members, start = [mine, *responses], self._start
             # A history that began now would age during the wait, and outlive the dumps of the peers.
@@ -884,8 +883,7 @@ class Dumps:
         self.folder.awaited.mark_found(response.dumps)
         self._note_folder(member.id, response.counters.folder)
         if self.folder.path is not None:
-            now, is_starting = self._clock.monotonic(), self._start is not None
-            self.folder.counters.merge(response.counters, now, is_starting=is_starting)
+            self.folder.counters.merge(response.counters, is_starting=self._start is not None)
         if self._start is not None:
             self._readers[member.id] = response.kept
             self.folder.note_footprint(response.footprint)

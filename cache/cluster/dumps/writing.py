@@ -16,8 +16,9 @@ from cache.cluster.dumps.awaited import dump_name
 from cache.cluster.dumps.file import WAITING, Block, End, Evicted, Header, append, create
 from cache.cluster.dumps.folder import DumpFolder
 from cache.cluster.dumps.footprint import Footprint, footprint_of
-from cache.cluster.dumps.messages import Share, Stage
+from cache.cluster.dumps.messages import GuardState, Share, Stage
 from cache.cluster.dumps.rules import DeleteHistory
+from cache.cluster.hlc import wall_of
 from cache.cluster.membership.members import Member
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.partitions.table import Table
@@ -208,9 +209,6 @@ class DumpWriter:
         remembered, runs = history.to_pass_on(now, self._config.tombstone_lifetime, timestamp)
         agreed, has_majority = self._replication.clock.wall(), self._timekeeping.has_majority
         stalls = self._replication.partitions.stalls
-        guard = self._folder.guard_state(self._membership.local())
-        if self.served_at > -math.inf:
-            guard = replace(guard, served_at=agreed - (now - self.served_at))
         return Header(
             cluster=self._config.cluster_name,
             partition_count=self._config.partition_count,
@@ -229,11 +227,21 @@ class DumpWriter:
             stalled_seconds=0.0 if stalls.may_be_outlived else max(0.0, stalls.seconds),
             has_majority=has_majority,
             expects_late_dumps=now < self._replication.late_dumps_until,
-            counters=guard,
+            counters=self._guard_state(now, agreed, has_entries=has_entries),
             span=history.span_at(
                 now, self._config.tombstone_lifetime, agreed if has_majority else None
             ),
         )
+
+    def _guard_state(self, now: float, agreed: float, *, has_entries: bool) -> GuardState:
+        """Return the state of the `CounterGuard` for a dump. If a member stays, that dump is outdated."""
+        state = self._folder.guard_state(self._membership.local())
+        if has_entries and not all(one.leaving for one in other_data_members(self._membership)):
+            latest = max(agreed, wall_of(self._replication.hlc.last))
+            return replace(state, outdated_before=math.nextafter(latest, math.inf))
+        if self.served_at > -math.inf:
+            return replace(state, outdated_before=agreed - (now - self.served_at))
+        return state
 
 
 def _effect_of_failure(fallback: Path | None, *, has_entries: bool) -> str:

@@ -53,7 +53,7 @@ class GetMany(WireMessage, frozen=True, tag=62):
 
 
 class Delayed(WireMessage, frozen=True, tag=76):
-    """Some keys of a `GetMany` wait for a backup or a store. The caller resends them separately."""
+    """Some keys of a `GetMany` wait for a backup or a store. The caller resends both groups."""
 
     indexes: list[int]
     """The positions of these keys in the request."""

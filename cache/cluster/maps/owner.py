@@ -508,7 +508,7 @@ class MapOwner:
         if message.map in self.stores.through and message.map in self.stores.reading:
             return  # A sum reaches the store before it is acknowledged.
         held = replica.entry(message.map, message.key)
-        if held is not None and wall_of(held.hlc) < self._replication.guarded.served_at:
+        if held is not None and wall_of(held.hlc) < self._replication.guarded.outdated_before:
             held = None  # It may be from an outdated dump.
         if message.map in self.stores.behind:
             may_be_dumped = held is None or is_loaded(held)

@@ -243,11 +243,11 @@ def summary_of(entries: Sequence[Entry], /) -> tuple[int, int, list[int]]:
 
 @dataclass(slots=True)
 class Guarded:
-    """The keys whose latest sums may be in a missing dump. `CounterGuard` maintains this."""
+    """The partitions that reject increments, because a missing dump may have their sums."""
 
     partitions: set[int] = field(default_factory=set)
-    served_at: float = 0.0
-    """The latest agreed time at which the writer of a found dump began to serve.
+    outdated_before: float = 0.0
+    """The agreed time before which dumps and entries may be outdated, because a member has served since.
 
-    An earlier dump is outdated, because that member has served without it. An earlier entry may be, too.
+    That member began to serve then, or stayed when another one wrote its dump.
     """

@@ -79,7 +79,7 @@ class ReplicationService:
     late_dumps_until = -math.inf
     """The instant until which an absent key may still arrive in the dump of a host that starts late."""
     guarded = Guarded()
-    """`DumpFolder` replaces this with the one of its `CounterGuard`."""
+    """The partitions that reject increments. `DumpFolder` sets this to `CounterGuard.guarded`."""
     on_left_alone: Callable[[Ownership], None]
     """Called before a partition loses a last backup that may still run. `HeldRows` sets this."""
     fence: Callable[[Ownership, int], None]
@@ -433,7 +433,7 @@ class ReplicationService:
             )
 
     def check_capacity(self, *, frees: bool = False) -> None:
-        """Raise `OverloadedError` when too much memory is held or too many writes are unconfirmed."""
+        """Free excess results. Raise `OverloadedError` for too much memory or too many unconfirmed writes."""
         usage = self.budget.usage
         if (usage.bytes > usage.bytes_due or usage.bytes > self.budget.full_bytes) and not frees:
             self.limit_results()

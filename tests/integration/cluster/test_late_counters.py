@@ -92,13 +92,17 @@ def test_the_increments_of_the_redis_port_count_as_such() -> None:
     assert {one for one in PROCESSORS if "incr" in one} == set(INCREMENTS) - {ADD_FLOAT}
 
 
-def test_a_restart_of_the_early_host_keeps_the_wait(tmp_path: Path) -> None:
+def test_a_restart_of_the_early_host_renews_the_wait(tmp_path: Path) -> None:
     async def scenario(cluster: TestCluster) -> None:
         await cluster.member(0).map("shop").set("other", 1)
+        await cluster.sleep(100.0)
         await cluster.remove_member(0)
         await cluster.restart(0)
+        await cluster.sleep(100.0)
 
         await _check_rejected(cluster)
+        await cluster.sleep(25.0)
+        assert 1 == await cluster.member(0).map("shop").incr(0)
 
     _run(scenario, tmp_path)
 
@@ -339,12 +343,12 @@ def test_no_counter_restarts_after_exits_without_an_event_loop(tmp_path: Path) -
         await asyncio.gather(*map(cluster.kill, range(3)))
         await cluster.restart(0)
 
-        assert {101, NoQuorumError} == await _increment_all(cluster.member(0))
+        assert {NoQuorumError} == await _increment_all(cluster.member(0))
         shutil.rmtree(tmp_path / "1")
         shutil.rmtree(tmp_path / "2")
         await asyncio.gather(*map(cluster.restart, (1, 2)))
         await cluster.sleep(3.0)
-        assert {102, 1} == await _increment_all(cluster.member(0))
+        assert {101, 1} == await _increment_all(cluster.member(0))
 
     run_cluster(scenario, size=0, partition_count=18)
 
@@ -377,6 +381,22 @@ def test_no_counter_restarts_while_a_host_with_an_unfinished_leave_is_absent(
         assert {102, 101 if has_dump else 1} == await _increment_all(cluster.member(0))
 
     run_cluster(scenario, size=0, partition_count=18, replica_count=1)
+
+
+def test_the_dump_of_an_unfinished_leave_does_not_count_as_the_last_one(tmp_path: Path) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        await cluster.add_member(dump_dir=str(tmp_path / "0"), leave_timeout=0.1)
+        await cluster.add_member(dump_dir=str(tmp_path / "1"))
+        await cluster.wait_for_convergence()
+        await cluster.member(0).map("shop").set_many(dict.fromkeys(range(15), 0))
+        cluster.link(0, 1, latency=0.05)
+        await cluster.remove_member(0)
+        assert {1} == await _increment_all(cluster.member(1))
+        await cluster.remove_member(1)
+
+        assert {NoQuorumError} == await _increment_all(await cluster.restart(0))
+
+    run_cluster(scenario, size=0, partition_count=6)
 
 
 async def _increment_all(member: MemberHandle) -> set[object]:

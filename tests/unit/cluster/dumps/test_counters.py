@@ -15,31 +15,32 @@ def begun() -> CounterGuard:
     guard = CounterGuard()
     guard.note_folder(GONE, "theirs", bool)
     guard.expect([GONE], keeps_earlier=False)
-    guard.begin([0, 1], [ME], until=600.0)
+    guard.begin([0, 1], [ME])
     return guard
 
 
 @pytest.mark.parametrize(
-    ("reader", "is_loading", "now", "expected"),
+    ("reader", "is_loading", "may_arrive", "expected"),
     [
-        (GuardState(), False, 599.0, {0, 1}),
-        (GuardState(), True, 600.0, set()),
-        (GuardState(loaded=(0,)), False, 1.0, {1}),
-        (GuardState(loaded=(0,)), True, 1.0, {0, 1}),
-        (GuardState(loaded=(0,), spans_runs=True), False, 1.0, {0, 1}),
-        (GuardState(loaded=(0,), is_outdated=True), False, 1.0, {0, 1}),
-        (GuardState(searched=("new", "theirs")), False, 1.0, set()),
-        (GuardState(searched=("new",)), False, 1.0, {0, 1}),
-        (GuardState(searched=("theirs",), folders=("third",)), False, 1.0, {0, 1}),
+        (GuardState(), False, True, {0, 1}),
+        (GuardState(), True, False, set()),
+        (GuardState(loaded=(0,)), False, True, {1}),
+        (GuardState(loaded=(0,)), True, True, {0, 1}),
+        (GuardState(loaded=(0,), spans_runs=True), False, True, {0, 1}),
+        (GuardState(loaded=(0,), is_outdated=True), False, True, {0, 1}),
+        (GuardState(searched=("new", "theirs")), False, True, set()),
+        (GuardState(searched=("new",)), False, True, {0, 1}),
+        (GuardState(searched=("theirs",), folders=("third",)), False, True, {0, 1}),
     ],
 )
 def test_a_guard_ends_for_a_replica_for_all_folders_or_in_time(
-    reader: GuardState, now: float, expected: set[int], *, is_loading: bool
+    reader: GuardState, expected: set[int], *, is_loading: bool, may_arrive: bool
 ) -> None:
     guard = begun()
 
-    guard.merge(reader, now, is_starting=False)
-    guard.advance({READER: StartProgress(Stage.SERVING, is_loading, 0, 0, counters=reader)}, now)
+    guard.merge(reader, is_starting=False)
+    report = StartProgress(Stage.SERVING, is_loading, 0, 0, counters=reader)
+    guard.advance({READER: report}, may_arrive=may_arrive)
 
     assert expected == guard.guarded.partitions
 
@@ -50,4 +51,4 @@ def test_a_loaded_replica_counts_unless_it_was_handed_over_or_is_lost() -> None:
     guard.note_loaded([Share([0, 1]), Share([2], heir=GONE)], written_at=5.0)
     guard.note_lost([1])
 
-    assert (0,) == guard.state("mine", 0.0, has_unread_dump=False).loaded
+    assert (0,) == guard.state("mine", has_unread_dump=False).loaded
