@@ -16,7 +16,6 @@ from typing import Any, Final, TypeVar, get_args
 
 from msgspec.structs import replace
 
-from cache.cluster.hlc import wall_of
 from cache.cluster.loads.leases import Leases
 from cache.cluster.maps.messages import (
     Counted,
@@ -476,7 +475,14 @@ class MapOwner:
                 self._remember_unchanged(message, error)
             raise
         if message.partition in self._replication.guarded.partitions and entry is not None:
-            self._check_counter_is_known(message, ownership.replica, entry)
+            held = ownership.replica.entry(message.map, message.key)
+            is_outdated = held is not None and self._replication.guarded.is_outdated(held)
+            if is_outdated and _is_touch(
+                message
+            ):  # Its new version would replace the missing dump's.
+                entry, reply = None, Value(None)
+            else:
+                self._check_counter_is_known(message, None if is_outdated else held, entry)
         if outdates:
             self._leases.outdate((message.partition, message.map, message.key))
         if entry is None and self._needs_tombstone(message, stamper):
@@ -498,7 +504,7 @@ class MapOwner:
         return is_removal(message) and stamper.needs_tombstone_if_absent
 
     def _check_counter_is_known(
-        self, message: Set | Modify | Execute, replica: PartitionReplica, entry: Entry
+        self, message: Set | Modify | Execute, held: Entry | None, entry: Entry
     ) -> None:
         """Raise `NoQuorumError` if `entry` is a counter that would replace the sum in a missing dump.
 
@@ -507,9 +513,6 @@ class MapOwner:
         """
         if message.map in self.stores.through and message.map in self.stores.reading:
             return  # A sum reaches the store before it is acknowledged.
-        held = replica.entry(message.map, message.key)
-        if held is not None and wall_of(held.hlc) < self._replication.guarded.outdated_before:
-            held = None  # It may be from an outdated dump.
         if message.map in self.stores.behind:
             may_be_dumped = held is None or is_loaded(held)
         else:
@@ -676,6 +679,13 @@ class MapOwner:
             reply = exception_to_failure(response) if isinstance(response, CacheError) else response
             for record in _records(request, pack_reply(reply)):
                 self._replication.remember_unchanged(ownership.replica, record)
+
+
+def _is_touch(message: Set | Modify | Execute) -> bool:
+    return isinstance(message, Modify) and message.name in (
+        Modification.TOUCH,
+        Modification.PERSIST,
+    )
 
 
 def _writes_counter(message: Set | Modify | Execute) -> bool:

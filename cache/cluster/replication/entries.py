@@ -15,7 +15,7 @@ from typing import Final, Protocol, TypeVar
 
 import msgspec
 
-from cache.cluster.hlc import LOADED, loaded_above
+from cache.cluster.hlc import LOADED, loaded_above, wall_of
 from cache.cluster.replication.messages import EntryRecord
 from cache.cluster.wire.messages import NEVER
 from cache.native.choice import twin
@@ -251,3 +251,7 @@ class Guarded:
 
     That member began to serve then, or stayed when another one wrote its dump.
     """
+
+    def is_outdated(self, entry: Entry) -> bool:
+        """Return whether an entry of a guarded partition may be from an outdated dump."""
+        return wall_of(entry.hlc) < self.outdated_before

@@ -323,6 +323,9 @@ def test_a_replica_of_an_earlier_run_does_not_count(
             await asyncio.gather(*(cluster.restart(index, peers=peers) for index in group))
         await cluster.sleep(3.0)
 
+        assert {False} == {
+            await cluster.member(0).map("shop").touch(key, 3600) for key in range(15)
+        }
         assert {NoQuorumError} == await _increment_all(cluster.member(0))
         await cluster.restart(1, peers=peers)
         await cluster.sleep(3.0)
