@@ -52,3 +52,16 @@ def test_a_loaded_replica_counts_unless_it_was_handed_over_or_is_lost() -> None:
     guard.note_lost([1])
 
     assert (0,) == guard.state("mine", has_unread_dump=False).loaded
+
+
+@pytest.mark.parametrize(("times", "expected"), [([9.0, 11.0], True), ([10.0, 11.0], False)])
+def test_one_outdated_dump_makes_all_loaded_replicas_doubtful(
+    times: list[float], *, expected: bool
+) -> None:
+    guard = begun()
+    guard.note_dump(GuardState(outdated_before=10.0))
+
+    for partition, written_at in enumerate(times):
+        guard.note_loaded([Share([partition])], written_at)
+
+    assert expected == guard.state("mine", has_unread_dump=False).is_outdated
