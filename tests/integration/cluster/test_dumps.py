@@ -1827,9 +1827,15 @@ async def test_a_host_with_a_copy_of_everything_waits_for_one_that_ran_later(
     async def are_settled() -> bool:
         return all(node.stats().settled and node.stats().owned for node in hosts)
 
+    async def are_leaving() -> bool:
+        return all(one.leaving for node in hosts for one in node._services.membership.members())
+
     await eventually(are_settled, within=20, what="two copies of everything")
     for node in hosts:
         node._services.dumps.begin_leave()
+        node._services.membership.announce_leaving()
+    await eventually(are_leaving, within=20, what="both announcements")
+    for node in hosts:
         await node._services.dumps.write()
     await asyncio.gather(*(node.abort() for node in hosts))
     environment = replace(system_environment(), clock=Later(3 * HOUR))
