@@ -103,7 +103,7 @@ class CounterGuard:
         self.folders.update(filter(None, (self._folder_of.get(one, one) for one in members)))
 
     def begin(self, partitions: Iterable[int], live: Iterable[MemberId]) -> None:
-        """Guard `partitions`, unless no folder is missing."""
+        """Guard `partitions` if the live members have not searched every expected folder."""
         if self._lacks_folder(live):
             self.guarded.partitions.update(partitions)
 

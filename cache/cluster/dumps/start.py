@@ -204,8 +204,9 @@ class Start:
         self.phase = self._next(
             members, lacks_response=lacks_response, has_unfound_dump=has_unfound_dump
         )
-        missing = set(range(self._partition_count)) - _held(members)
-        self.missing_partitions = set() if self._has_entries else missing
+        self.missing_partitions = (
+            set() if self._has_entries else set(range(self._partition_count)) - _held(members)
+        )
         if not self.is_ordinary_join:
             self._postpone(members, others, now)
         if not self.is_over and now >= self._deadlines[self.phase] + self.grace:

@@ -53,7 +53,7 @@ class GetMany(WireMessage, frozen=True, tag=62):
 
 
 class Delayed(WireMessage, frozen=True, tag=76):
-    """Some keys of a `GetMany` wait for a backup or a store. The caller resends both groups."""
+    """Some keys of a `GetMany` wait for a backup or a store. The caller then splits its request in two."""
 
     indexes: list[int]
     """The positions of these keys in the request."""

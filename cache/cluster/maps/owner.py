@@ -477,9 +477,8 @@ class MapOwner:
         if message.partition in self._replication.guarded.partitions and entry is not None:
             held = ownership.replica.entry(message.map, message.key)
             is_outdated = held is not None and self._replication.guarded.is_outdated(held)
-            if is_outdated and _is_touch(
-                message
-            ):  # Its new version would replace the missing dump's.
+            if is_outdated and _is_touch(message):
+                # A new version of this entry would replace the one in the missing dump.
                 entry, reply = None, Value(None)
             else:
                 self._check_counter_is_known(message, None if is_outdated else held, entry)

@@ -67,7 +67,7 @@ class Usage:
         return min(self.result_bytes, self.bytes - limit) > self.result_bytes_max
 
     def plan_result_search(self) -> None:
-        """Search again when the results have doubled, or make memory exceed the limit by a quarter."""
+        """Make a search due once the results have doubled, or memory exceeds the limit by a quarter."""
         least = min(RESULT_BYTES_MIN, self.result_bytes_max)
         self.result_bytes_due = max(least, 2 * self.result_bytes)
         self.bytes_due = math.inf
