@@ -477,11 +477,11 @@ class MapOwner:
         if message.partition in self._replication.guarded.partitions and entry is not None:
             held = ownership.replica.entry(message.map, message.key)
             is_outdated = held is not None and self._replication.guarded.is_outdated(held)
-            if is_outdated and _is_touch(message):
+            if is_outdated and is_touch(message):
                 # A new version of this entry would replace the one in the missing dump.
                 entry, reply = None, Value(None)
             else:
-                self._check_counter_is_known(message, None if is_outdated else held, entry)
+                self._check_counter_is_known(message, None if is_outdated else held, stamper)
         if outdates:
             self._leases.outdate((message.partition, message.map, message.key))
         if entry is None and self._needs_tombstone(message, stamper):
@@ -503,11 +503,11 @@ class MapOwner:
         return is_removal(message) and stamper.needs_tombstone_if_absent
 
     def _check_counter_is_known(
-        self, message: Set | Modify | Execute, held: Entry | None, entry: Entry
+        self, message: Set | Modify | Execute, held: Entry | None, stamper: Stamper
     ) -> None:
-        """Raise `NoQuorumError` if `entry` is a counter that would replace the sum in a missing dump.
+        """Raise `NoQuorumError` if a request would replace the sum in a missing dump.
 
-        A counter that expires soon is exempt, so that rate limits work if that dump never arrives.
+        A request with a short `ttl` is exempt, so that rate limits work if that dump never arrives.
         The row of a write-behind store may lack that sum, and it never expires.
         """
         if message.map in self.stores.through and message.map in self.stores.reading:
@@ -515,8 +515,8 @@ class MapOwner:
         if message.map in self.stores.behind:
             may_be_dumped = held is None or is_loaded(held)
         else:
-            expires_soon = entry.expires_at <= self._now() + self._config.tombstone_lifetime
-            may_be_dumped = held is None and not expires_soon
+            soon = stamper.now + self._config.tombstone_lifetime
+            may_be_dumped = held is None and stamper.expires_at(message.ttl) > soon
         if may_be_dumped and _writes_counter(message):
             raise NoQuorumError(
                 f"a counter of map {message.map!r} may be in the dump of a host that has not started; start"
@@ -678,13 +678,6 @@ class MapOwner:
             reply = exception_to_failure(response) if isinstance(response, CacheError) else response
             for record in _records(request, pack_reply(reply)):
                 self._replication.remember_unchanged(ownership.replica, record)
-
-
-def _is_touch(message: Set | Modify | Execute) -> bool:
-    return isinstance(message, Modify) and message.name in (
-        Modification.TOUCH,
-        Modification.PERSIST,
-    )
 
 
 def _writes_counter(message: Set | Modify | Execute) -> bool:

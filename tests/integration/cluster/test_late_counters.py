@@ -334,6 +334,31 @@ def test_a_replica_of_an_earlier_run_does_not_count(
     run_cluster(scenario, size=0, partition_count=18)
 
 
+def test_the_ttl_of_the_call_decides_about_a_counter_of_an_earlier_run(tmp_path: Path) -> None:
+    """Host 0 misses a run. Half of the counters in its dump expire soon, and the others never do."""
+
+    async def create(node: Node) -> None:
+        for key in range(30):
+            await node.map("shop").incr(key, ttl=500 if key % 2 else None)
+
+    async def scenario(cluster: TestCluster) -> None:
+        await add_hosts(cluster, tmp_path, 3)
+        peers = [member.address for member in cluster.members]
+        await cluster.member(0).run(create)
+        await asyncio.gather(*map(cluster.remove_member, range(3)))
+        await asyncio.gather(*(cluster.restart(index, peers=peers) for index in (1, 2)))
+        for index in (1, 2):
+            await cluster.remove_member(index)
+        await asyncio.gather(*(cluster.restart(index, peers=peers) for index in (0, 1)))
+        await cluster.sleep(3.0)
+
+        assert {NoQuorumError} == await _increment_all(cluster.member(0))
+        for key in range(30):
+            await cluster.member(0).run(partial(_increment, key=key, ttl=60))
+
+    run_cluster(scenario, size=0, partition_count=18)
+
+
 def test_no_counter_restarts_after_exits_without_an_event_loop(tmp_path: Path) -> None:
     async def dump(node: Node) -> None:
         node._services.dumps.write_without_loop()
