@@ -35,8 +35,8 @@ def folder_id(member: Member, path: PurePath | None) -> str:
 class CounterGuard:
     """One member's knowledge of the partitions whose counters may be in a missing dump."""
 
-    def __init__(self) -> None:
-        self.guarded: Final = Guarded()
+    def __init__(self, guarded: Guarded) -> None:
+        self.guarded: Final = guarded
         self.folders: set[str] = set()
         """The `folder_id` of each member whose dump may be missing, or its member id if that is unknown."""
         self._spans_runs = False

@@ -100,8 +100,8 @@ class Header(_Record, frozen=True, tag=1):
     """The time before the dump in which the writer was stalled and missed deletes; 0 if `may_be_outlived`."""
     expects_late_dumps: bool = False
     """Whether a dump that the writer's cluster lacked could still arrive. It stays valid in the next run."""
-    counters: GuardState | bool = False
-    """The state of the writer's `CounterGuard`. An older dump has a flag instead, which is ignored."""
+    counters: GuardState = GuardState()
+    """The state of the writer's `CounterGuard`."""
 
     def known_span(self) -> Span | None:
         """Return the dump's delete history in agreed time, or None if no majority has confirmed any time."""

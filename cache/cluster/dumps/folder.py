@@ -169,8 +169,7 @@ class DumpFolder:
         self.footprint = Footprint()
         """The footprint with the most members among the dumps that the cluster has loaded."""
         self.awaited = AwaitedDumps()
-        self.counters = CounterGuard()
-        replication.guarded = self.counters.guarded
+        self.counters = CounterGuard(replication.guarded)
         self.last_run: list[str] = []
         """Names of the other dumps that the found ones mention, here or on another starting member."""
         self.expects_late_dumps = False
@@ -287,8 +286,7 @@ class DumpFolder:
                 self._replication.hlc.next_timestamp(header.agreed)
             self.owned.update(header.owned)
             self.last_run += header.others
-            if isinstance(header.counters, GuardState):
-                self.counters.note_dump(header.counters)
+            self.counters.note_dump(header.counters)
             self.expects_late_dumps |= header.expects_late_dumps
             self.awaited.merge(header.awaited, self.clock.monotonic())
             shares = [Share(header.owned)] if self.is_only_host else []

@@ -53,7 +53,7 @@ class GuardState(msgspec.Struct, frozen=True, array_like=True):
     loaded: tuple[int, ...] = ()
     """The partitions of which the member has loaded a whole replica."""
     is_outdated: bool = False
-    """Whether one of those replicas is from an outdated dump, so that none counts."""
+    """Whether the member has loaded an outdated dump. Its `loaded` partitions then end no guard."""
     searched: tuple[str, ...] = ()
     """The present and former names of the member's folder; empty while that has an unread dump."""
 
@@ -63,6 +63,8 @@ class FetchProgress(WireMessage, frozen=True, tag=55):
 
     folder: str = ""
     """The requester's `folder_id`."""
+    outdated_before: float = 0.0
+    """The requester's `Guarded.outdated_before`."""
 
 
 class StartProgress(WireMessage, frozen=True, tag=56):

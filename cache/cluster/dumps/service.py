@@ -39,7 +39,7 @@ from cache.cluster.dumps.file import UNLISTED
 from cache.cluster.dumps.folder import Dump, DumpFolder
 from cache.cluster.dumps.hold import CallHold
 from cache.cluster.dumps.loading import DumpLoader
-from cache.cluster.dumps.messages import UNSETTLED, FetchProgress, Stage, StartProgress
+from cache.cluster.dumps.messages import UNSETTLED, FetchProgress, GuardState, Stage, StartProgress
 from cache.cluster.dumps.patience import Patience
 from cache.cluster.dumps.rules import DeleteHistory
 from cache.cluster.dumps.siblings import PausedSiblings
@@ -154,7 +154,7 @@ class Dumps:
         """Addresses of running siblings that the cluster did not know at this member's join."""
         self._has_warned_of_host = self._has_warned_of_load = False
         self._starters: set[MemberId] = set()
-        """Members that were still starting when this one served. Siblings alone need no wait."""
+        """Members that were still starting when this one served. Empty if all are on one host."""
         self._members_changed, self._resumed = asyncio.Event(), asyncio.Event()
         self._patience = Patience.of(self._config)
         self._hold = CallHold(self._patience)
@@ -600,6 +600,8 @@ class Dumps:
 
     async def _send_found(self) -> None:
         """Send the entries of the found dumps to their owners, as far as the owners respond."""
+        if not await self._announce_outdated():
+            return
         may_change = self._replication.stalled and self._history_after_stall() is not self._history
         if self.folder.awaits_time or not self._history.is_known or may_change:
             return  # Valid dumps could be removed as outdated.
@@ -611,6 +613,15 @@ class Dumps:
                     self.folder.keep(dump, count, self._history)
             except CacheError as error:  # The next round retries the whole dump.
                 logger.info("dumps.put_off path=%s error=%s", dump.path, error)
+
+    async def _announce_outdated(self) -> bool:
+        """Tell the others which entries of the found dumps are outdated; return whether all have responded.
+
+        Only a dump may show that. An owner that had its entries first would continue their sums.
+        """
+        if not (self.folder.found and self._replication.guarded.partitions):
+            return True
+        return None not in await asyncio.gather(*map(self._fetch_progress, self._others()))
 
     def _must_stop(self, dump: Dump) -> bool:
         """Return whether the start lacks its quorum, or the rest of a dump could restore deleted keys.
@@ -790,6 +801,8 @@ class Dumps:
         self._replication.partitions.stalls.check_not_outlived()  # `resume` may change the history.
         if peer.member is not None:
             self._note_folder(peer.member, message.folder)
+            news = GuardState(outdated_before=message.outdated_before)
+            self.folder.counters.merge(news, is_starting=False)
         has_served = self._stage in (Stage.SERVING, Stage.MIGRATING)
         if self.folder.is_only_host and has_served and self._replication.stalled:
             return self._progress_after_stall(peer)
@@ -858,8 +871,9 @@ class Dumps:
         A stall of this member counts as a timeout, because the times in the response are then outdated.
         """
         sent_at = self._clock.monotonic()
+        folder = folder_id(self._membership.local(), self.folder.path)
+        request = FetchProgress(folder, self._replication.guarded.outdated_before)
         try:
-            request = FetchProgress(folder_id(self._membership.local(), self.folder.path))
             response = await self._replication.rpc.call(
                 address, request, timeout=PROGRESS_TIMEOUT, anybody=anybody
             )
@@ -915,7 +929,7 @@ class Dumps:
             if self._stage is Stage.SERVING:
                 self.folder.find()
                 is_waiting = self.folder.awaited.is_waiting(self._clock.monotonic())
-                is_waiting |= bool(self.folder.counters.guarded.partitions)
+                is_waiting |= bool(self._replication.guarded.partitions)
                 if self.folder.found or self.folder.needs_vote or is_waiting:
                     await self._query_others(is_late=True)
                     await self._send_found()

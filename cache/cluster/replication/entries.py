@@ -249,7 +249,7 @@ class Guarded:
     outdated_before: float = 0.0
     """The agreed time before which dumps and entries may be outdated, because a member has served since.
 
-    That member began to serve then, or stayed when another one wrote its dump.
+    It is the start of the last run, or the time of a dump that another member outlasted.
     """
 
     def is_outdated(self, entry: Entry) -> bool:

@@ -78,8 +78,6 @@ class ReplicationService:
     """Whether this member loads dumps, which can bring the writes of a substitute that has stopped."""
     late_dumps_until = -math.inf
     """The instant until which an absent key may still arrive in the dump of a host that starts late."""
-    guarded = Guarded()
-    """The partitions that reject increments. `DumpFolder` sets this to `CounterGuard.guarded`."""
     on_left_alone: Callable[[Ownership], None]
     """Called before a partition loses a last backup that may still run. `HeldRows` sets this."""
     fence: Callable[[Ownership, int], None]
@@ -114,6 +112,8 @@ class ReplicationService:
             self.policies,
             value_bytes_max=config.limits.value_bytes_max,
         )
+        self.guarded = Guarded()
+        """The partitions that reject increments. `CounterGuard` maintains them."""
         self.callers = Callers()
         self.replicas: dict[int, PartitionReplica] = {}
         self.unsorted = Unsorted(self.callers, self.replicas)

@@ -427,6 +427,32 @@ def test_the_dump_of_an_unfinished_leave_does_not_count_as_the_last_one(tmp_path
     run_cluster(scenario, size=0, partition_count=6)
 
 
+def test_no_counter_continues_while_the_dump_of_an_unfinished_leave_arrives(tmp_path: Path) -> None:
+    """Only host 2's dump shows that host 1 has served after it. Host 0 has left before both."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await add_hosts(cluster, tmp_path, 2)
+        await cluster.add_member(dump_dir=str(tmp_path / "2"), leave_timeout=0.1)
+        await cluster.wait_for_convergence()
+        peers = [member.address for member in cluster.members]
+        assert {1} == await _increment_all(cluster.member(0))
+        await cluster.remove_member(0)
+        cluster.link(1, 2, latency=0.05)
+        await cluster.remove_member(2)
+        assert {2} == await _increment_all(cluster.member(1))
+        await cluster.remove_member(1)
+        await cluster.restart(0, peers=peers)
+        await cluster.sleep(1.2)  # Host 0 has just polled.
+
+        starting = asyncio.ensure_future(cluster.restart(2, peers=peers))
+        for _ in range(20):
+            assert {NoQuorumError} == await _increment_all(cluster.member(0))
+            await cluster.sleep(0.1)
+        await starting
+
+    run_cluster(scenario, size=0, partition_count=18)
+
+
 async def _increment_all(member: MemberHandle) -> set[object]:
     """Return the distinct results and types of errors of 30 counters."""
     calls = (member.map("shop").incr(key) for key in range(30))
@@ -498,15 +524,22 @@ class _Hosts:
         self.stopped: set[int] = set()
         self._peers: list[str] = []
         self._last_run: set[int] = set()
-        self._sums = Counter[str]()
+        self._sums = Counter[int]()
+        self.runs = 1
+        """The number of the current run. Each run adds 12 counters."""
 
     async def add(self) -> None:
-        member = await self._cluster.add_member(dump_dir=str(self._folder / str(len(self._peers))))
+        """Add a host. The leave of one in three times out, because all links are slow."""
+        index = len(self._peers)
+        timeout = {"leave_timeout": 0.05} if self._rng.random() < 1 / 3 else {}
+        member = await self._cluster.add_member(dump_dir=str(self._folder / str(index)), **timeout)
+        for other in range(index):
+            self._cluster.link(other, index, latency=0.02)
         self.running.add(member.index)
         self._peers.append(member.address)
 
     async def stop_all(self) -> None:
-        """Stop the hosts in groups. A new one may join in between."""
+        """Stop the hosts in groups. In between, they count, and a new one may join."""
         self._last_run = set()
         while self.running:
             group = self._some(self.running)
@@ -514,13 +547,20 @@ class _Hosts:
             self.running -= group
             self.stopped |= group
             self._last_run |= group
+            if self.running and self._rng.random() < 0.5:
+                await self.increment()
             if self.running and len(self._peers) < 5 and self._rng.random() < 0.2:
                 await self.add()
 
     async def start(self, group: set[int]) -> None:
-        await asyncio.gather(
+        """Start hosts, while the running ones count."""
+        starting = asyncio.gather(
             *(self._cluster.restart(one, peers=self._peers) for one in sorted(group))
         )
+        while self.running and not starting.done():
+            await self.increment()
+            await self._cluster.sleep(0.1)
+        await starting
         self.stopped -= group
         self.running |= group
 
@@ -535,19 +575,20 @@ class _Hosts:
             await self.start(group)
         await self._cluster.sleep(self._rng.choice([0.1, 3.0, 15.0]))
 
-    async def increment(self, runs: int) -> int:
-        """Increment 12 counters for each run, and check their sums; return how many were rejected."""
+    async def increment(self) -> int:
+        """Increment all counters, and check their sums; return how many were rejected."""
         shop = self._cluster.member(self._rng.choice(sorted(self.running))).map("shop")
-        rejected = 0
-        for key in (f"{run} {number}" for run in range(runs) for number in range(12)):
+
+        async def is_rejected(key: int) -> bool:
             try:
                 total = await shop.incr(key)
-            except NoQuorumError:
-                rejected += 1
-            else:
-                self._sums[key] += 1
-                assert self._sums[key] == total
-        return rejected
+            except RejectedError:
+                return True
+            self._sums[key] += 1
+            assert self._sums[key] == total
+            return False
+
+        return sum(await asyncio.gather(*map(is_rejected, range(12 * self.runs))))
 
     def _some(self, hosts: set[int]) -> set[int]:
         return set(self._rng.sample(sorted(hosts), self._rng.choice([1, 1, len(hosts) // 2 + 1])))
@@ -578,16 +619,18 @@ def test_no_counter_restarts_in_any_order_of_stops_and_starts(tmp_path: Path, se
         for _ in range(2 + seed % 2):
             await hosts.add()
         await cluster.wait_for_convergence()
-        await hosts.increment(runs=1)
-        for runs in range(2, 5):
+        await hosts.increment()
+        for _ in range(3):
             await hosts.stop_all()
+            hosts.runs += 1
             for _ in range(1 + seed % 3):
                 if hosts.stopped:
                     await hosts.start_some()
-                await hosts.increment(runs)
+                await hosts.increment()
         await hosts.start(set(hosts.stopped))
         await cluster.sleep(5.0)
 
-        assert 0 == await hosts.increment(runs=5)
+        hosts.runs += 1
+        assert 0 == await hosts.increment()
 
     run_cluster(scenario, size=0, partition_count=6, seed=seed)

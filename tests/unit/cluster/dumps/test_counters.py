@@ -7,12 +7,13 @@ import pytest
 from cache.cluster.dumps.counters import CounterGuard
 from cache.cluster.dumps.messages import GuardState, Share, Stage, StartProgress
 from cache.cluster.ids import MemberId
+from cache.cluster.replication.entries import Guarded
 
 ME, GONE, READER = map(MemberId, ("me", "gone", "reader"))
 
 
 def begun() -> CounterGuard:
-    guard = CounterGuard()
+    guard = CounterGuard(Guarded())
     guard.note_folder(GONE, "theirs", bool)
     guard.expect([GONE], keeps_earlier=False)
     guard.begin([0, 1], [ME])
