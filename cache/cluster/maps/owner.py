@@ -474,13 +474,13 @@ class MapOwner:
             if may_run_again and not isinstance(error, RejectedError):
                 self._remember_unchanged(message, error)
             raise
-        if message.partition in self._replication.guarded.partitions and entry is not None:
+        if message.partition in self._replication.guarded.partitions:
             held = ownership.replica.entry(message.map, message.key)
             is_outdated = held is not None and self._replication.guarded.is_outdated(held)
             if is_outdated and is_touch(message):
                 # A new version of this entry would replace the one in the missing dump.
                 entry, reply = None, Value(None)
-            else:
+            elif _increments(message) or (entry is not None and _adds_counter(message)):
                 self._check_counter_is_known(message, None if is_outdated else held, stamper)
         if outdates:
             self._leases.outdate((message.partition, message.map, message.key))
@@ -505,7 +505,7 @@ class MapOwner:
     def _check_counter_is_known(
         self, message: Set | Modify | Execute, held: Entry | None, stamper: Stamper
     ) -> None:
-        """Raise `NoQuorumError` if a request would replace the sum in a missing dump.
+        """Raise `NoQuorumError` if a missing dump may have the sum of a request's counter.
 
         A request with a short `ttl` is exempt, so that rate limits work if that dump never arrives.
         The row of a write-behind store may lack that sum, and it never expires.
@@ -517,7 +517,7 @@ class MapOwner:
         else:
             soon = stamper.now + self._config.tombstone_lifetime
             may_be_dumped = held is None and stamper.expires_at(message.ttl) > soon
-        if may_be_dumped and _writes_counter(message):
+        if may_be_dumped:
             raise NoQuorumError(
                 f"a counter of map {message.map!r} may be in the dump of a host that has not started; start"
                 " that host, or set the key to discard its sum. The wait ends after tombstone_lifetime"
@@ -680,11 +680,15 @@ class MapOwner:
                 self._replication.remember_unchanged(ownership.replica, record)
 
 
-def _writes_counter(message: Set | Modify | Execute) -> bool:
-    """Return whether a request is an increment, or the `add` of a whole number that may precede one."""
+def _adds_counter(message: Set | Modify | Execute) -> bool:
+    """Return whether a request is the `add` of a whole number, which may precede an increment."""
     if isinstance(message, Modify) and message.name == Modification.ADD:
         with suppress(CacheError):
             return type(decode_counter(message.value)) is int
+    return False
+
+
+def _increments(message: Set | Modify | Execute) -> bool:
     if isinstance(message, Modify):
         return message.name == Modification.INCREMENT
     return isinstance(message, Execute) and message.function in INCREMENTS

@@ -132,6 +132,19 @@ def test_a_counter_needs_no_dump_if_it_expires_soon_or_was_written(tmp_path: Pat
     _run(scenario, tmp_path)
 
 
+@pytest.mark.parametrize("delta", [1, 0.5])
+def test_no_dumped_counter_is_reported_as_absent(tmp_path: Path, delta: float) -> None:
+    """An application would create the key with `set`."""
+
+    async def increment(node: Node) -> None:
+        with pytest.raises(NoQuorumError):
+            await node.map("shop").incr(0, delta, initial=None)
+        with pytest.raises(KeyError):
+            await node.map("shop").incr(0, delta, initial=None, ttl=60)
+
+    _run(lambda cluster: cluster.member(0).run(increment), tmp_path)
+
+
 def test_add_restarts_no_counter(tmp_path: Path) -> None:
     async def scenario(cluster: TestCluster) -> None:
         shop = cluster.member(0).map("shop")
@@ -310,6 +323,10 @@ def test_a_replica_of_an_earlier_run_does_not_count(
 ) -> None:
     """Hosts 0 and 1 have every partition without host 2, so they create and change counters in between."""
 
+    async def renew_all(node: Node) -> set[bool]:
+        renewals = (partial(node.map("shop").touch, ttl=3600), node.map("shop").persist)
+        return {await renew(key) for renew in renewals for key in range(15)}
+
     async def scenario(cluster: TestCluster) -> None:
         await add_hosts(cluster, tmp_path, 3)
         peers = [member.address for member in cluster.members]
@@ -323,9 +340,7 @@ def test_a_replica_of_an_earlier_run_does_not_count(
             await asyncio.gather(*(cluster.restart(index, peers=peers) for index in group))
         await cluster.sleep(3.0)
 
-        assert {False} == {
-            await cluster.member(0).map("shop").touch(key, 3600) for key in range(15)
-        }
+        assert {False} == await cluster.member(0).run(renew_all)
         assert {NoQuorumError} == await _increment_all(cluster.member(0))
         await cluster.restart(1, peers=peers)
         await cluster.sleep(3.0)
@@ -407,6 +422,24 @@ def test_no_counter_restarts_while_a_host_with_an_unfinished_leave_is_absent(
         await cluster.restart(1)
         await cluster.sleep(5.0)
         assert {102, 101 if has_dump else 1} == await _increment_all(cluster.member(0))
+
+    run_cluster(scenario, size=0, partition_count=18, replica_count=1)
+
+
+def test_a_loaded_replica_does_not_count_after_its_partition_was_lost(tmp_path: Path) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        await add_hosts(cluster, tmp_path, 2)
+        await cluster.member(0).map("shop").set_many(dict.fromkeys(range(30), 100))
+        for index in (1, 0):
+            await cluster.remove_member(index)
+        await cluster.restart(0)
+        await cluster.restart(1, leave_timeout=0.1)
+        await cluster.wait_for_convergence()
+        cluster.link(0, 1, latency=0.05)
+        await cluster.remove_member(1)
+        await cluster.sleep(30.0)
+
+        assert {101, NoQuorumError} == await _increment_all(cluster.member(0))
 
     run_cluster(scenario, size=0, partition_count=18, replica_count=1)
 
