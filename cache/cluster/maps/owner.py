@@ -520,7 +520,8 @@ class MapOwner:
         if may_be_dumped:
             raise NoQuorumError(
                 f"a counter of map {message.map!r} may be in the dump of a host that has not started; start"
-                " that host, or set the key to discard its sum. The wait ends after tombstone_lifetime"
+                " all hosts, or set the key to discard its sum. That dump becomes invalid in"
+                f" {self._replication.missing_dump_seconds():.0f} s at the latest"
             )
 
     def _may_wait(self, map_name: str) -> bool:

@@ -252,6 +252,9 @@ GAUGES: Final[Mapping[str, tuple[str, str]]] = {
     "clock.wrong_by": (
         "Seconds by which this host's clock is ahead of the cluster's; 0 within the tolerance.",
         "Unless it is 0, repair the host's time service."),
+    "dumps.missing_seconds": (
+        "Maximum seconds until a missing dump becomes invalid; 0 if no counter waits for one.",
+        "Start the absent hosts now, or their entries are discarded."),
     "events.listeners": ("Listeners that wait here for changes of entries.", NORMAL),
     "http.port": ("The HTTP port that this process holds, or 0.", NORMAL),
     "loads.running": ("Loads under way for keys that this member owns.", "The source is slow; check it."),

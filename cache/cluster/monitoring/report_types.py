@@ -207,6 +207,7 @@ class SampleReport(Measurements):
     memory_limit: Count | None
     is_memory_full: NotRequired[bool]
     is_clock_wrong: NotRequired[bool]
+    missing_dump_seconds: NotRequired[Seconds]
     failing_stores: NotRequired[list[str]]
     full_queues: NotRequired[list[str]]
     """The names of maps, like `failing_stores`."""

@@ -128,6 +128,7 @@ class Monitoring:
             "memory_limit": status["memory_bytes_max"],
             "is_memory_full": self._replication.budget.is_full(),
             "is_clock_wrong": bool(self._metrics.snapshot()["clock.wrong_by"]),
+            "missing_dump_seconds": self._replication.missing_dump_seconds(),
             "failing_stores": self._stores.failing(),
             "full_queues": self._stores.full_queues(),
             "groups": self._inspect("consensus"),

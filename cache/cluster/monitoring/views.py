@@ -360,6 +360,10 @@ def _problems(picture: Picture, rows: list[MemberRow], outages: list[Problem]) -
         detail = f"{because} Their keys are gone, or as old as a dump, unless that is a split."
         todo = "Load them again. A higher replica_count or write_quorum makes it rarer."
         yield _problem("act", title, detail, todo)
+    if seconds := max((one.get("missing_dump_seconds", 0.0) for one in samples), default=0.0):
+        detail = "Its entries are absent, and new counters fail."
+        todo = f"Start all hosts now. The dump becomes invalid in {span(seconds)} at the latest."
+        yield _problem("act", "The dump of a stopped host is missing.", detail, todo)
     if halted := _halted(picture):
         title = f"The log for locks has stopped on {listed(list(halted))}."
         todo = "Remove the cause that the member has logged, and restart it."

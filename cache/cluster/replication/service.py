@@ -98,8 +98,7 @@ class ReplicationService:
         self.config, self.member = config, member
         self.partitions = partitions
         self.rpc = rpc
-        self.clock = clock
-        self.scope = scope
+        self.clock, self.scope = clock, scope
         self._guard = guard
         self.hlc = HybridClock()
         self.delayed_ttls = DelayedTtls()
@@ -112,8 +111,7 @@ class ReplicationService:
             self.policies,
             value_bytes_max=config.limits.value_bytes_max,
         )
-        self.guarded = Guarded()
-        """The partitions that reject increments. `CounterGuard` maintains them."""
+        self.guarded = Guarded()  # `CounterGuard` maintains it.
         self.callers = Callers()
         self.replicas: dict[int, PartitionReplica] = {}
         self.unsorted = Unsorted(self.callers, self.replicas)
@@ -700,6 +698,12 @@ class ReplicationService:
         metrics.gauge("replication.result_bytes", lambda: self.budget.usage.result_bytes)
         metrics.gauge("replication.recent_bytes", lambda: self.recent.size_bytes)
         metrics.gauge("replication.recent_forgotten", lambda: self.recent.clear_count)
+        metrics.gauge("dumps.missing_seconds", self.missing_dump_seconds)
+
+    def missing_dump_seconds(self) -> float:
+        """Return the seconds for which the guarded partitions still wait for their dump; 0 without any."""
+        left = self.late_dumps_until - self.clock.monotonic()
+        return max(0.0, left) if self.guarded.partitions else 0.0
 
     def _count_entries(self) -> float:
         return sum(replica.entry_count for replica in self.replicas.values())

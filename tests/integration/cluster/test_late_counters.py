@@ -88,6 +88,23 @@ def test_no_counter_restarts_while_the_last_host_loads_its_dump(tmp_path: Path) 
     _run(scenario, tmp_path)
 
 
+def test_an_operator_sees_how_long_the_dump_can_still_arrive(tmp_path: Path) -> None:
+    async def advice(node: Node) -> list[str]:
+        overview = await node.observer().overview()
+        return [one["todo"] for one in overview["problems"] if "dump" in one["title"]]
+
+    async def scenario(cluster: TestCluster) -> None:
+        await cluster.sleep(90.0)
+        assert ["Start all hosts now. The dump becomes invalid in 30 s at the latest."] == (
+            await cluster.member(0).run(advice)
+        )
+        await cluster.restart(2)
+        await cluster.sleep(3.0)
+        assert [] == await cluster.member(0).run(advice)
+
+    _run(scenario, tmp_path)
+
+
 def test_the_increments_of_the_redis_port_count_as_such() -> None:
     assert {one for one in PROCESSORS if "incr" in one} == set(INCREMENTS) - {ADD_FLOAT}
 
@@ -564,8 +581,10 @@ class _Hosts:
     async def add(self) -> None:
         """Add a host. The leave of one in three times out, because all links are slow."""
         index = len(self._peers)
-        timeout = {"leave_timeout": 0.05} if self._rng.random() < 1 / 3 else {}
-        member = await self._cluster.add_member(dump_dir=str(self._folder / str(index)), **timeout)
+        member = await self._cluster.add_member(
+            dump_dir=str(self._folder / str(index)),
+            leave_timeout=self._rng.choice([0.05, 30.0, 30.0]),
+        )
         for other in range(index):
             self._cluster.link(other, index, latency=0.02)
         self.running.add(member.index)
