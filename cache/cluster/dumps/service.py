@@ -615,9 +615,9 @@ class Dumps:
                 logger.info("dumps.put_off path=%s error=%s", dump.path, error)
 
     async def _announce_outdated(self) -> bool:
-        """Tell the others which entries of the found dumps are outdated; return whether all have responded.
+        """Send `FetchProgress.outdated_before` to every data member; return whether all have responded.
 
-        Only a dump may show that. An owner that had its entries first would continue their sums.
+        Owners must receive that time before the entries of a dump, or they increment outdated sums.
         """
         if not (self.folder.found and self._replication.guarded.partitions):
             return True

@@ -13,7 +13,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from msgspec.structs import replace
 
-from cache.cluster.dumps.messages import UNSETTLED, Stage, StartProgress
+from cache.cluster.dumps.messages import UNSETTLED, Share, Stage, StartProgress
 from cache.cluster.dumps.patience import Patience
 from cache.cluster.dumps.rules import BOOT_TOLERANCE, DeleteHistory, Stop, history_at_start
 from cache.cluster.ids import Address, MemberId
@@ -262,7 +262,7 @@ def recovered(members: Mapping[MemberId, StartProgress]) -> set[int]:
     return {
         partition
         for one in starting.values()
-        for share in one.shares
+        for share in _valid_shares(one)
         if found.issuperset(share.dumps) and (share.heir is None or share.heir in starting)
         for partition in share.partitions
     }
@@ -270,10 +270,13 @@ def recovered(members: Mapping[MemberId, StartProgress]) -> set[int]:
 
 def _held(members: Mapping[MemberId, StartProgress]) -> set[int]:
     """Return the partitions of which the members have a replica, even if it may lack the last writes."""
-    shares = (
-        share for one in members.values() if not one.counters.is_outdated for share in one.shares
-    )
+    shares = (share for one in members.values() for share in _valid_shares(one))
     return {p for share in shares if share.heir in (None, *members) for p in share.partitions}
+
+
+def _valid_shares(member: StartProgress) -> Sequence[Share]:
+    """Return the shares that a member has loaded, or none if another member has served after their dump."""
+    return () if member.counters.is_outdated else member.shares
 
 
 def knows_last_run(members: Sequence[StartProgress]) -> bool:

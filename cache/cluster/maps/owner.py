@@ -476,12 +476,11 @@ class MapOwner:
             raise
         if message.partition in self._replication.guarded.partitions:
             held = ownership.replica.entry(message.map, message.key)
-            is_outdated = held is not None and self._replication.guarded.is_outdated(held)
-            if is_outdated and is_touch(message):
+            if is_touch(message) and self._replication.guarded.is_outdated(held):
                 # A new version of this entry would replace the one in the missing dump.
                 entry, reply = None, Value(None)
             elif _increments(message) or (entry is not None and _adds_counter(message)):
-                self._check_counter_is_known(message, None if is_outdated else held, stamper)
+                self._check_counter_is_known(message, held, stamper)
         if outdates:
             self._leases.outdate((message.partition, message.map, message.key))
         if entry is None and self._needs_tombstone(message, stamper):
@@ -510,13 +509,14 @@ class MapOwner:
         A request with a short `ttl` is exempt, so that rate limits work if that dump never arrives.
         The row of a write-behind store may lack that sum, and it never expires.
         """
+        is_outdated = self._replication.guarded.is_outdated(held)
         if message.map in self.stores.through and message.map in self.stores.reading:
-            return  # A sum reaches the store before it is acknowledged.
-        if message.map in self.stores.behind:
-            may_be_dumped = held is None or is_loaded(held)
+            may_be_dumped = is_outdated  # The store has the sum, but only an absent key is loaded.
+        elif message.map in self.stores.behind:
+            may_be_dumped = is_outdated or held is None or is_loaded(held)
         else:
             soon = stamper.now + self._config.tombstone_lifetime
-            may_be_dumped = held is None and stamper.expires_at(message.ttl) > soon
+            may_be_dumped = (is_outdated or held is None) and stamper.expires_at(message.ttl) > soon
         if may_be_dumped:
             raise NoQuorumError(
                 f"a counter of map {message.map!r} may be in the dump of a host that has not started; start"

@@ -15,7 +15,7 @@ from typing import Final, Protocol, TypeVar
 
 import msgspec
 
-from cache.cluster.hlc import LOADED, loaded_above, wall_of
+from cache.cluster.hlc import LOADED, loaded_above, made_at
 from cache.cluster.replication.messages import EntryRecord
 from cache.cluster.wire.messages import NEVER
 from cache.native.choice import twin
@@ -252,6 +252,6 @@ class Guarded:
     It is the start of the last run, or the time of a dump that another member outlasted.
     """
 
-    def is_outdated(self, entry: Entry) -> bool:
+    def is_outdated(self, entry: Entry | None) -> bool:
         """Return whether an entry of a guarded partition may be from an outdated dump."""
-        return wall_of(entry.hlc) < self.outdated_before
+        return entry is not None and made_at(*entry.version) < self.outdated_before

@@ -463,18 +463,61 @@ def test_a_loaded_replica_does_not_count_after_its_partition_was_lost(tmp_path: 
 
 def test_the_dump_of_an_unfinished_leave_does_not_count_as_the_last_one(tmp_path: Path) -> None:
     async def scenario(cluster: TestCluster) -> None:
-        await cluster.add_member(dump_dir=str(tmp_path / "0"), leave_timeout=0.1)
-        await cluster.add_member(dump_dir=str(tmp_path / "1"))
-        await cluster.wait_for_convergence()
-        await cluster.member(0).map("shop").set_many(dict.fromkeys(range(15), 0))
-        cluster.link(0, 1, latency=0.05)
+        await _count_after_an_unfinished_leave(cluster, tmp_path)
         await cluster.remove_member(0)
-        assert {1} == await _increment_all(cluster.member(1))
-        await cluster.remove_member(1)
 
-        assert {NoQuorumError} == await _increment_all(await cluster.restart(0))
+        assert {NoQuorumError} == await _increment_all(await cluster.restart(1))
 
     run_cluster(scenario, size=0, partition_count=6)
+
+
+async def _count_after_an_unfinished_leave(cluster: TestCluster, folder: Path) -> None:
+    """Let host 1 dump 30 counters at 1. Host 0 then counts them to 2."""
+    await cluster.add_member(dump_dir=str(folder / "0"))
+    await cluster.add_member(dump_dir=str(folder / "1"), leave_timeout=0.1)
+    await cluster.wait_for_convergence()
+    assert {1} == await _increment_all(cluster.member(0))
+    cluster.link(0, 1, latency=0.05)
+    await cluster.remove_member(1)
+    assert {2} == await _increment_all(cluster.member(0))
+
+
+def test_the_dump_of_an_unfinished_leave_completes_no_start(tmp_path: Path) -> None:
+    """That dump needs only host 0's. Host 0 has handed its entries to a new host, which starts last."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await _count_after_an_unfinished_leave(cluster, tmp_path)
+        await cluster.add_member(dump_dir=str(tmp_path / "2"))
+        await cluster.wait_for_convergence()
+        peers = [member.address for member in cluster.members]
+        for index in (0, 2):
+            await cluster.remove_member(index)
+
+        first = asyncio.gather(*(cluster.restart(index, peers=peers) for index in (0, 1)))
+        await cluster.sleep(4.0)
+        assert not first.done()
+        await asyncio.gather(first, cluster.restart(2, peers=peers))
+        assert {3} == await _increment_all(cluster.member(0))
+
+    run_cluster(scenario, size=0, partition_count=18)
+
+
+def test_no_outdated_sum_replaces_a_write_through_row(tmp_path: Path) -> None:
+    store = RecordingStore()
+    store.rows["row"] = 5
+
+    async def scenario(cluster: TestCluster) -> None:
+        await _count_after_an_unfinished_leave(cluster, tmp_path)
+        await cluster.remove_member(0)
+        member = await cluster.restart(1)
+
+        assert {NoQuorumError} == await _increment_all(member)
+        assert 5 == await member.map("shop").get("row")
+        assert await member.map("shop").touch("row", 3600)
+        assert 6 == await member.map("shop").incr("row")
+
+    stores = {"shop": StoreConfig(store=store, write="through")}
+    run_cluster(scenario, size=0, partition_count=18, stores=stores)
 
 
 def test_no_counter_continues_while_the_dump_of_an_unfinished_leave_arrives(tmp_path: Path) -> None:
