@@ -8,6 +8,9 @@ last run. The guard ends in one of three ways:
   that run has guarded the partition, too, because the dumps of two runs are then needed.
 * Live members have searched every folder that may have a dump. A killed member has written none.
 * The missing dumps are too old to be loaded.
+
+A dump is outdated if a member has served between its writing and its loading. Its replicas end no guard, and
+its entries count as absent for increments.
 """
 
 from __future__ import annotations
@@ -40,6 +43,11 @@ class CounterGuard:
         self.folders: set[str] = set()
         """The `folder_id` of each member whose dump may be missing, or its member id if that is unknown."""
         self._spans_runs = False
+        self._outdated_before = 0.0
+        self._entries_until: dict[float, int] = {}
+        """The `GuardState.entries_until` of each found dump, by the agreed time of its writing."""
+        self._loaded_at: dict[float, float] = {}
+        """The agreed time at which each of those dumps was loaded."""
         self._loaded: set[int] = set()
         """The partitions of which this member has loaded a whole replica since their last loss."""
         self._oldest_dump = math.inf
@@ -55,11 +63,12 @@ class CounterGuard:
         return GuardState(
             folder=folder,
             guarded=tuple(sorted(self.guarded.partitions)),
-            outdated_before=self.guarded.outdated_before,
+            outdated_before=self._outdated_before,
+            outdated_until=self.guarded.outdated_until,
             spans_runs=self._spans_runs,
             folders=tuple(sorted(self.folders)),
             loaded=tuple(sorted(self._loaded)),
-            is_outdated=self._oldest_dump < self.guarded.outdated_before,
+            is_outdated=self._oldest_dump < self._outdated_before,
             searched=() if has_unread_dump else (folder, *sorted(self._former_ids)),
         )
 
@@ -70,16 +79,28 @@ class CounterGuard:
         if is_starting or self.guarded.partitions:
             self.folders.update(other.folders)
             self._spans_runs |= other.spans_runs
-            self.guarded.outdated_before = max(self.guarded.outdated_before, other.outdated_before)
+            self._outdated_before = max(self._outdated_before, other.outdated_before)
+            outdated = (
+                until
+                for written_at, until in self._entries_until.items()
+                if written_at < self._outdated_before < self._loaded_at.get(written_at, math.inf)
+            )
+            guarded = self.guarded
+            guarded.outdated_until = max(guarded.outdated_until, other.outdated_until, *outdated)
 
-    def note_dump(self, writer: GuardState) -> None:
-        """Record the state in a dump that this member has found."""
+    def note_dump(self, writer: GuardState, written_at: float) -> None:
+        """Record the state in a dump that this member has found, and the agreed time of its writing."""
+        if writer.entries_until:
+            earlier = self._entries_until.get(written_at, 0)
+            self._entries_until[written_at] = max(earlier, writer.entries_until)
         self.merge(writer, is_starting=True)
         self._spans_runs |= bool(writer.guarded)
         self._former_ids.add(writer.folder)
 
-    def note_loaded(self, shares: Iterable[Share], written_at: float) -> None:
-        """Record the shares of a dump whose entries have reached their owners, and its agreed time."""
+    def note_loaded(self, shares: Iterable[Share], written_at: float, now: float) -> None:
+        """Record the shares of a dump whose entries have reached their owners. Both times are agreed ones."""
+        if written_at in self._entries_until:
+            self._loaded_at[written_at] = now
         if whole := {p for share in shares if share.heir is None for p in share.partitions}:
             self._loaded |= whole
             self._oldest_dump = min(self._oldest_dump, written_at)

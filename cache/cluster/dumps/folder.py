@@ -286,7 +286,7 @@ class DumpFolder:
                 self._replication.hlc.next_timestamp(header.agreed)
             self.owned.update(header.owned)
             self.last_run += header.others
-            self.counters.note_dump(header.counters)
+            self.counters.note_dump(header.counters, header.agreed)
             self.expects_late_dumps |= header.expects_late_dumps
             self.awaited.merge(header.awaited, self.clock.monotonic())
             shares = [Share(header.owned)] if self.is_only_host else []
@@ -451,7 +451,7 @@ class DumpFolder:
         self.found.remove(dump)
         self._loaded.add(count)
         self.shares += dump.shares
-        self.counters.note_loaded(dump.shares, dump.header.agreed)
+        self.counters.note_loaded(dump.shares, dump.header.agreed, self._replication.clock.wall())
         self.note_footprint(dump.header.footprint)
         age = self.clock.monotonic() - dump.written_at
         logger.info("dumps.loaded path=%s entries=%d age=%.1f", dump.path, count, age)

@@ -45,7 +45,7 @@ class GuardState(msgspec.Struct, frozen=True, array_like=True):
     guarded: tuple[int, ...] = ()
     """The partitions whose counters wait for a missing dump."""
     outdated_before: float = 0.0
-    """See `Guarded.outdated_before`."""
+    """The agreed time before which dumps are outdated, because a member has served since."""
     spans_runs: bool = False
     """Whether an earlier run has already guarded these partitions."""
     folders: tuple[str, ...] = ()
@@ -56,6 +56,10 @@ class GuardState(msgspec.Struct, frozen=True, array_like=True):
     """Whether the member has loaded an outdated dump. Its `loaded` partitions then end no guard."""
     searched: tuple[str, ...] = ()
     """The present and former names of the member's folder; empty while that has an unread dump."""
+    outdated_until: int = 0
+    """See `Guarded.outdated_until`."""
+    entries_until: int = 0
+    """The latest timestamp of the entries in the dump that has this state; 0 without entries."""
 
 
 class FetchProgress(WireMessage, frozen=True, tag=55):
@@ -63,8 +67,8 @@ class FetchProgress(WireMessage, frozen=True, tag=55):
 
     folder: str = ""
     """The requester's `folder_id`."""
-    outdated_before: float = 0.0
-    """The requester's `Guarded.outdated_before`."""
+    outdated_until: int = 0
+    """The requester's `Guarded.outdated_until`."""
 
 
 class StartProgress(WireMessage, frozen=True, tag=56):

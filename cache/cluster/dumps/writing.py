@@ -18,7 +18,6 @@ from cache.cluster.dumps.folder import DumpFolder
 from cache.cluster.dumps.footprint import Footprint, footprint_of
 from cache.cluster.dumps.messages import GuardState, Share, Stage
 from cache.cluster.dumps.rules import DeleteHistory
-from cache.cluster.hlc import wall_of
 from cache.cluster.membership.members import Member
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.partitions.table import Table
@@ -236,9 +235,10 @@ class DumpWriter:
     def _guard_state(self, now: float, agreed: float, *, has_entries: bool) -> GuardState:
         """Return the state of the `CounterGuard` for a dump. If a member stays, that dump is outdated."""
         state = self._folder.guard_state(self._membership.local())
+        if has_entries:
+            state = replace(state, entries_until=self._replication.hlc.last)
         if has_entries and not all(one.leaving for one in other_data_members(self._membership)):
-            latest = max(agreed, wall_of(self._replication.hlc.last))
-            return replace(state, outdated_before=math.nextafter(latest, math.inf))
+            return replace(state, outdated_before=math.nextafter(agreed, math.inf))
         if self.served_at > -math.inf:
             return replace(state, outdated_before=agreed - (now - self.served_at))
         return state

@@ -15,7 +15,7 @@ from typing import Final, Protocol, TypeVar
 
 import msgspec
 
-from cache.cluster.hlc import LOADED, loaded_above, made_at
+from cache.cluster.hlc import LOADED, creation_timestamp, loaded_above
 from cache.cluster.replication.messages import EntryRecord
 from cache.cluster.wire.messages import NEVER
 from cache.native.choice import twin
@@ -246,12 +246,9 @@ class Guarded:
     """The partitions that reject increments, because a missing dump may have their sums."""
 
     partitions: set[int] = field(default_factory=set)
-    outdated_before: float = 0.0
-    """The agreed time before which dumps and entries may be outdated, because a member has served since.
-
-    It is the start of the last run, or the time of a dump that another member outlasted.
-    """
+    outdated_until: int = 0
+    """The latest timestamp in the outdated dumps that members have found; 0 without any."""
 
     def is_outdated(self, entry: Entry | None) -> bool:
         """Return whether an entry of a guarded partition may be from an outdated dump."""
-        return entry is not None and made_at(*entry.version) < self.outdated_before
+        return entry is not None and creation_timestamp(*entry.version) <= self.outdated_until

@@ -23,7 +23,7 @@ from cache.cluster.owner.builtin import ADD_FLOAT, INCREMENTS
 from cache.cluster.resp.processors import PROCESSORS
 from cache.errors import NoQuorumError, RejectedError
 from cache.testing import MemberHandle, RecordingStore, TestCluster, run_cluster
-from tests.integration.inside import add_hosts
+from tests.integration.inside import add_hosts, node_of
 
 pytestmark = pytest.mark.sim
 
@@ -160,6 +160,25 @@ def test_no_dumped_counter_is_reported_as_absent(tmp_path: Path, delta: float) -
             await node.map("shop").incr(0, delta, initial=None, ttl=60)
 
     _run(lambda cluster: cluster.member(0).run(increment), tmp_path)
+
+
+@pytest.mark.parametrize("has_restarted", [False, True])
+def test_a_script_makes_no_entry_outdated(tmp_path: Path, *, has_restarted: bool) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        await cluster.member(0).map("shop").set(0, 5)
+        if has_restarted:
+            await cluster.remove_member(0)
+            await cluster.restart(0)
+        for _ in range(2):
+            script = await cluster.add_member(dump_dir=str(tmp_path / "0"))
+            await cluster.sleep(1.0)
+            await cluster.remove_member(script.index)
+            await cluster.sleep(3.0)
+
+        shop = cluster.member(0).map("shop")
+        assert (True, 6) == (await shop.touch(0, 3600), await shop.incr(0))
+
+    _run(scenario, tmp_path)
 
 
 def test_add_restarts_no_counter(tmp_path: Path) -> None:
@@ -335,8 +354,9 @@ def test_the_last_dump_of_an_earlier_run_ends_no_wait(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("groups", [[(0,), (2,)], [(0, 2)]], ids=["in turn", "together"])
+@pytest.mark.parametrize("versions_ahead", [0.0, 3600.0])
 def test_a_replica_of_an_earlier_run_does_not_count(
-    tmp_path: Path, groups: list[tuple[int, ...]]
+    tmp_path: Path, groups: list[tuple[int, ...]], versions_ahead: float
 ) -> None:
     """Hosts 0 and 1 have every partition without host 2, so they create and change counters in between."""
 
@@ -347,6 +367,9 @@ def test_a_replica_of_an_earlier_run_does_not_count(
     async def scenario(cluster: TestCluster) -> None:
         await add_hosts(cluster, tmp_path, 3)
         peers = [member.address for member in cluster.members]
+        for index in range(3):
+            replication = node_of(cluster, index)._services.replication
+            replication.hlc.next_timestamp(replication.clock.wall() + versions_ahead)
         await cluster.member(0).map("shop").set_many(dict.fromkeys(range(15), 0))
         await asyncio.gather(*map(cluster.remove_member, range(3)))
         await asyncio.gather(*(cluster.restart(index, peers=peers) for index in (0, 1)))

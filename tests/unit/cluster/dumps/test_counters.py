@@ -49,7 +49,7 @@ def test_a_guard_ends_for_a_replica_for_all_folders_or_in_time(
 def test_a_loaded_replica_counts_unless_it_was_handed_over_or_is_lost() -> None:
     guard = begun()
 
-    guard.note_loaded([Share([0, 1]), Share([2], heir=GONE)], written_at=5.0)
+    guard.note_loaded([Share([0, 1]), Share([2], heir=GONE)], written_at=5.0, now=6.0)
     guard.note_lost([1])
 
     assert (0,) == guard.state("mine", has_unread_dump=False).loaded
@@ -60,9 +60,22 @@ def test_one_outdated_dump_makes_all_loaded_replicas_doubtful(
     times: list[float], *, expected: bool
 ) -> None:
     guard = begun()
-    guard.note_dump(GuardState(outdated_before=10.0))
+    guard.note_dump(GuardState(outdated_before=10.0), 11.0)
 
     for partition, written_at in enumerate(times):
-        guard.note_loaded([Share([partition])], written_at)
+        guard.note_loaded([Share([partition])], written_at, now=12.0)
 
     assert expected == guard.state("mine", has_unread_dump=False).is_outdated
+
+
+@pytest.mark.parametrize(("served_at", "expected"), [(4.0, 0), (6.0, 77), (8.0, 0)])
+def test_entries_are_outdated_if_a_member_has_served_before_they_were_loaded(
+    served_at: float, expected: int
+) -> None:
+    guard = begun()
+    guard.note_dump(GuardState(entries_until=77), written_at=5.0)
+    guard.note_loaded([], written_at=5.0, now=7.0)
+
+    guard.merge(GuardState(outdated_before=served_at), is_starting=False)
+
+    assert expected == guard.guarded.outdated_until
