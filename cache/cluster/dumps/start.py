@@ -122,7 +122,7 @@ class Start:
         return self.is_ordinary_join or self._saw_migrating or self.saw_dumping
 
     @property
-    def _has_entries(self) -> bool:
+    def _needs_no_dump(self) -> bool:
         """Whether this member gets all entries from a live one, and needs no dump."""
         return self.is_ordinary_join or (self._saw_migrating and not self.saw_dumping)
 
@@ -156,7 +156,7 @@ class Start:
         2. That host finds them. This member joins before its entries are merged.
         """
         is_other_side = self._may_have_joined_starters and response.may_await_merge
-        is_unrelated = not self._has_entries and (is_other_side or member not in self._companions)
+        is_unrelated = not self._needs_no_dump and (is_other_side or member not in self._companions)
         if response.stage is Stage.STARTING:
             (self._companions.discard if self._may_merge else self._companions.add)(member)
             self.dead.update(response.dead)
@@ -205,7 +205,7 @@ class Start:
             members, lacks_response=lacks_response, has_unfound_dump=has_unfound_dump
         )
         self.missing_partitions = (
-            set() if self._has_entries else set(range(self._partition_count)) - _held(members)
+            set() if self._needs_no_dump else set(range(self._partition_count)) - _held(members)
         )
         if not self.is_ordinary_join:
             self._postpone(members, others, now)

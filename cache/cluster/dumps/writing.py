@@ -233,7 +233,7 @@ class DumpWriter:
         )
 
     def _guard_state(self, now: float, agreed: float, *, has_entries: bool) -> GuardState:
-        """Return the state of the `CounterGuard` for a dump. If a member stays, that dump is outdated."""
+        """Return the state of the `CounterGuard` for a dump. Its entries are outdated if a member stays."""
         state = self._folder.guard_state(self._membership.local())
         if has_entries:
             state = replace(state, entries_until=self._replication.hlc.last)

@@ -507,16 +507,17 @@ class MapOwner:
         """Raise `NoQuorumError` if a missing dump may have the sum of a request's counter.
 
         A request with a short `ttl` is exempt, so that rate limits work if that dump never arrives.
-        The row of a write-behind store may lack that sum, and it never expires.
+        A loaded row may lack that sum. A write-behind map has no exemption, because its row never expires.
         """
         is_outdated = self._replication.guarded.is_outdated(held)
         if message.map in self.stores.through and message.map in self.stores.reading:
             may_be_dumped = is_outdated  # The store has the sum, but only an absent key is loaded.
-        elif message.map in self.stores.behind:
-            may_be_dumped = is_outdated or held is None or is_loaded(held)
         else:
             soon = stamper.now + self._config.tombstone_lifetime
-            may_be_dumped = (is_outdated or held is None) and stamper.expires_at(message.ttl) > soon
+            is_exempt = (
+                message.map not in self.stores.behind and stamper.expires_at(message.ttl) <= soon
+            )
+            may_be_dumped = (is_outdated or held is None or is_loaded(held)) and not is_exempt
         if may_be_dumped:
             raise NoQuorumError(
                 f"a counter of map {message.map!r} may be in the dump of a host that has not started; start"

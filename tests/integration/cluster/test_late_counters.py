@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from pathlib import Path
 from random import Random
-from typing import Any, Final
+from typing import Any, Final, Literal
 from unittest.mock import patch
 
 import pytest
@@ -141,7 +141,7 @@ def test_a_counter_needs_no_dump_if_it_expires_soon_or_was_written(tmp_path: Pat
         await shop.set(1, 10)
         await shop.delete(2)
 
-        assert 1 == await cluster.member(0).run(lambda node: node.map("shop").incr(0, ttl=60))
+        assert 1 == await cluster.member(0).run(lambda node: node.map("shop").incr(0, ttl=120))
         with pytest.raises(NoQuorumError):
             await cluster.member(0).run(lambda node: node.map("shop").incr(3, ttl=3600))
         assert [11, 1] == [await shop.incr(1), await shop.incr(2)]
@@ -192,9 +192,9 @@ def test_add_restarts_no_counter(tmp_path: Path) -> None:
     _run(scenario, tmp_path)
 
 
-@pytest.mark.parametrize("ttl", [None, 60.0])
-def test_no_counter_continues_from_a_row_that_lacks_the_queued_sum(
-    tmp_path: Path, ttl: float | None
+@pytest.mark.parametrize(("write", "ttl"), [("behind", None), ("behind", 60.0), (None, None)])
+def test_no_counter_continues_from_a_row_that_lacks_the_dumped_sum(
+    tmp_path: Path, write: Literal["behind"] | None, ttl: float | None
 ) -> None:
     rows = RecordingStore(compares=True)
     rows.rows.update(dict.fromkeys(KEYS, 50))
@@ -211,7 +211,7 @@ def test_no_counter_continues_from_a_row_that_lacks_the_queued_sum(
         assert {101} == {await shop.incr(key) for key in KEYS}
 
     rows.is_down = True
-    _run(scenario, tmp_path, stores={"shop": StoreConfig(store=rows, write="behind")})
+    _run(scenario, tmp_path, stores={"shop": StoreConfig(store=rows, write=write)})
 
 
 async def _increment(node: Node, key: int, ttl: float | None) -> object:
