@@ -76,6 +76,7 @@ class PendingWrite:
     __slots__ = (
         "_ended",
         "_watchers",
+        "applied",
         "before",
         "carried",
         "changes",
@@ -110,7 +111,8 @@ class PendingWrite:
         operation: int = 0,
     ) -> None:
         self.ownership = ownership
-        self.changes = changes
+        self.changes = self.applied = changes
+        """`applied` is what a rollback undoes. `changes` is what is sent, and may become a later entry."""
         self.before = before
         self.operations = operations
         self.operation = operation
@@ -186,15 +188,20 @@ class PendingWrite:
                 return not self.merging
         return False
 
+    def replacements(self) -> list[tuple[Change, Entry | None]]:
+        """Return each applied change with the entry that it replaced. Resent entries are left out."""
+        pairs = zip(self.applied, self.before, strict=True)
+        return [(change, before) for change, before in pairs if change[2] is not before]
+
     def replace_before(self, index: int, entry: Entry | None) -> None:
         """Let a rollback restore `entry` for the change at `index`."""
         self.before = [*self.before[:index], entry, *self.before[index + 1 :]]
 
     def rebase(self, undone: Sequence[PendingWrite]) -> None:
         """Keep this write's rollback from restoring the writes in `undone`, which lists the newest first."""
-        indices = {(name, key): index for index, (name, key, _) in enumerate(self.changes)}
+        indices = {(name, key): index for index, (name, key, _) in enumerate(self.applied)}
         for write in undone:
-            for (name, key, entry), before in zip(write.changes, write.before, strict=False):
+            for (name, key, entry), before in zip(write.applied, write.before, strict=True):
                 index = indices.get((name, key))
                 if index is not None and _has_version_of(self.before[index], entry):
                     self.replace_before(index, before)
@@ -694,6 +701,16 @@ class Ownership:
         for pending in before:
             self.pending.update(parts if pending is batch else {pending: None})
 
+    def note_replaced(self, map_name: str, key: bytes, old: Entry | None, new: Entry) -> None:
+        """Let the rollback of the write that applied `old`, if it is pending, undo `new` instead."""
+        for write in reversed(self.writes()):
+            for index, (name, changed, entry) in enumerate(write.applied):
+                is_own = entry is not write.before[index] and _has_version_of(old, entry)
+                if is_own and (name, changed) == (map_name, key):
+                    applied = write.applied
+                    write.applied = [*applied[:index], (name, key, new), *applied[index + 1 :]]
+                    return
+
     def last_write(self, map_name: str, key: bytes) -> Unconfirmed | None:
         """Return the last write of `key` if it is not confirmed yet."""
         for write in reversed(self.pending):
@@ -735,7 +752,7 @@ class Ownership:
         """
         found: Overdue = {}
         for write in self.writes() if self.overdue_count else ():
-            for index, (name, key, entry) in enumerate(write.changes):
+            for index, (name, key, entry) in enumerate(write.applied):
                 if name != map_name or entry.value is None:
                     continue
                 if write.is_overdue and entry is not write.before[index]:
@@ -796,10 +813,18 @@ class Ownership:
         1. An increment waits for all holders, because a backup lags.
         2. The lag shrinks. A second increment is acknowledged at once, and its value includes the first.
         3. The rollback discards the record of the first increment, so its retry runs it again.
+
+        The later write need not be pending. Its confirmation can arrive while the earlier write is resent.
         """
         staying: set[Key] = set()
+        restored: dict[Key, Entry | None] = {}  # The entries before the writes that were yielded.
         for pending in reversed(self.writes()):
-            keys = [(name, key) for name, key, _ in pending.changes]
+            keys = [(name, key) for name, key, _ in pending.applied]
+            for (name, key, entry), before in reversed(pending.replacements()):
+                held = restored.get((name, key), self.replica.entry(name, key))
+                if _is_later(held, entry) and _is_later(held, before):
+                    staying.add((name, key))
+                restored[name, key] = before
             is_acknowledged = pending.is_over and pending.error is None
             if stays := is_acknowledged or not staying.isdisjoint(keys):
                 staying.update(keys)
@@ -815,8 +840,7 @@ class Ownership:
         """
         for record in pending.carried:
             self.replica.operations.discard(record.id)
-        pairs = list(zip(pending.changes, pending.before, strict=False))
-        if all(entry is before for (_, _, entry), before in pairs):
+        if not (pairs := pending.replacements()):
             return  # The write only resent the changes of an earlier one.
         for number in (pending.operation, *(operation.id for operation in pending.operations)):
             self.replica.operations.discard(number)
@@ -825,6 +849,10 @@ class Ownership:
         for (map_name, key, entry), before in pairs:
             if _has_version_of(self.replica.entry(map_name, key), entry):  # Even if it has expired.
                 self.replica.restore(map_name, key, before)
+
+
+def _is_later(held: Entry | None, other: Entry | None) -> bool:
+    return held is not None and (other is None or held.version > other.version)
 
 
 def _has_version_of(held: Entry | None, entry: Entry) -> bool:

@@ -645,7 +645,10 @@ class Sender:
             for name, key, entry in self._replication.screened(
                 replica, newer, self._clock.monotonic()
             ):
-                if not replica.apply(name, key, entry) and replica.is_later(name, key, entry):
+                held = replica.entry(name, key)
+                if replica.apply(name, key, entry):
+                    ownership.note_replaced(name, key, held, entry)
+                elif replica.is_later(name, key, entry):
                     overtaken.append((name, key))
             self._replication.remember(replica, without_keys(reply.operations, overtaken))
         else:
@@ -668,8 +671,9 @@ class Sender:
             if current is not None and current.version < (record.hlc, record.origin):
                 self._renewed_timestamps.add()
                 timestamp = self._replication.next_timestamp()
-                current = Entry(current.value, timestamp, origin, current.expires_at)
-                ownership.replica.apply(record.map, record.key, current)
+                renewed = Entry(current.value, timestamp, origin, current.expires_at)
+                ownership.replica.apply(record.map, record.key, renewed)
+                ownership.note_replaced(record.map, record.key, current, renewed)
 
 
 def _without_values(write: Replicate) -> Replicate:

@@ -118,7 +118,7 @@ def _unstored(write: PendingWrite) -> list[tuple[Key, Entry, Entry | None]]:
     """Return the queue entries and intents of an unconfirmed write, each with the entry that it replaced."""
     return [
         ((name, key), entry, before)
-        for (name, key, entry), before in zip(write.changes, write.before, strict=False)
+        for (name, key, entry), before in zip(write.applied, write.before, strict=True)
         if not write.merging
         if entry.value is not None and name.startswith((QUEUE, INTENTS))
     ]

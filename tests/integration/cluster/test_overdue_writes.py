@@ -56,6 +56,47 @@ def test_a_caller_with_a_longer_timeout_than_the_owner_increments_once(
     run_cluster(scenario, size=3, seed=1, partition_count=1, operation_timeout=timeout)
 
 
+@pytest.mark.parametrize("is_reconciled", [False, True])
+def test_no_rollback_undoes_a_write_that_was_confirmed_before_an_earlier_one(
+    *, is_reconciled: bool
+) -> None:
+    """The backup responds to both increments at once, when the call for the first one has timed out.
+
+    The owner resends the first one. The backup reports its later sum, and the owner then sends that sum.
+    """
+
+    async def scenario(cluster: TestCluster) -> None:
+        owner, backup = replicas_of_first(cluster)
+        replication, local = (
+            node_of(cluster, owner)._services.replication,
+            cluster.member(owner).map("m"),
+        )
+        cluster.link(owner, backup, latency=0.05)
+        await local.incr("n")
+        await cluster.pause(backup)
+        first = asyncio.ensure_future(local.incr("n"))
+        await cluster.sleep(0.5)
+        second = asyncio.ensure_future(local.incr("n"))
+        await cluster.sleep(0.58)
+        await cluster.resume(backup)
+        assert 3 == await second
+        ownership = replication.owned[0]
+        (write,) = ownership.writes()
+        sent = write.changes
+        while is_reconciled and write.changes is sent:
+            await cluster.sleep(0.001)
+
+        async def fence() -> None:
+            replication.fence(ownership, ownership.epoch + 1)
+
+        await cluster.kill(backup)
+        await run_on(cluster, owner, fence)
+
+        assert (2, 3) == (await first, await local.get("n"))
+
+    run_cluster(scenario, size=3, seed=1, partition_count=1, operation_timeout=20)
+
+
 def test_nobody_reads_an_overdue_write_before_its_backup_has_it() -> None:
     async def scenario(cluster: TestCluster) -> None:
         owner, backup = replicas_of_first(cluster)
