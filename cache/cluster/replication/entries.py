@@ -122,9 +122,9 @@ class Stamper:
         return Entry(value, hlc, origin, self.expires_at(ttl))
 
     def touched(self, held: Entry, expires_at: float) -> Entry:
-        """Return `held` with a new expiry. With a store, it counts as a load: the row may be newer."""
+        """Return `held` with a new expiry. It counts as a load if `held` is one, or a row may be newer."""
         version = self._next_timestamp(), self._origin
-        if self.has_store:
+        if self.has_store or is_loaded(held):
             version = loaded_above(held.version, *version)
         return Entry(held.value, *version, expires_at)
 

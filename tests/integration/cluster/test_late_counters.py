@@ -214,6 +214,25 @@ def test_no_counter_continues_from_a_row_that_lacks_the_dumped_sum(
     _run(scenario, tmp_path, stores={"shop": StoreConfig(store=rows, write=write)})
 
 
+@pytest.mark.parametrize("write", ["behind", None])
+def test_a_touched_row_replaces_no_dumped_value(
+    tmp_path: Path, write: Literal["behind"] | None
+) -> None:
+    rows = RecordingStore(compares=True)
+    rows.rows[0] = 50
+
+    async def scenario(cluster: TestCluster) -> None:
+        rows.is_down = False
+        assert await cluster.member(0).map("shop").touch(0, 3600)
+        with pytest.raises(NoQuorumError):
+            await cluster.member(0).map("shop").incr(0)
+
+        assert 100 == await (await cluster.restart(2)).map("shop").get(0)
+
+    rows.is_down = True
+    _run(scenario, tmp_path, stores={"shop": StoreConfig(store=rows, write=write)})
+
+
 async def _increment(node: Node, key: int, ttl: float | None) -> object:
     return await node.map("shop").incr(key, ttl=ttl)
 
