@@ -6,17 +6,21 @@ from typing import Final
 
 from tests.mutations.catalogue import Mutation
 from tests.mutations.faults import (
+    after,
     always,
+    assign,
     instead,
     returns,
     skip,
 )
+from tests.mutations.writes import COUNTERS
 
 ROUND_TEST: Final = (
     "tests/unit/cluster/dumps/test_start.py::test_a_round_ends_in_the_first_phase_that_applies"
 )
 RELOADS: Final = "tests/integration/cluster/test_reloads.py"
 RULES_TESTS: Final = "tests/unit/cluster/dumps/test_rules.py"
+GUARD_TESTS: Final = "tests/unit/cluster/dumps/test_counters.py"
 
 
 def _restart(name: str) -> str:
@@ -69,5 +73,42 @@ DUMP_MUTATIONS: Final[tuple[Mutation, ...]] = (
         "Dumps.write",
         skip("retire"),
         _restart("test_no_write_is_acknowledged_that_is_not_in_the_dump"),
+    ),
+    Mutation(
+        "dumps: an outdated one is loaded before every owner knows of it",
+        "Dumps._announce_outdated",
+        instead(
+            "gather",
+            "return bool([await self._fetch_progress(one) for one in self._others()]) or True",
+        ),
+        f"{COUNTERS}::test_no_counter_continues_while_the_dump_of_an_unfinished_leave_arrives",
+    ),
+    Mutation(
+        "dumps: an absent write-behind counter restarts",
+        "MapOwner._check_counter_is_known",
+        assign(
+            "is_loaded",
+            "(is_outdated or (is_loaded(held) if held else message.map not in self.stores.behind))"
+            " and not is_exempt",
+        ),
+        f"{COUNTERS}::test_no_write_behind_counter_is_absent_or_outdated",
+    ),
+    Mutation(
+        "dumps: an outdated write-behind counter continues",
+        "MapOwner._check_counter_is_known",
+        after("guarded is_outdated", "is_outdated &= message.map not in self.stores.behind"),
+        f"{COUNTERS}::test_no_write_behind_counter_is_absent_or_outdated",
+    ),
+    Mutation(
+        "dumps: the last of two with one time decides which entries are outdated",
+        "CounterGuard.note_dump",
+        assign("max", "writer.entries_until"),
+        GUARD_TESTS,
+    ),
+    Mutation(
+        "dumps: every later guard needs those of two runs",
+        "CounterGuard.advance",
+        skip("spans_runs bool"),
+        GUARD_TESTS,
     ),
 )

@@ -199,4 +199,11 @@ WRITE_MUTATIONS: Final[tuple[Mutation, ...]] = (
         assign("min_members", "True"),
         "tests/integration/servers/test_http.py::test_a_new_member_is_ready_once_the_partitions_have_moved",
     ),
+    Mutation(
+        "roll back a write that a later, confirmed one has replaced",
+        "Ownership._newest_first",
+        never("is_later"),
+        "tests/integration/cluster/test_overdue_writes.py"
+        "::test_no_rollback_undoes_a_write_that_was_confirmed_before_an_earlier_one",
+    ),
 )

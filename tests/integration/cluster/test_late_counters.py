@@ -18,10 +18,12 @@ from cache.cluster import Node, StoreConfig
 from cache.cluster.dumps.file import dumps_in, open_locked
 from cache.cluster.dumps.folder import Dump
 from cache.cluster.dumps.loading import DumpLoader
+from cache.cluster.dumps.messages import FetchProgress
 from cache.cluster.ids import PROCESS_TAG
 from cache.cluster.owner.builtin import ADD_FLOAT, INCREMENTS
 from cache.cluster.resp.processors import PROCESSORS
-from cache.errors import NoQuorumError, RejectedError
+from cache.cluster.transport.rpc import RpcEndpoint
+from cache.errors import NoQuorumError, RejectedError, UnavailableError
 from cache.testing import MemberHandle, RecordingStore, TestCluster, run_cluster
 from tests.integration.inside import add_hosts, node_of
 
@@ -562,8 +564,35 @@ def test_no_outdated_sum_replaces_a_write_through_row(tmp_path: Path) -> None:
     run_cluster(scenario, size=0, partition_count=18, stores=stores)
 
 
-def test_no_counter_continues_while_the_dump_of_an_unfinished_leave_arrives(tmp_path: Path) -> None:
+@pytest.mark.parametrize("ttl", [None, 60.0])
+def test_no_write_behind_counter_is_absent_or_outdated(tmp_path: Path, ttl: float | None) -> None:
+    """The store is never read, so the counters that host 1 has not dumped are absent."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await _count_after_an_unfinished_leave(cluster, tmp_path)
+        await cluster.remove_member(0)
+        member = await cluster.restart(1)
+        assert 1 in (await member.map("shop").get_many(range(30))).values()
+
+        for key in range(60):
+            with pytest.raises(NoQuorumError):
+                await member.run(partial(_increment, key=key, ttl=ttl))
+
+    store = StoreConfig(store=RecordingStore(compares=True), write="behind", read=False)
+    run_cluster(scenario, size=0, partition_count=18, stores={"shop": store})
+
+
+@pytest.mark.parametrize("is_poll_lost", [False, True])
+def test_no_counter_continues_while_the_dump_of_an_unfinished_leave_arrives(
+    tmp_path: Path, *, is_poll_lost: bool
+) -> None:
     """Only host 2's dump shows that host 1 has served after it. Host 0 has left before both."""
+    call, deaf = RpcEndpoint.call, set[str]()
+
+    def call_unless_poll(rpc: RpcEndpoint, address: str, message: Any, **options: Any) -> Any:
+        if address in deaf and isinstance(message, FetchProgress):
+            raise UnavailableError("the poll is lost")
+        return call(rpc, address, message, **options)
 
     async def scenario(cluster: TestCluster) -> None:
         await add_hosts(cluster, tmp_path, 2)
@@ -577,13 +606,19 @@ def test_no_counter_continues_while_the_dump_of_an_unfinished_leave_arrives(tmp_
         assert {2} == await _increment_all(cluster.member(1))
         await cluster.remove_member(1)
         await cluster.restart(0, peers=peers)
+        if is_poll_lost:  # Host 2 can still get the history of deletes from a new host.
+            await cluster.add_member(dump_dir=str(tmp_path / "3"), peers=peers)
+            deaf.add(peers[0])
         await cluster.sleep(1.2)  # Host 0 has just polled.
 
         starting = asyncio.ensure_future(cluster.restart(2, peers=peers))
-        for _ in range(20):
-            assert {NoQuorumError} == await _increment_all(cluster.member(0))
-            await cluster.sleep(0.1)
+        bursts = []
+        with patch.object(RpcEndpoint, "call", call_unless_poll):
+            for _ in range(20):
+                bursts.append(asyncio.ensure_future(_increment_all(cluster.member(0))))
+                await cluster.sleep(0.1)
         await starting
+        assert [{NoQuorumError}] * 20 == await asyncio.gather(*bursts)
 
     run_cluster(scenario, size=0, partition_count=18)
 

@@ -79,3 +79,28 @@ def test_entries_are_outdated_if_a_member_has_served_before_they_were_loaded(
     guard.merge(GuardState(outdated_before=served_at), is_starting=False)
 
     assert expected == guard.guarded.outdated_until
+
+
+@pytest.mark.parametrize("timestamps", [(77, 66), (66, 77)])
+def test_the_latest_entry_counts_if_two_dumps_have_the_same_time(
+    timestamps: tuple[int, int],
+) -> None:
+    guard = begun()
+
+    for until in timestamps:
+        guard.note_dump(GuardState(entries_until=until), written_at=5.0)
+    guard.merge(GuardState(outdated_before=6.0), is_starting=False)
+
+    assert 77 == guard.guarded.outdated_until
+
+
+def test_one_replica_ends_a_guard_that_began_after_a_guard_of_two_runs_had_ended() -> None:
+    guard = begun()
+    guard.note_dump(GuardState(guarded=(0,)), written_at=5.0)
+    guard.advance({}, may_arrive=False)
+    guard.begin([0, 1], [ME])
+
+    report = StartProgress(Stage.SERVING, False, 0, 0, counters=GuardState(loaded=(0,)))
+    guard.advance({READER: report}, may_arrive=True)
+
+    assert {1} == guard.guarded.partitions
