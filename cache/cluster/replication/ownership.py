@@ -20,7 +20,9 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import math
+from collections import deque
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from typing import Final, TypeVar, Union
 
@@ -45,6 +47,9 @@ BATCH_MAX: Final = 256
 BATCH_BYTES_MAX: Final = 64 * 1024
 """Bytes of values that fill a message. A larger value is sent by itself."""
 
+_SERIALS: Final = itertools.count(1, BATCH_MAX)
+"""Numbers the writes in the order in which they are applied. Each step has room for the parts of a batch."""
+
 Change = tuple[str, bytes, Entry]
 """(map name, key, entry)."""
 
@@ -62,7 +67,7 @@ class PendingWrite:
 
     Args:
         ownership: the state of the partition.
-        changes: the applied changes.
+        changes: the changes that the owner has applied.
         before: the entry that each change replaced, for a rollback.
         needed: how many of the other holders must confirm; None means all.
         deadline: the instant at which the write becomes overdue.
@@ -93,6 +98,7 @@ class PendingWrite:
         "pinned",
         "records_before",
         "repeats",
+        "serial",
         "waiting",
         "waits_for_all",
     )
@@ -111,6 +117,7 @@ class PendingWrite:
         operation: int = 0,
     ) -> None:
         self.ownership = ownership
+        self.serial = next(_SERIALS)
         self.changes = self.applied = changes
         """`applied` is what a rollback undoes. `changes` is what is sent, and may become a later entry."""
         self.before = before
@@ -187,11 +194,6 @@ class PendingWrite:
             if changed == key and name == map_name:
                 return not self.merging
         return False
-
-    def replacements(self) -> list[tuple[Change, Entry | None]]:
-        """Return each applied change with the entry that it replaced. Resent entries are left out."""
-        pairs = zip(self.applied, self.before, strict=True)
-        return [(change, before) for change, before in pairs if change[2] is not before]
 
     def replace_before(self, index: int, entry: Entry | None) -> None:
         """Let a rollback restore `entry` for the change at `index`."""
@@ -319,6 +321,7 @@ class PendingBatch:
         "partitions",
         "parts",
         "places",
+        "serial",
         "size_bytes",
         "waiting",
     )
@@ -335,6 +338,7 @@ class PendingBatch:
     ) -> None:
         self.map = map_name
         self.first = first
+        self.serial = next(_SERIALS)
         self.waiting = dict.fromkeys(holders)
         self.expires_at = expires_at
         self.deadline = deadline
@@ -397,8 +401,10 @@ class PendingBatch:
             for part in self.parts:
                 part.confirm(holder)
         elif self.waiting.pop(holder, self) is None and not self.waiting:
-            for ownership in self.ownerships:
-                ownership.pending.pop(self, None)
+            for place, ownership in enumerate(self.ownerships):
+                (pending := ownership.pending).pop(self, None)
+                if pending and next(iter(pending)).serial < self.serial:
+                    ownership.note_overtaking(self.serial + place, (self.map, self.keys[place]))
             self._ended(self)
             self._end()
 
@@ -427,7 +433,7 @@ class PendingBatch:
             self._ended,
             operation=self.first + self.places[place],
         )
-        part.waiting = self.waiting.copy()
+        part.serial, part.waiting = self.serial + place, self.waiting.copy()
         part.watch(self._part_ended)
         return part
 
@@ -488,6 +494,7 @@ class Ownership:
         "joined",
         "merged_maps",
         "overdue_count",
+        "overtaking",
         "partition",
         "pending",
         "quorum_of",
@@ -534,6 +541,8 @@ class Ownership:
         self.pending: dict[Unconfirmed, None] = {}
         """Unconfirmed writes, in the order in which they were applied."""
         replica.pending = self.pending
+        self.overtaking: deque[tuple[int, Key]] = deque()
+        """The serial and each key of the writes that have left `pending` before an earlier one."""
         self.overdue_count = 0
         """Number of pending writes that have timed out."""
         self.dropped_count = 0
@@ -680,12 +689,24 @@ class Ownership:
             if not pending.waiting:
                 self.remove_pending(pending)
 
-    def remove_pending(self, write: PendingWrite) -> None:
+    def remove_pending(self, write: PendingWrite, *, is_undone: bool = False) -> None:
         """Remove a write from `pending`, and end its pins."""
-        self.pending.pop(write, None)
+        stays = self.pending.pop(write, self) is None and not is_undone
+        if not self.pending:
+            self.overtaking.clear()
+        elif stays and next(iter(self.pending)).serial < write.serial:
+            for name, key, _ in write.applied:
+                self.note_overtaking(write.serial, (name, key))
         if write.pinned and self.replica.pins is not None:
             self.replica.pins.remove(write.pinned)
             write.pinned = ()
+
+    def note_overtaking(self, serial: int, key: Key) -> None:
+        """Record that a write of `key` stays in effect, and has left `pending` before an earlier write."""
+        oldest = next(iter(self.pending)).serial
+        while self.overtaking and self.overtaking[0][0] < oldest:
+            self.overtaking.popleft()
+        self.overtaking.append((serial, key))
 
     def writes(self) -> list[PendingWrite]:
         """Split all pending batches, and return the pending writes."""
@@ -751,9 +772,14 @@ class Ownership:
         its unchanged `before`, and would otherwise discard the record of an acknowledged operation.
         """
         found: Overdue = {}
-        for write in self.writes() if self.overdue_count else ():
+        if not self.overdue_count:
+            return found
+        overtaken_by = self._last_overtaking()
+        for write in self.writes():
             for index, (name, key, entry) in enumerate(write.applied):
                 if name != map_name or entry.value is None:
+                    continue
+                if overtaken_by.get((name, key), 0) > write.serial:
                     continue
                 if write.is_overdue and entry is not write.before[index]:
                     found.setdefault(key, (write, index))
@@ -788,7 +814,7 @@ class Ownership:
         ]
         for pending in writes:
             self._undo(pending)
-            self.remove_pending(pending)
+            self.remove_pending(pending, is_undone=True)
         for merge in (one for one in self.writes() if one.is_imported):
             merge.rebase(writes)
             merge.records_before = [one for one in merge.records_before if operations.get(one.id)]
@@ -815,20 +841,21 @@ class Ownership:
         3. The rollback discards the record of the first increment, so its retry runs it again.
 
         The later write need not be pending. Its confirmation can arrive while the earlier write is resent.
+        It can also be the repetition for a retry, which acknowledges the earlier write itself.
         """
         staying: set[Key] = set()
-        restored: dict[Key, Entry | None] = {}  # The entries before the writes that were yielded.
+        overtaken_by = self._last_overtaking()
         for pending in reversed(self.writes()):
             keys = [(name, key) for name, key, _ in pending.applied]
-            for (name, key, entry), before in reversed(pending.replacements()):
-                held = restored.get((name, key), self.replica.entry(name, key))
-                if _is_later(held, entry) and _is_later(held, before):
-                    staying.add((name, key))
-                restored[name, key] = before
+            staying.update(key for key in keys if overtaken_by.get(key, 0) > pending.serial)
             is_acknowledged = pending.is_over and pending.error is None
             if stays := is_acknowledged or not staying.isdisjoint(keys):
                 staying.update(keys)
             yield pending, not (stays or pending.is_over)
+
+    def _last_overtaking(self) -> dict[Key, int]:
+        """Return the highest serial of each key in `overtaking`."""
+        return {key: serial for serial, key in sorted(self.overtaking)}
 
     def _undo(self, pending: PendingWrite) -> None:
         """Restore the entries that a write replaced, and discard its operation records.
@@ -840,19 +867,17 @@ class Ownership:
         """
         for record in pending.carried:
             self.replica.operations.discard(record.id)
-        if not (pairs := pending.replacements()):
+        pairs = list(zip(pending.applied, pending.before, strict=True))
+        if all(entry is before for (_, _, entry), before in pairs):
             return  # The write only resent the changes of an earlier one.
         for number in (pending.operation, *(operation.id for operation in pending.operations)):
             self.replica.operations.discard(number)
         for record in pending.records_before:
             self.replica.operations.remember(record)
         for (map_name, key, entry), before in pairs:
-            if _has_version_of(self.replica.entry(map_name, key), entry):  # Even if it has expired.
+            held = self.replica.entry(map_name, key)  # It may have expired.
+            if entry is not before and _has_version_of(held, entry):
                 self.replica.restore(map_name, key, before)
-
-
-def _is_later(held: Entry | None, other: Entry | None) -> bool:
-    return held is not None and (other is None or held.version > other.version)
 
 
 def _has_version_of(held: Entry | None, entry: Entry) -> bool:

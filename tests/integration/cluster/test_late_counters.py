@@ -19,7 +19,7 @@ from cache.cluster.dumps.file import dumps_in, open_locked
 from cache.cluster.dumps.folder import Dump
 from cache.cluster.dumps.loading import DumpLoader
 from cache.cluster.dumps.messages import FetchProgress
-from cache.cluster.ids import PROCESS_TAG
+from cache.cluster.ids import PROCESS_TAG, Address
 from cache.cluster.owner.builtin import ADD_FLOAT, INCREMENTS
 from cache.cluster.resp.processors import PROCESSORS
 from cache.cluster.transport.rpc import RpcEndpoint
@@ -589,7 +589,7 @@ def test_no_counter_continues_while_the_dump_of_an_unfinished_leave_arrives(
     """Only host 2's dump shows that host 1 has served after it. Host 0 has left before both."""
     call, deaf = RpcEndpoint.call, set[str]()
 
-    def call_unless_poll(rpc: RpcEndpoint, address: str, message: Any, **options: Any) -> Any:
+    def call_unless_poll(rpc: RpcEndpoint, address: Address, message: Any, **options: Any) -> Any:
         if address in deaf and isinstance(message, FetchProgress):
             raise UnavailableError("the poll is lost")
         return call(rpc, address, message, **options)

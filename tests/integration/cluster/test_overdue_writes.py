@@ -97,6 +97,41 @@ def test_no_rollback_undoes_a_write_that_was_confirmed_before_an_earlier_one(
     run_cluster(scenario, size=3, seed=1, partition_count=1, operation_timeout=20)
 
 
+@pytest.mark.parametrize("seed", range(6))
+def test_no_rollback_undoes_a_write_whose_retry_was_acknowledged(seed: int) -> None:
+    """The backup confirms the first attempt late, so the owner resends it to correct its time to live."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        owner, backup = replicas_of_first(cluster)
+        replication = node_of(cluster, owner)._services.replication
+        local = cluster.member(owner).map("m")
+        await local.set("n", 100, ttl=3600)
+        cluster.link(owner, backup, latency=0.01)
+        await cluster.pause(backup)
+        first = asyncio.ensure_future(local.incr("n"))
+        await cluster.sleep(0.3)
+        ownership = replication.owned[0]
+        (write,) = ownership.writes()
+
+        async def retry_and_fence() -> None:
+            commits = node_of(cluster, owner)._services.commits
+            repetition = commits.repeat(ownership, write.operations[0], ("m", encode_key("n")))
+            assert repetition is not None
+            await repetition.future
+            assert not write.is_over
+            replication.fence(ownership, ownership.epoch + 1)
+
+        retry = asyncio.ensure_future(run_on(cluster, owner, retry_and_fence))
+        await cluster.sleep(0.1)
+        await cluster.resume(backup)
+        await retry
+        await cluster.kill(backup)
+
+        assert (101, 101) == (await first, await local.get("n"))
+
+    run_cluster(scenario, size=3, seed=seed, partition_count=1, operation_timeout=20)
+
+
 def test_nobody_reads_an_overdue_write_before_its_backup_has_it() -> None:
     async def scenario(cluster: TestCluster) -> None:
         owner, backup = replicas_of_first(cluster)

@@ -124,9 +124,12 @@ def test_a_partition_admits_writes_again_when_its_overdue_write_has_failed() -> 
     assert 0 == ownership.overdue_count
 
 
-def test_an_acknowledged_write_hides_an_earlier_overdue_one_of_its_key() -> None:
+@pytest.mark.parametrize("holders", [(B,), (B, C)])
+def test_an_acknowledged_write_hides_an_earlier_overdue_one_of_its_key(
+    holders: tuple[MemberId, ...],
+) -> None:
     """Write-behind would otherwise flush the value from before both."""
-    ownership = owning(B, C)
+    ownership = owning(*holders)
     first = write(ownership)
     later = write(ownership, ("m", b"k", Entry(b"later", 6, 1, math.inf)), needed=1)
     first.time_out(ERROR)

@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass, field
+from itertools import permutations
+
+import pytest
 
 from cache.cluster.ids import MemberId
 from cache.cluster.partitions.table import Row
 from cache.cluster.replication.entries import Entry
+from cache.cluster.replication.messages import KeyVersion
 from cache.cluster.replication.ownership import Ownership, PendingBatch, PendingWrite, Unconfirmed
 from cache.cluster.replication.replica import PartitionReplica
 from cache.errors import IndeterminateError
@@ -210,3 +214,50 @@ def test_holders_are_compared_as_they_are_now() -> None:
 
     assert [(B, C), (B,), (C,)] == [with_joining, without, one.held_by]
     assert one.held_by == tuple(one.holders)
+
+
+@pytest.mark.parametrize("is_evicted", [False, True])
+@pytest.mark.parametrize("keys", ["aaa", "aab", "aba", "abb"])
+@pytest.mark.parametrize("batched", ["", "0", "1", "2", "012"])
+def test_a_rollback_ends_at_the_last_confirmed_write_of_each_key(
+    keys: str, batched: str, *, is_evicted: bool
+) -> None:
+    """Any of three writes are confirmed, in any order. A retry must not repeat a write that stays."""
+    for order in (one for count in range(4) for one in permutations(range(3), count)):
+        ownership = owning(1, B)
+        replica = ownership.replica
+        writes: list[Unconfirmed] = []
+        for place, key in enumerate(map(str.encode, keys)):
+            if str(place) in batched:
+                writes.append(batch := write((ownership, key), timestamp=10 + place)[0])
+                batch.first = 10 + place
+            else:
+                writes.append(single := alone(ownership, key, 10 + place))
+                single.operation = 10 + place
+            replica.operations.recent[10 + place] = key
+        for place in order:
+            writes[place].confirm(B)
+        if is_evicted:
+            replica.drop(KeyVersion("m", b"a", *replica.version("m", b"a")))
+
+        ownership.abandon(ERROR)
+
+        last = {keys[place]: 10 + place for place in sorted(order)}
+        staying = {10 + place for place, key in enumerate(keys) if 10 + place <= last.get(key, 0)}
+        assert staying == set(replica.operations.recent), order
+        if is_evicted:
+            last.pop("a", None)
+        assert last == {key.decode(): one.hlc for key, one in replica.entries("m").items()}, order
+
+
+def test_a_write_that_stays_pending_retains_only_the_keys_of_later_writes() -> None:
+    ownership = owning(1, B)
+    earlier = alone(ownership, b"a", 1)
+
+    for timestamp in range(2, 20, 2):
+        later = alone(ownership, b"a", timestamp)
+        earlier.confirm(B)
+        alone(ownership, b"b", timestamp + 1).confirm(B)
+        earlier = later
+
+    assert 1 == len(ownership.overtaking)
