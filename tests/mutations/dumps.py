@@ -91,13 +91,13 @@ DUMP_MUTATIONS: Final[tuple[Mutation, ...]] = (
             "(is_outdated or (is_loaded(held) if held else message.map not in self.stores.behind))"
             " and not is_exempt",
         ),
-        f"{COUNTERS}::test_no_write_behind_counter_is_absent_or_outdated",
+        f"{COUNTERS}::test_no_absent_or_outdated_counter_replaces_a_row",
     ),
     Mutation(
         "dumps: an outdated write-behind counter continues",
         "MapOwner._check_counter_is_known",
         after("guarded is_outdated", "is_outdated &= message.map not in self.stores.behind"),
-        f"{COUNTERS}::test_no_write_behind_counter_is_absent_or_outdated",
+        f"{COUNTERS}::test_no_absent_or_outdated_counter_replaces_a_row",
     ),
     Mutation(
         "dumps: the last of two with one time decides which entries are outdated",

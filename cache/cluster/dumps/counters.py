@@ -9,8 +9,8 @@ last run. The guard ends in one of three ways:
 * Live members have searched every folder that may have a dump. A killed member has written none.
 * The missing dumps are too old to be loaded.
 
-A dump is outdated if a member has served between its writing and its loading. Its replicas end no guard, and
-its entries count as absent for increments.
+A dump is outdated if a member stayed after it was written, or if a later run has written a dump. Its replicas
+end no guard, and its entries count as absent for increments.
 """
 
 from __future__ import annotations

@@ -507,7 +507,7 @@ class MapOwner:
         """Raise `NoQuorumError` if a missing dump may have the sum of a request's counter.
 
         A request with a short `ttl` is exempt, so that rate limits work if that dump never arrives.
-        A loaded row may lack that sum. A write-behind map has no exemption, because its row never expires.
+        A loaded row may lack that sum. A map that writes rows has no exemption, because they never expire.
         """
         is_outdated = self._replication.guarded.is_outdated(held)
         if message.map in self.stores.through and message.map in self.stores.reading:
@@ -515,7 +515,7 @@ class MapOwner:
         else:
             soon = stamper.now + self._config.tombstone_lifetime
             is_exempt = (
-                message.map not in self.stores.behind and stamper.expires_at(message.ttl) <= soon
+                message.map not in self.stores.writing and stamper.expires_at(message.ttl) <= soon
             )
             may_be_dumped = (is_outdated or held is None or is_loaded(held)) and not is_exempt
         if may_be_dumped:

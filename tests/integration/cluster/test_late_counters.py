@@ -565,7 +565,10 @@ def test_no_outdated_sum_replaces_a_write_through_row(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("ttl", [None, 60.0])
-def test_no_write_behind_counter_is_absent_or_outdated(tmp_path: Path, ttl: float | None) -> None:
+@pytest.mark.parametrize("write", ["behind", "through"])
+def test_no_absent_or_outdated_counter_replaces_a_row(
+    tmp_path: Path, write: Literal["behind", "through"], ttl: float | None
+) -> None:
     """The store is never read, so the counters that host 1 has not dumped are absent."""
 
     async def scenario(cluster: TestCluster) -> None:
@@ -578,7 +581,7 @@ def test_no_write_behind_counter_is_absent_or_outdated(tmp_path: Path, ttl: floa
             with pytest.raises(NoQuorumError):
                 await member.run(partial(_increment, key=key, ttl=ttl))
 
-    store = StoreConfig(store=RecordingStore(compares=True), write="behind", read=False)
+    store = StoreConfig(store=RecordingStore(compares=True), write=write, read=False)
     run_cluster(scenario, size=0, partition_count=18, stores={"shop": store})
 
 
