@@ -102,7 +102,7 @@ DUMP_MUTATIONS: Final[tuple[Mutation, ...]] = (
     Mutation(
         "dumps: the last of two with one time decides which entries are outdated",
         "CounterGuard.note_dump",
-        assign("max", "writer.entries_until"),
+        assign("max", "writer.last_hlc"),
         GUARD_TESTS,
     ),
     Mutation(

@@ -44,8 +44,8 @@ class CounterGuard:
         """The `folder_id` of each member whose dump may be missing, or its member id if that is unknown."""
         self._spans_runs = False
         self._outdated_before = 0.0
-        self._entries_until: dict[float, int] = {}
-        """The `GuardState.entries_until` of each found dump, by the agreed time of its writing."""
+        self._last_hlc: dict[float, int] = {}
+        """The `GuardState.last_hlc` of each found dump, by the agreed time of its writing."""
         self._loaded_at: dict[float, float] = {}
         """The agreed time at which each of those dumps was loaded."""
         self._loaded: set[int] = set()
@@ -64,7 +64,7 @@ class CounterGuard:
             folder=folder,
             guarded=tuple(sorted(self.guarded.partitions)),
             outdated_before=self._outdated_before,
-            outdated_until=self.guarded.outdated_until,
+            outdated_hlc=self.guarded.outdated_hlc,
             spans_runs=self._spans_runs,
             folders=tuple(sorted(self.folders)),
             loaded=tuple(sorted(self._loaded)),
@@ -81,25 +81,25 @@ class CounterGuard:
             self._spans_runs |= other.spans_runs
             self._outdated_before = max(self._outdated_before, other.outdated_before)
             outdated = (
-                until
-                for written_at, until in self._entries_until.items()
+                hlc
+                for written_at, hlc in self._last_hlc.items()
                 if written_at < self._outdated_before < self._loaded_at.get(written_at, math.inf)
             )
             guarded = self.guarded
-            guarded.outdated_until = max(guarded.outdated_until, other.outdated_until, *outdated)
+            guarded.outdated_hlc = max(guarded.outdated_hlc, other.outdated_hlc, *outdated)
 
     def note_dump(self, writer: GuardState, written_at: float) -> None:
         """Record the state in a dump that this member has found, and the agreed time of its writing."""
-        if writer.entries_until:
-            earlier = self._entries_until.get(written_at, 0)
-            self._entries_until[written_at] = max(earlier, writer.entries_until)
+        if writer.last_hlc:
+            earlier = self._last_hlc.get(written_at, 0)
+            self._last_hlc[written_at] = max(earlier, writer.last_hlc)
         self.merge(writer, is_starting=True)
         self._spans_runs |= bool(writer.guarded)
         self._former_ids.add(writer.folder)
 
     def note_loaded(self, shares: Iterable[Share], written_at: float, now: float) -> None:
         """Record the shares of a dump whose entries have reached their owners. Both times are agreed ones."""
-        if written_at in self._entries_until:
+        if written_at in self._last_hlc:
             self._loaded_at[written_at] = now
         if whole := {p for share in shares if share.heir is None for p in share.partitions}:
             self._loaded |= whole

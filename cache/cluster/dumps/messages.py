@@ -56,9 +56,9 @@ class GuardState(msgspec.Struct, frozen=True, array_like=True):
     """Whether the member has loaded an outdated dump. Its `loaded` partitions then end no guard."""
     searched: tuple[str, ...] = ()
     """The present and former names of the member's folder; empty while that has an unread dump."""
-    outdated_until: int = 0
-    """See `Guarded.outdated_until`."""
-    entries_until: int = 0
+    outdated_hlc: int = 0
+    """See `Guarded.outdated_hlc`."""
+    last_hlc: int = 0
     """The latest timestamp of the entries in the dump that has this state; 0 without entries."""
 
 
@@ -67,8 +67,8 @@ class FetchProgress(WireMessage, frozen=True, tag=55):
 
     folder: str = ""
     """The requester's `folder_id`."""
-    outdated_until: int = 0
-    """The requester's `Guarded.outdated_until`."""
+    outdated_hlc: int = 0
+    """The requester's `Guarded.outdated_hlc`."""
 
 
 class StartProgress(WireMessage, frozen=True, tag=56):

@@ -236,7 +236,7 @@ class DumpWriter:
         """Return the state of the `CounterGuard` for a dump. Its entries are outdated if a member stays."""
         state = self._folder.guard_state(self._membership.local())
         if has_entries:
-            state = replace(state, entries_until=self._replication.hlc.last)
+            state = replace(state, last_hlc=self._replication.hlc.last)
         if has_entries and not all(one.leaving for one in other_data_members(self._membership)):
             return replace(state, outdated_before=math.nextafter(agreed, math.inf))
         if self.served_at > -math.inf:

@@ -246,9 +246,9 @@ class Guarded:
     """The partitions that reject increments, because a missing dump may have their sums."""
 
     partitions: set[int] = field(default_factory=set)
-    outdated_until: int = 0
+    outdated_hlc: int = 0
     """The latest timestamp in the outdated dumps that members have found; 0 without any."""
 
     def is_outdated(self, entry: Entry | None) -> bool:
         """Return whether an entry of a guarded partition may be from an outdated dump."""
-        return entry is not None and creation_timestamp(*entry.version) <= self.outdated_until
+        return entry is not None and creation_timestamp(*entry.version) <= self.outdated_hlc

@@ -73,12 +73,12 @@ def test_entries_are_outdated_if_a_member_has_served_before_they_were_loaded(
     served_at: float, expected: int
 ) -> None:
     guard = begun()
-    guard.note_dump(GuardState(entries_until=77), written_at=5.0)
+    guard.note_dump(GuardState(last_hlc=77), written_at=5.0)
     guard.note_loaded([], written_at=5.0, now=7.0)
 
     guard.merge(GuardState(outdated_before=served_at), is_starting=False)
 
-    assert expected == guard.guarded.outdated_until
+    assert expected == guard.guarded.outdated_hlc
 
 
 @pytest.mark.parametrize("timestamps", [(77, 66), (66, 77)])
@@ -88,10 +88,10 @@ def test_the_latest_entry_counts_if_two_dumps_have_the_same_time(
     guard = begun()
 
     for until in timestamps:
-        guard.note_dump(GuardState(entries_until=until), written_at=5.0)
+        guard.note_dump(GuardState(last_hlc=until), written_at=5.0)
     guard.merge(GuardState(outdated_before=6.0), is_starting=False)
 
-    assert 77 == guard.guarded.outdated_until
+    assert 77 == guard.guarded.outdated_hlc
 
 
 def test_one_replica_ends_a_guard_that_began_after_a_guard_of_two_runs_had_ended() -> None:
