@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
+from pathlib import Path
 
 import pytest
 
@@ -12,7 +13,13 @@ from cache.cluster import GossipConfig, StoreConfig
 from cache.codec import encode_key
 from cache.errors import BatchError, CacheError, IndeterminateError, UnavailableError
 from cache.testing import RecordingStore, TestCluster, run_cluster
-from tests.integration.inside import node_of, replicas_of_first, run_on
+from tests.integration.inside import (
+    add_hosts,
+    node_of,
+    replicas_of_first,
+    reset_connections,
+    run_on,
+)
 
 SHORT = 0.2
 """An `operation_timeout` that ends long before the owner reports a silent backup."""
@@ -98,38 +105,31 @@ def test_no_rollback_undoes_a_write_that_was_confirmed_before_an_earlier_one(
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_no_rollback_undoes_a_write_whose_retry_was_acknowledged(seed: int) -> None:
+def test_no_rollback_undoes_a_write_whose_retry_was_acknowledged(tmp_path: Path, seed: int) -> None:
     """The backup confirms the first attempt late, so the owner resends it to correct its time to live."""
 
     async def scenario(cluster: TestCluster) -> None:
+        await add_hosts(cluster, tmp_path, 2)
         owner, backup = replicas_of_first(cluster)
-        replication = node_of(cluster, owner)._services.replication
-        local = cluster.member(owner).map("m")
-        await local.set("n", 100, ttl=3600)
+        client = await cluster.client()
+        await cluster.member(owner).map("m").set("n", 100, ttl=3600)
+        await client.map("m").get("n")
         cluster.link(owner, backup, latency=0.01)
         await cluster.pause(backup)
-        first = asyncio.ensure_future(local.incr("n"))
+        increment = asyncio.ensure_future(client.map("m").incr("n"))
         await cluster.sleep(0.3)
-        ownership = replication.owned[0]
-        (write,) = ownership.writes()
-
-        async def retry_and_fence() -> None:
-            commits = node_of(cluster, owner)._services.commits
-            repetition = commits.repeat(ownership, write.operations[0], ("m", encode_key("n")))
-            assert repetition is not None
-            await repetition.future
-            assert not write.is_over
-            replication.fence(ownership, ownership.epoch + 1)
-
-        retry = asyncio.ensure_future(run_on(cluster, owner, retry_and_fence))
+        await reset_connections(cluster, client.index)
         await cluster.sleep(0.1)
         await cluster.resume(backup)
-        await retry
+        assert 101 == await increment
+
         await cluster.kill(backup)
+        await cluster.remove_member(owner)
+        await asyncio.gather(cluster.restart(owner), cluster.restart(backup))
 
-        assert (101, 101) == (await first, await local.get("n"))
+        assert 101 == await cluster.member(owner).map("m").get("n")
 
-    run_cluster(scenario, size=3, seed=seed, partition_count=1, operation_timeout=20)
+    run_cluster(scenario, size=0, seed=seed, partition_count=1, member_quorum=2)
 
 
 def test_nobody_reads_an_overdue_write_before_its_backup_has_it() -> None:
