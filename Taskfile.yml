@@ -158,7 +158,7 @@ tasks:
     cmds: ["{{.PYTHON}} -m tests.simulations.campaign --load raft --seeds {{.SEEDS}} --jobs {{.JOBS}}"]
 
   small-worlds:
-    desc: Every small schedule of two operations and a fault, under four processor hours (SHARE=400 - every 400th only, as in CI); arguments after --
+    desc: Every small schedule of two operations and a fault, about four processor hours (SHARE=400 - every 400th only, as in CI); arguments after --
     cmds: ['{{.PYTHON}} -m tests.simulations.small_worlds --jobs {{.JOBS}} --share {{.SHARE | default "1"}} {{.CLI_ARGS}}']
 
   walk:

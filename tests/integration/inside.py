@@ -36,16 +36,17 @@ async def run_on(cluster: TestCluster, index: int, call: Callable[[], Any]) -> A
     return await world._members[index].process.run(body())
 
 
-async def reset_connections(cluster: TestCluster, client: int) -> None:
-    """Reset every connection of a simulated client, so that it retries its calls."""
+async def reset_connections(cluster: TestCluster, index: int) -> None:
+    """Reset every connection of a simulated member or client, so that it retries its calls."""
     world: Any = cluster._world  # Any: the simulated world
 
     async def reset() -> None:
         for stream in list(world.world.network.streams):
-            if stream._local[0] == world._hosts[client]:
+            if stream._local[0] == world._hosts[index]:
                 stream.abort()
 
-    await world._clients[client].run(reset())
+    node = world._clients[index] if index in world._clients else world._members[index].process
+    await node.run(reset())
 
 
 @asynccontextmanager

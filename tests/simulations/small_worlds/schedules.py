@@ -103,6 +103,8 @@ FAULTS: Final = (
     "isolate,4,heal",
     "join,0.05,kill",
     "leave,0.01,kill-coordinator",
+    "reset,0.001,reset-owner",
+    "pause-copy,0.3,reset,0.1,resume,0.0005,isolate,4,heal",
 )
 
 FAULT_AT_MS: Final = tuple(round(0.1 * step, 1) for step in range(1, 51))

@@ -12,6 +12,7 @@ from cache.errors import CacheError
 from cache.testing import TestCluster
 from cache.testing.members import ClientHandle, MemberHandle
 from cache.testing.sim.world import ProcessKilledError
+from tests.integration.inside import reset_connections
 
 MOVES: Final = ("leave", "join", "restart")
 """Steps that take a while: the next one does not wait for their end."""
@@ -66,6 +67,8 @@ class Stage:
         - `restart`: the owner's host loses power, and starts again with what its disk has, if it has one;
         - `kill`, `kill-copy`, `kill-coordinator`: that member dies;
         - `pause`, `resume`: the owner stands still, and goes on;
+        - `pause-copy`: the first backup stands still until `resume`;
+        - `reset`, `reset-owner`: the connections of the first caller or of the owner are reset;
         - `mute`: requests of the first caller reach the owner, its answers are lost;
         - `alone`: what the owner sends to the copies is lost;
         - `isolate`: the owner and everybody else are cut off from each other;
@@ -95,9 +98,13 @@ class Stage:
             case "kill-coordinator":
                 if self.coordinator in (one.index for one in cluster.members):  # It may have left.
                     await cluster.kill(self.coordinator)
-            case "pause":
-                paused.append(owner)
-                await cluster.pause(owner)
+            case "pause" | "pause-copy":
+                paused.append(owner if step == "pause" else copies[0])
+                await cluster.pause(paused[-1])
+            case "reset" | "reset-owner":
+                await reset_connections(
+                    cluster, self.callers[0].index if step == "reset" else owner
+                )
             case "resume":
                 await cluster.resume(paused.pop())
             case "mute":
