@@ -111,4 +111,10 @@ DUMP_MUTATIONS: Final[tuple[Mutation, ...]] = (
         skip("spans_runs bool"),
         GUARD_TESTS,
     ),
+    Mutation(
+        "dumps: a row that was loaded after the last write is never outdated",
+        "writing:_last_load",
+        returns("0"),
+        f"{COUNTERS}::test_a_row_that_was_loaded_just_before_a_stop_can_be_outdated",
+    ),
 )

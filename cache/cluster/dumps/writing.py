@@ -7,6 +7,7 @@ import math
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from itertools import islice, zip_longest
+from operator import attrgetter
 from pathlib import Path
 from typing import BinaryIO, Final
 
@@ -18,6 +19,7 @@ from cache.cluster.dumps.folder import DumpFolder
 from cache.cluster.dumps.footprint import Footprint, footprint_of
 from cache.cluster.dumps.messages import GuardState, Share, Stage
 from cache.cluster.dumps.rules import DeleteHistory
+from cache.cluster.hlc import creation_timestamp
 from cache.cluster.membership.members import Member
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.partitions.table import Table
@@ -32,6 +34,9 @@ from cache.logs import GuardedLogger
 from cache.metrics import Metrics
 
 logger = GuardedLogger(__name__)
+
+Replicas = Mapping[int, PartitionReplica]
+"""The replicas of a dump, by partition."""
 
 BLOCK_BYTES: Final = 256 * 1024
 """Bytes written or read in one iteration of the event loop: approximately a millisecond of work."""
@@ -147,9 +152,7 @@ class DumpWriter:
             [], [Share(held, list(dumps), heir) for (dumps, heir), held in shares.items()]
         )
 
-    async def write(
-        self, replicas: Mapping[int, PartitionReplica], history: DeleteHistory, stage: Stage
-    ) -> int | None:
+    async def write(self, replicas: Replicas, history: DeleteHistory, stage: Stage) -> int | None:
         """Replace the loaded dumps with a new one; return its number of entries, or None if the disks fail.
 
         The dump goes to the first of the `dump_folders` that takes it.
@@ -163,7 +166,7 @@ class DumpWriter:
         self._folder.discard()  # Older dumps must go even if the new one cannot be written.
         now, name = self._folder.clock.monotonic(), dump_name(self._replication.member)
         owned, end = self._holdings(stage)
-        header = self._header(history, now, owned, has_entries=bool(replicas))
+        header = self._header(history, now, owned, replicas)
         replicas = dict(replicas)  # `end` describes these, and a new table may remove some.
         for folder, fallback in zip_longest(folders, folders[1:]):
             try:
@@ -182,9 +185,7 @@ class DumpWriter:
                 return count
         return None
 
-    async def _append_replicas(
-        self, file: BinaryIO, replicas: Mapping[int, PartitionReplica], now: float
-    ) -> int:
+    async def _append_replicas(self, file: BinaryIO, replicas: Replicas, now: float) -> int:
         """Write the entries and evictions of the replicas; return the number of entries."""
         count = 0
         for partition, replica in replicas.items():
@@ -201,7 +202,7 @@ class DumpWriter:
         return count
 
     def _header(
-        self, history: DeleteHistory, now: float, owned: list[int], *, has_entries: bool
+        self, history: DeleteHistory, now: float, owned: list[int], replicas: Replicas
     ) -> Header:
         clock, awaited = self._folder.clock, self._folder.awaited
         timestamp = self._replication.hlc.last
@@ -218,7 +219,7 @@ class DumpWriter:
             owned=[] if awaited.is_waiting(now) else owned,
             others=sorted(self.this_run),
             awaited=awaited.report(now),
-            footprint=self._footprint if has_entries else Footprint(),
+            footprint=self._footprint if replicas else Footprint(),
             hlc=timestamp,
             runs=runs,
             agreed=agreed,
@@ -226,22 +227,32 @@ class DumpWriter:
             stalled_seconds=0.0 if stalls.may_be_outlived else max(0.0, stalls.seconds),
             has_majority=has_majority,
             expects_late_dumps=now < self._replication.late_dumps_until,
-            counters=self._guard_state(now, agreed, has_entries=has_entries),
+            counters=self._guard_state(now, agreed, replicas),
             span=history.span_at(
                 now, self._config.tombstone_lifetime, agreed if has_majority else None
             ),
         )
 
-    def _guard_state(self, now: float, agreed: float, *, has_entries: bool) -> GuardState:
+    def _guard_state(self, now: float, agreed: float, replicas: Replicas) -> GuardState:
         """Return the state of the `CounterGuard` for a dump. Its entries are outdated if a member stays."""
         state = self._folder.guard_state(self._membership.local())
-        if has_entries:
-            state = replace(state, last_hlc=self._replication.hlc.last)
-        if has_entries and not all(one.leaving for one in other_data_members(self._membership)):
+        if replicas:
+            state = replace(state, last_hlc=max(self._replication.hlc.last, _last_load(replicas)))
+        if replicas and not all(one.leaving for one in other_data_members(self._membership)):
             return replace(state, outdated_before=math.nextafter(agreed, math.inf))
         if self.served_at > -math.inf:
             return replace(state, outdated_before=agreed - (now - self.served_at))
         return state
+
+
+def _last_load(replicas: Replicas) -> int:
+    """Return the timestamp of the latest loaded or touched entry, or 0. The hybrid clock may be earlier.
+
+    A backup's clock does not observe loads, and each `touch` adds a millisecond to an entry's version.
+    """
+    maps = (one.entries(name) for one in replicas.values() for name in one.map_names())
+    origins = (max(map(attrgetter("origin"), entries.values())) for entries in maps)
+    return creation_timestamp(0, max(origins, default=0))
 
 
 def _effect_of_failure(fallback: Path | None, *, has_entries: bool) -> str:

@@ -564,6 +564,37 @@ def test_no_outdated_sum_replaces_a_write_through_row(tmp_path: Path) -> None:
     run_cluster(scenario, size=0, partition_count=18, stores=stores)
 
 
+@pytest.mark.parametrize("last_call", ["get", "touch"])
+def test_a_row_that_was_loaded_just_before_a_stop_can_be_outdated(
+    tmp_path: Path, last_call: str
+) -> None:
+    """Host 2 misses a run. Its dump has rows that other owners loaded after its own last timestamp."""
+    store = RecordingStore(compares=True)
+    store.rows.update(dict.fromkeys(range(30), 100))
+
+    async def scenario(cluster: TestCluster) -> None:
+        await add_hosts(cluster, tmp_path, 3)
+        peers, shop = [one.address for one in cluster.members], cluster.member(0).map("shop")
+        for key in range(30):
+            await cluster.sleep(0.01)
+            await shop.get(key)
+            if last_call == "touch":
+                await shop.touch(key, 3600)
+        await asyncio.gather(*map(cluster.remove_member, range(3)))
+        await asyncio.gather(*(cluster.restart(index, peers=peers) for index in (0, 1)))
+        assert {101} == await _increment_all(cluster.member(0))
+        for index in (0, 1):
+            await cluster.remove_member(index)
+        for index in (0, 2):
+            await cluster.restart(index, peers=peers)
+        await cluster.sleep(3.0)
+
+        assert {102, NoQuorumError} == await _increment_all(cluster.member(0))
+
+    stores = {"shop": StoreConfig(store=store, write="through")}
+    run_cluster(scenario, size=0, partition_count=18, stores=stores)
+
+
 @pytest.mark.parametrize("ttl", [None, 60.0])
 @pytest.mark.parametrize("write", ["behind", "through"])
 def test_no_absent_or_outdated_counter_replaces_a_row(
