@@ -21,7 +21,7 @@ from cache.testing.cluster import TestCluster
 from cache.testing.history import Operation, Outcome
 from tests.simulations.campaign.checkers import Violations, check_ownership
 from tests.simulations.campaign.clients import place_of
-from tests.simulations.campaign.history import DELETE, GET, SET, History
+from tests.simulations.campaign.history import DELETE, GET, SET, History, Span
 from tests.simulations.campaign.load import Caller, Load
 from tests.simulations.campaign.schedule import Fault, Schedule, draw
 
@@ -73,7 +73,8 @@ class Tight(Load):
         super().__init__(cluster, history, seed, pace=pace)
         self._keys = [f"{name}/{number}" for name in MAPS for number in range(KEYS_PER_MAP)]
         self._counts: Counter[str] = Counter()
-        self._overloads: Violations = []
+        self._overloads: list[tuple[int, Span, OverloadedError]] = []
+        """The caller, time and error of each write that gave up on a full member."""
 
     def keys(self) -> list[str]:
         """Return every key."""
@@ -107,14 +108,24 @@ class Tight(Load):
             # The owner keeps the result of `get_and_set` for a retry, which also takes memory.
             write = entries.get_and_set if action < 0.4 else entries.set
             padded = str(value).ljust(rng.choice(SIZES))
-            await self._record(key, value, self._watch(write(key, padded)), member.index)
+            watched = self._watch(write(key, padded), member.index)
+            await self._record(key, value, watched, member.index)
 
-    async def _watch(self, write: Awaitable[object]) -> None:
+    async def _watch(self, write: Awaitable[object], caller: int) -> None:
+        began_at = self._cluster.now()
         try:
             await write
         except OverloadedError as error:
-            self._overloads.append(f"a write failed at {self._cluster.now():.3f}: {error}")
+            self._overloads.append((caller, Span(began_at, self._cluster.now()), error))
             raise
+
+    def _check_overloads(self) -> Violations:
+        """No write gives up on a full member, unless its caller's own stall used up its time to retry."""
+        return [
+            f"a write through member {caller} failed at {span.end:.3f}: {error}"
+            for caller, span, error in self._overloads
+            if not self._history.was_stalled(caller, span.start, span.end)
+        ]
 
     async def read(self, key: str, member: Caller) -> bool:
         """Read one key through one member; return whether the read succeeded."""
@@ -143,7 +154,7 @@ class Tight(Load):
         await self._cluster.sleep(1.0)  # No write waits for its evictions in other partitions.
         for member in self._cluster.members:
             self._counts["evicted"] += int((await member.inspect("stats"))["replication.evicted"])
-        return violations + self._overloads
+        return violations + self._check_overloads()
 
     async def _fits(self) -> bool:
         """Return whether every member holds at most its limit, plus one value for each owner."""
