@@ -123,7 +123,7 @@ class Cache(ABC, Generic[V]):
 
         Raises:
             KeyError: the key is absent and `initial` is None. Nothing was stored.
-            WrongTypeError: the value is not an integer, or the sum does not fit in 64 bits.
+            WrongTypeError: the value or `delta` is not an integer, or the sum does not fit in 64 bits.
         """
 
     async def decr(

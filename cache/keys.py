@@ -66,8 +66,10 @@ def add_whole(start: object, delta: int) -> int:
     """Return the sum of two integers, by the rules of `incr`.
 
     Raises:
-        WrongTypeError: `start` is not an integer, or the sum does not fit in 64 bits.
+        WrongTypeError: `start` or `delta` is not an integer, or the sum does not fit in 64 bits.
     """
+    if type(delta) is not int and not isinstance(delta := without_numpy(delta), int):
+        raise WrongTypeError(f"delta={delta!r:.80}: incr needs whole numbers")
     if type(start) is not int:
         start = without_numpy(start)
     if not isinstance(start, int) or isinstance(start, bool):

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import math
+from decimal import Decimal
+from fractions import Fraction
 from typing import Any, cast
 
 import pytest
@@ -584,6 +586,14 @@ async def test_incr_without_an_initial_value_creates_no_key(every: Subject) -> N
         await every.cache.incr("n", initial=None)
 
     assert not await every.cache.exists("n")
+
+
+@pytest.mark.parametrize("delta", [Decimal("1.5"), Fraction(1, 2), "1", None], ids=repr)
+async def test_incr_names_a_delta_that_it_cannot_add(every: Subject, delta: Any) -> None:
+    with pytest.raises(WrongTypeError, match=r"delta=.*: incr needs"):
+        await every.cache.incr("n", delta)
+
+    assert await every.cache.get("n") is None
 
 
 async def test_incr_without_an_initial_value_changes_a_present_key(keeping: Subject) -> None:

@@ -21,8 +21,9 @@ from cache.cluster.owner.builtin import (
 from cache.cluster.routing.access import MapAccess
 from cache.codec import decode_value, encode_value
 from cache.durations import Default
-from cache.errors import ConfigError, ProcessorError
+from cache.errors import ConfigError, ProcessorError, WrongTypeError
 from cache.keys import Key, Ttl
+from cache.msgpack_extensions import without_numpy
 from cache.remote_errors import unpack_error
 
 Condition = tuple[str, Any]
@@ -92,6 +93,9 @@ class Updates:
         self, key: Key, delta: float, initial: float | None, seconds: float
     ) -> float | None:
         """Add to a number; return the sum, or None for an absent key without `initial`."""
+        delta = without_numpy(delta)
+        if not isinstance(delta, (int, float)):
+            raise WrongTypeError(f"delta={delta!r:.80}: incr needs an int or a float")
         return cast("float | None", await self.execute(key, ADD_FLOAT, (delta, initial), seconds))
 
     def lifetime(self, ttl: Ttl, expire_at: float | datetime | None, *, keep_ttl: bool) -> float:
