@@ -102,8 +102,16 @@ DUMP_MUTATIONS: Final[tuple[Mutation, ...]] = (
     Mutation(
         "dumps: the last of two with one time decides which entries are outdated",
         "CounterGuard.note_dump",
-        assign("max", "writer.last_hlc"),
+        after(
+            "last_hlc last_load", "self._found.get(written_at, set()).intersection_update({writer})"
+        ),
         GUARD_TESTS,
+    ),
+    Mutation(
+        "dumps: a touched row makes later writes outdated",
+        "Guarded.is_outdated",
+        assign("outdated_hlc outdated_load", "self.outdated_load"),
+        f"{COUNTERS}::test_touches_in_an_outdated_dump_make_no_later_write_outdated",
     ),
     Mutation(
         "dumps: every later guard needs those of two runs",

@@ -44,8 +44,8 @@ class CounterGuard:
         """The `folder_id` of each member whose dump may be missing, or its member id if that is unknown."""
         self._spans_runs = False
         self._outdated_before = 0.0
-        self._last_hlc: dict[float, int] = {}
-        """The `GuardState.last_hlc` of each found dump, by the agreed time of its writing."""
+        self._found: dict[float, set[GuardState]] = {}
+        """The state in each found dump that has entries, by the agreed time of its writing."""
         self._loaded_at: dict[float, float] = {}
         """The agreed time at which each of those dumps was loaded."""
         self._loaded: set[int] = set()
@@ -65,6 +65,7 @@ class CounterGuard:
             guarded=tuple(sorted(self.guarded.partitions)),
             outdated_before=self._outdated_before,
             outdated_hlc=self.guarded.outdated_hlc,
+            outdated_load=self.guarded.outdated_load,
             spans_runs=self._spans_runs,
             folders=tuple(sorted(self.folders)),
             loaded=tuple(sorted(self._loaded)),
@@ -80,26 +81,28 @@ class CounterGuard:
             self.folders.update(other.folders)
             self._spans_runs |= other.spans_runs
             self._outdated_before = max(self._outdated_before, other.outdated_before)
-            outdated = (
-                hlc
-                for written_at, hlc in self._last_hlc.items()
-                if written_at < self._outdated_before < self._loaded_at.get(written_at, math.inf)
-            )
-            guarded = self.guarded
-            guarded.outdated_hlc = max(guarded.outdated_hlc, other.outdated_hlc, *outdated)
+            self._outdate(other.outdated_hlc, other.outdated_load)
+            for written_at, dumps in self._found.items():
+                if written_at < self._outdated_before < self._loaded_at.get(written_at, math.inf):
+                    for dump in dumps:
+                        self._outdate(dump.last_hlc, dump.last_load)
+
+    def _outdate(self, last_hlc: int, last_load: int) -> None:
+        guarded = self.guarded
+        guarded.outdated_hlc = max(guarded.outdated_hlc, last_hlc)
+        guarded.outdated_load = max(guarded.outdated_load, last_load, last_hlc)
 
     def note_dump(self, writer: GuardState, written_at: float) -> None:
         """Record the state in a dump that this member has found, and the agreed time of its writing."""
-        if writer.last_hlc:
-            earlier = self._last_hlc.get(written_at, 0)
-            self._last_hlc[written_at] = max(earlier, writer.last_hlc)
+        if writer.last_hlc or writer.last_load:
+            self._found.setdefault(written_at, set()).add(writer)
         self.merge(writer, is_starting=True)
         self._spans_runs |= bool(writer.guarded)
         self._former_ids.add(writer.folder)
 
     def note_loaded(self, shares: Iterable[Share], written_at: float, now: float) -> None:
         """Record the shares of a dump whose entries have reached their owners. Both times are agreed ones."""
-        if written_at in self._last_hlc:
+        if written_at in self._found:
             self._loaded_at[written_at] = now
         if whole := {p for share in shares if share.heir is None for p in share.partitions}:
             self._loaded |= whole

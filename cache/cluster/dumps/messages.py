@@ -59,7 +59,11 @@ class GuardState(msgspec.Struct, frozen=True, array_like=True):
     outdated_hlc: int = 0
     """See `Guarded.outdated_hlc`."""
     last_hlc: int = 0
-    """The latest timestamp of the entries in the dump that has this state; 0 without entries."""
+    """The latest timestamp of the writes in the dump that has this state; 0 without entries."""
+    outdated_load: int = 0
+    """See `Guarded.outdated_load`."""
+    last_load: int = 0
+    """The latest timestamp of the loaded rows in that dump; 0 without any."""
 
 
 class FetchProgress(WireMessage, frozen=True, tag=55):
@@ -69,6 +73,8 @@ class FetchProgress(WireMessage, frozen=True, tag=55):
     """The requester's `folder_id`."""
     outdated_hlc: int = 0
     """The requester's `Guarded.outdated_hlc`."""
+    outdated_load: int = 0
+    """The requester's `Guarded.outdated_load`."""
 
 
 class StartProgress(WireMessage, frozen=True, tag=56):

@@ -615,9 +615,9 @@ class Dumps:
                 logger.info("dumps.put_off path=%s error=%s", dump.path, error)
 
     async def _announce_outdated(self) -> bool:
-        """Send `FetchProgress.outdated_hlc` to every data member; return whether all have responded.
+        """Send the timestamps of outdated dumps to every data member; return whether all have responded.
 
-        Owners must receive that timestamp before the entries of a dump, or they increment outdated sums.
+        Owners must receive those timestamps before the entries of a dump, or they increment outdated sums.
         """
         if not (self.folder.found and self._replication.guarded.partitions):
             return True
@@ -801,7 +801,9 @@ class Dumps:
         self._replication.partitions.stalls.check_not_outlived()  # `resume` may change the history.
         if peer.member is not None:
             self._note_folder(peer.member, message.folder)
-            news = GuardState(outdated_hlc=message.outdated_hlc)
+            news = GuardState(
+                outdated_hlc=message.outdated_hlc, outdated_load=message.outdated_load
+            )
             self.folder.counters.merge(news, is_starting=False)
         has_served = self._stage in (Stage.SERVING, Stage.MIGRATING)
         if self.folder.is_only_host and has_served and self._replication.stalled:
@@ -872,7 +874,8 @@ class Dumps:
         """
         sent_at = self._clock.monotonic()
         folder = folder_id(self._membership.local(), self.folder.path)
-        request = FetchProgress(folder, self._replication.guarded.outdated_hlc)
+        guarded = self._replication.guarded
+        request = FetchProgress(folder, guarded.outdated_hlc, guarded.outdated_load)
         try:
             response = await self._replication.rpc.call(
                 address, request, timeout=PROGRESS_TIMEOUT, anybody=anybody

@@ -237,7 +237,9 @@ class DumpWriter:
         """Return the state of the `CounterGuard` for a dump. Its entries are outdated if a member stays."""
         state = self._folder.guard_state(self._membership.local())
         if replicas:
-            state = replace(state, last_hlc=max(self._replication.hlc.last, _last_load(replicas)))
+            state = replace(
+                state, last_hlc=self._replication.hlc.last, last_load=_last_load(replicas)
+            )
         if replicas and not all(one.leaving for one in other_data_members(self._membership)):
             return replace(state, outdated_before=math.nextafter(agreed, math.inf))
         if self.served_at > -math.inf:

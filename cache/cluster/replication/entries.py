@@ -247,8 +247,13 @@ class Guarded:
 
     partitions: set[int] = field(default_factory=set)
     outdated_hlc: int = 0
-    """The latest timestamp in the outdated dumps that members have found; 0 without any."""
+    """The latest timestamp of a write in the outdated dumps that members have found; 0 without any."""
+    outdated_load: int = 0
+    """Their latest timestamp including loads. Frequent touches put it ahead of the clock of new writes."""
 
     def is_outdated(self, entry: Entry | None) -> bool:
         """Return whether an entry of a guarded partition may be from an outdated dump."""
-        return entry is not None and creation_timestamp(*entry.version) <= self.outdated_hlc
+        if entry is None:
+            return False
+        latest = self.outdated_hlc if entry.origin < LOADED else self.outdated_load
+        return creation_timestamp(*entry.version) <= latest

@@ -19,6 +19,7 @@ from cache.cluster.dumps.file import dumps_in, open_locked
 from cache.cluster.dumps.folder import Dump
 from cache.cluster.dumps.loading import DumpLoader
 from cache.cluster.dumps.messages import FetchProgress
+from cache.cluster.hlc import COUNTER_BITS, loaded_above
 from cache.cluster.ids import PROCESS_TAG, Address
 from cache.cluster.owner.builtin import ADD_FLOAT, INCREMENTS
 from cache.cluster.resp.processors import PROCESSORS
@@ -593,6 +594,39 @@ def test_a_row_that_was_loaded_just_before_a_stop_can_be_outdated(
 
     stores = {"shop": StoreConfig(store=store, write="through")}
     run_cluster(scenario, size=0, partition_count=18, stores=stores)
+
+
+def test_touches_in_an_outdated_dump_make_no_later_write_outdated(tmp_path: Path) -> None:
+    """The version of the touched row is a minute ahead of the clock. Host 2 then misses a run."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await add_hosts(cluster, tmp_path, 3)
+        peers = [one.address for one in cluster.members]
+        await cluster.member(0).map("rows").get("hot")
+        await cluster.member(0).map("rows").touch("hot", 3600)
+        await asyncio.gather(*map(cluster.remove_member, range(3)))
+        await asyncio.gather(*(cluster.restart(index, peers=peers) for index in (0, 1)))
+        for index in (0, 1):
+            await cluster.remove_member(index)
+        for index in (0, 2):
+            await cluster.restart(index, peers=peers)
+        await cluster.sleep(3.0)
+        assert NoQuorumError in await _increment_all(cluster.member(0))
+
+        await cluster.member(0).map("shop").set_many(dict.fromkeys(range(30), 5))
+
+        assert {6} == await _increment_all(cluster.member(0))
+
+    store = RecordingStore(compares=True)
+    store.rows["hot"] = 1
+    stores = {"rows": StoreConfig(store=store, write="through")}
+    with patch("cache.cluster.replication.entries.loaded_above", _a_minute_ahead):
+        run_cluster(scenario, size=0, partition_count=18, stores=stores, replica_count=2)
+
+
+def _a_minute_ahead(held: tuple[int, int] | None, timestamp: int, loader: int) -> tuple[int, int]:
+    """Return the version that 60,000 touches at one instant would give."""
+    return loaded_above(held, timestamp + (60_000 << COUNTER_BITS), loader)
 
 
 @pytest.mark.parametrize("ttl", [None, 60.0])
