@@ -202,7 +202,7 @@ WRITE_MUTATIONS: Final[tuple[Mutation, ...]] = (
     Mutation(
         "roll back a write that a later, confirmed one has replaced",
         "Ownership._newest_first",
-        skip("staying overtaken_by"),
+        skip("staying followed_by"),
         "tests/integration/cluster/test_overdue_writes.py"
         "::test_no_rollback_undoes_a_write_that_was_confirmed_before_an_earlier_one",
     ),

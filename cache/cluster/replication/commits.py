@@ -335,7 +335,7 @@ class Commits:
                 if (batch := batches.get(held_by)) is None or batch.is_full:
                     if batch is not None:
                         self._send_batches(batches)
-                    deadline = self._clock.monotonic() + self._timeout  # It orders resent writes.
+                    deadline = self._clock.monotonic() + self._timeout
                     rest = (expires_at, deadline, self._confirmed, self._split, first)
                     batch = batches[held_by] = PendingBatch(map_name, held_by, *rest)
                     written.batches.append(batch)

@@ -48,7 +48,10 @@ BATCH_BYTES_MAX: Final = 64 * 1024
 """Bytes of values that fill a message. A larger value is sent by itself."""
 
 _SERIALS: Final = itertools.count(1, BATCH_MAX)
-"""Numbers the writes in the order in which they are applied. Each step has room for the parts of a batch."""
+"""Numbers the writes in the order in which they are applied. Each step has room for the parts of a batch.
+
+The members of a process can share it, because only the order of one member's serials matters.
+"""
 
 Change = tuple[str, bytes, Entry]
 """(map name, key, entry)."""
@@ -404,7 +407,9 @@ class PendingBatch:
             for place, ownership in enumerate(self.ownerships):
                 (pending := ownership.pending).pop(self, None)
                 if pending and next(iter(pending)).serial < self.serial:
-                    ownership.note_overtaking(self.serial + place, (self.map, self.keys[place]))
+                    ownership.note_confirmed_early(
+                        self.serial + place, (self.map, self.keys[place])
+                    )
             self._ended(self)
             self._end()
 
@@ -483,6 +488,7 @@ class Ownership:
     """State of one partition on its owner."""
 
     __slots__ = (
+        "confirmed_early",
         "dropped_count",
         "epoch",
         "fence",
@@ -494,7 +500,6 @@ class Ownership:
         "joined",
         "merged_maps",
         "overdue_count",
-        "overtaking",
         "partition",
         "pending",
         "quorum_of",
@@ -541,7 +546,7 @@ class Ownership:
         self.pending: dict[Unconfirmed, None] = {}
         """Unconfirmed writes, in the order in which they were applied."""
         replica.pending = self.pending
-        self.overtaking: deque[tuple[int, Key]] = deque()
+        self.confirmed_early: deque[tuple[int, Key]] = deque()
         """The serial and each key of the writes that have left `pending` before an earlier one."""
         self.overdue_count = 0
         """Number of pending writes that have timed out."""
@@ -690,23 +695,23 @@ class Ownership:
                 self.remove_pending(pending)
 
     def remove_pending(self, write: PendingWrite, *, is_undone: bool = False) -> None:
-        """Remove a write from `pending`, and end its pins."""
+        """Remove a write from `pending`, and end its pins. With `is_undone`, it protects no earlier write."""
         stays = self.pending.pop(write, self) is None and not is_undone
         if not self.pending:
-            self.overtaking.clear()
+            self.confirmed_early.clear()
         elif stays and next(iter(self.pending)).serial < write.serial:
             for name, key, _ in write.applied:
-                self.note_overtaking(write.serial, (name, key))
+                self.note_confirmed_early(write.serial, (name, key))
         if write.pinned and self.replica.pins is not None:
             self.replica.pins.remove(write.pinned)
             write.pinned = ()
 
-    def note_overtaking(self, serial: int, key: Key) -> None:
+    def note_confirmed_early(self, serial: int, key: Key) -> None:
         """Record that a write of `key` stays in effect, and has left `pending` before an earlier write."""
         oldest = next(iter(self.pending)).serial
-        while self.overtaking and self.overtaking[0][0] < oldest:
-            self.overtaking.popleft()
-        self.overtaking.append((serial, key))
+        while self.confirmed_early and self.confirmed_early[0][0] < oldest:
+            self.confirmed_early.popleft()
+        self.confirmed_early.append((serial, key))
 
     def writes(self) -> list[PendingWrite]:
         """Split all pending batches, and return the pending writes."""
@@ -768,18 +773,18 @@ class Ownership:
     def overdue(self, map_name: str) -> Overdue:
         """Return the overdue writes of values to a map that no acknowledged write of their key has followed.
 
-        The repetition for a retry does not count, because it replaces nothing. `abandon` recognizes it by
-        its unchanged `before`, and would otherwise discard the record of an acknowledged operation.
+        An overdue repetition for a retry is not returned, because it replaces nothing. `abandon` recognizes
+        it by its unchanged `before`, and would otherwise discard the record of an acknowledged operation.
         """
         found: Overdue = {}
         if not self.overdue_count:
             return found
-        overtaken_by = self._last_overtaking()
+        followed_by = self._last_confirmed_early()
         for write in self.writes():
             for index, (name, key, entry) in enumerate(write.applied):
                 if name != map_name or entry.value is None:
                     continue
-                if overtaken_by.get((name, key), 0) > write.serial:
+                if followed_by.get((name, key), 0) > write.serial:
                     continue
                 if write.is_overdue and entry is not write.before[index]:
                     found.setdefault(key, (write, index))
@@ -798,7 +803,7 @@ class Ownership:
                 self._undo(pending)
             pending.fail(error)
         for pending in self.writes():
-            self.remove_pending(pending)
+            self.remove_pending(pending, is_undone=True)
 
     def roll_back(self) -> list[PendingWrite]:
         """Roll back the unacknowledged writes, and return them without notifying their waiters.
@@ -844,18 +849,18 @@ class Ownership:
         It can also be the repetition for a retry, which acknowledges the earlier write itself.
         """
         staying: set[Key] = set()
-        overtaken_by = self._last_overtaking()
+        followed_by = self._last_confirmed_early()
         for pending in reversed(self.writes()):
             keys = [(name, key) for name, key, _ in pending.applied]
-            staying.update(key for key in keys if overtaken_by.get(key, 0) > pending.serial)
+            staying.update(key for key in keys if followed_by.get(key, 0) > pending.serial)
             is_acknowledged = pending.is_over and pending.error is None
             if stays := is_acknowledged or not staying.isdisjoint(keys):
                 staying.update(keys)
             yield pending, not (stays or pending.is_over)
 
-    def _last_overtaking(self) -> dict[Key, int]:
-        """Return the highest serial of each key in `overtaking`."""
-        return {key: serial for serial, key in sorted(self.overtaking)}
+    def _last_confirmed_early(self) -> dict[Key, int]:
+        """Return the highest serial of each key in `confirmed_early`."""
+        return {key: serial for serial, key in sorted(self.confirmed_early)}
 
     def _undo(self, pending: PendingWrite) -> None:
         """Restore the entries that a write replaced, and discard its operation records.

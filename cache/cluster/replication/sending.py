@@ -13,8 +13,9 @@ timeout does not end that, because a caller may have a longer one; see `Sender._
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from functools import partial
+from operator import attrgetter
 from typing import Final
 
 from msgspec.structs import replace
@@ -597,7 +598,8 @@ class Sender:
             self._schedule_backlog(holder)
             return
         self._flush(holder)  # The writes of this loop iteration belong behind the backlog.
-        for pending in _in_commit_order(self._backlog.pop(holder)):
+        # A later write may have failed or been held back first.
+        for pending in sorted(self._backlog.pop(holder), key=attrgetter("serial")):
             self._resend(holder, pending)
 
     def _awaits_link(self, holder: MemberId) -> bool:
@@ -680,16 +682,3 @@ def _without_values(write: Replicate) -> Replicate:
     """Return a message that only corrects the times to live of a write that its holder has."""
     entries = [replace(one, value=b"") for one in write.entries if one.value is not None]
     return Replicate(write.partition, write.epoch, entries, [], [], only_ttls=True)
-
-
-def _in_commit_order(writes: Collection[PendingWrite]) -> list[PendingWrite]:
-    """Sort a backlog, because a later write may have failed or been held back first.
-
-    Deadlines rise with each commit. If two are equal, the order in `Ownership.pending` decides.
-    """
-    places = {
-        pending: place
-        for ownership in dict.fromkeys(write.ownership for write in writes)
-        for place, pending in enumerate(ownership.pending)
-    }
-    return sorted(writes, key=lambda write: (write.deadline, places.get(write, -1)))

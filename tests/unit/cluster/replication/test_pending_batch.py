@@ -260,4 +260,45 @@ def test_a_write_that_stays_pending_retains_only_the_keys_of_later_writes() -> N
         alone(ownership, b"b", timestamp + 1).confirm(B)
         earlier = later
 
-    assert 1 == len(ownership.overtaking)
+    assert 1 == len(ownership.confirmed_early)
+
+    earlier.confirm(B)
+
+    assert not ownership.confirmed_early
+
+
+def test_a_confirmed_part_of_a_batch_protects_only_the_earlier_parts_of_its_key() -> None:
+    ownership = owning(1, B)
+    parts = write(*[(ownership, b"a")] * 3, timestamp=10)[0].take_apart()
+    ownership.replica.operations.recent.update({part.operation: b"a" for part in parts})
+    parts[1].confirm(B)
+
+    ownership.abandon(ERROR)
+
+    assert [1, 2] == list(ownership.replica.operations.recent)
+    assert {b"a": 11} == {key: one.hlc for key, one in ownership.replica.entries("m").items()}
+
+
+def test_a_pending_write_stays_between_two_that_were_confirmed_in_reverse_order() -> None:
+    ownership = owning(1, B)
+    alone(ownership, b"b", 1)
+    first, second, third = (alone(ownership, b"a", timestamp) for timestamp in (2, 3, 4))
+    second.operation = 7
+    ownership.replica.operations.recent[7] = b"a"
+    third.confirm(B)
+    first.confirm(B)
+
+    ownership.abandon(ERROR)
+
+    assert [7] == list(ownership.replica.operations.recent)
+
+
+def test_a_write_that_was_rolled_back_protects_no_imported_write() -> None:
+    ownership = owning(1, B)
+    alone(ownership, b"a", 1).is_imported = True
+    alone(ownership, b"a", 2)
+    ownership.roll_back()
+
+    ownership.abandon(ERROR)
+
+    assert ownership.replica.entry("m", b"a") is None
