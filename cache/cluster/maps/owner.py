@@ -403,7 +403,8 @@ class MapOwner:
         if ownership.pending and replica.watermarks():
             changes += self._repeated_evictions(ownership, name, keys, changes)
         record = OperationRecord(message.operation, name, b"", pack_reply(reply))
-        pending = self._commits.commit(ownership, changes, [record])
+        if (pending := self._commits.commit(ownership, changes, [record])) is not None:
+            pending.read = [(name, key) for key in keys]
         for _, key, _ in changes:
             self._leases.outdate((message.partition, name, key))
         return reply if pending is None else after(reply, pending)

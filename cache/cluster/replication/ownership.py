@@ -99,6 +99,7 @@ class PendingWrite:
         "operations",
         "ownership",
         "pinned",
+        "read",
         "records_before",
         "repeats",
         "serial",
@@ -137,6 +138,8 @@ class PendingWrite:
         self.evicted = evicted
         self.pinned: Sequence[Key] = ()
         """The keys that must not be evicted while this write is pending; see `pins.py`."""
+        self.read: Sequence[Key] = ()
+        """The keys that a transaction has read. If it stays in effect, so must their earlier writes."""
         self.merging = merging
         self.is_imported = False
         """Whether the changes are from a replica or a dump. Another owner may have acknowledged them."""
@@ -190,6 +193,10 @@ class PendingWrite:
         self._ended(self)
         for ended in self._watchers:
             ended(error)
+
+    def applied_keys(self) -> list[Key]:
+        """Return the keys of `applied`."""
+        return [(name, key) for name, key, _ in self.applied]
 
     def changes_key(self, map_name: str, key: bytes) -> bool:
         """Return whether this write changes `key`. Merges of earlier versions do not count."""
@@ -700,8 +707,8 @@ class Ownership:
         if not self.pending:
             self.confirmed_early.clear()
         elif stays and next(iter(self.pending)).serial < write.serial:
-            for name, key, _ in write.applied:
-                self.note_confirmed_early(write.serial, (name, key))
+            for key in (*write.applied_keys(), *write.read):
+                self.note_confirmed_early(write.serial, key)
         if write.pinned and self.replica.pins is not None:
             self.replica.pins.remove(write.pinned)
             write.pinned = ()
@@ -851,11 +858,11 @@ class Ownership:
         staying: set[Key] = set()
         followed_by = self._last_confirmed_early()
         for pending in reversed(self.writes()):
-            keys = [(name, key) for name, key, _ in pending.applied]
+            keys = pending.applied_keys()
             staying.update(key for key in keys if followed_by.get(key, 0) > pending.serial)
             is_acknowledged = pending.is_over and pending.error is None
             if stays := is_acknowledged or not staying.isdisjoint(keys):
-                staying.update(keys)
+                staying.update(keys, pending.read)
             yield pending, not (stays or pending.is_over)
 
     def _last_confirmed_early(self) -> dict[Key, int]:

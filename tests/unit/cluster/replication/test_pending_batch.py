@@ -302,3 +302,48 @@ def test_a_write_that_was_rolled_back_protects_no_imported_write() -> None:
     ownership.abandon(ERROR)
 
     assert ownership.replica.entry("m", b"a") is None
+
+
+@pytest.mark.parametrize("is_pending", [False, True])
+@pytest.mark.parametrize("use", ["changes", "reads"])
+def test_an_acknowledged_transaction_protects_the_earlier_writes_of_all_its_keys(
+    use: str, *, is_pending: bool
+) -> None:
+    """The transaction stays pending if a second backup has yet to confirm it."""
+    ownership = owning(1, B, C)
+    earlier = alone(ownership, b"b", 1)
+    ownership.replica.operations.recent[7], earlier.operation = b"b", 7
+    transaction = alone(ownership, b"a", 2)
+    if use == "reads":
+        transaction.read = [("m", b"b")]
+    else:
+        transaction.applied = [*transaction.applied, *earlier.applied]
+    transaction.needed, transaction.waits_for_all = 1, False
+    for backup in (B,) if is_pending else (B, C):
+        transaction.confirm(backup)
+
+    ownership.abandon(ERROR)
+
+    assert [7] == list(ownership.replica.operations.recent)
+
+
+def test_a_confirmed_batch_protects_the_earlier_writes_of_all_its_keys() -> None:
+    ownership = owning(1, B)
+    alone(ownership, b"b", 1).operation = 7
+    ownership.replica.operations.recent[7] = b"b"
+    write((ownership, b"a"), (ownership, b"b"))[0].confirm(B)
+
+    ownership.abandon(ERROR)
+
+    assert [7] == list(ownership.replica.operations.recent)
+
+
+def test_only_a_later_confirmed_write_hides_an_overdue_one() -> None:
+    ownership = owning(1, B)
+    alone(ownership, b"c", 1)
+    alone(ownership, b"a", 2).confirm(B)
+    for key, timestamp in ((b"a", 3), (b"b", 4)):
+        alone(ownership, key, timestamp).time_out(ERROR)
+    alone(ownership, b"b", 5).confirm(B)
+
+    assert [b"a"] == list(ownership.overdue("m"))
