@@ -98,7 +98,8 @@ def _read(path: Path, file: BinaryIO) -> Iterator[Record]:
         if not begins_with(file, FIRST_LINE):
             return
     logger.warning(
-        "dumps.torn path=%s reason=%r: %d of %d bytes were read, the other entries are lost",
+        "dumps.torn path=%s reason=%r: %d of %d bytes were read, and the dump's end is missing."
+        " The entries after those bytes are lost, unless another dump or member has them",
         *(path, reason, intact_bytes, os.fstat(file.fileno()).st_size),
     )
 
