@@ -67,6 +67,13 @@ class Presence(ABC):
     def record_table(self, version: int) -> None:  # noqa: B027  (optional)
         """Called when the node begins to use a partition table. Must not raise."""
 
+    def mark_replaced(self, versions: Mapping[Address, int]) -> None:  # noqa: B027  (optional)
+        """Omit these paused members from every `find` on this host, until they resume. Must not raise.
+
+        Args:
+            versions: a part of the result of `running`.
+        """
+
     def hold_starts(self, known: Collection[Address]) -> bool:
         """Keep other processes of this host from starting until `withdraw`.
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -115,6 +115,10 @@ class Finder:
     def record_table(self, version: int) -> None:
         """Notify the discovery that the node begins to use a partition table."""
         self._presence.record_table(version)
+
+    def mark_replaced(self, versions: Mapping[Address, int]) -> None:
+        """Keep the starts on this host from waiting for paused members; see `Presence.mark_replaced`."""
+        self._presence.mark_replaced(versions)
 
     def hold_starts(self, known: Collection[Address]) -> bool:
         """Keep other processes of this host from starting; see `Presence.hold_starts`.

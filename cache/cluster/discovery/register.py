@@ -7,6 +7,7 @@ Each application has a folder inside a private folder (`private.py`):
     addresses         the last IP addresses of the names in `peers`
     <id>.joining      a process that listens and is looking for the cluster
     <id>.member       the same file, once the process is in the cluster
+    <id>.N.replaced   marks a paused member whose entries up to its table N the others have
     <id>.sock         the Unix socket on which the process accepts streams
     *.dump            entries of the last members to leave, see `cache.cluster.dumps`
 
@@ -31,7 +32,7 @@ import secrets
 import stat
 import time
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
@@ -52,6 +53,7 @@ SECRET: Final = "secret"  # noqa: S105  (the name of a file)
 ADDRESSES: Final = "addresses"
 JOINING: Final = ".joining"
 MEMBER: Final = ".member"
+REPLACED: Final = ".replaced"
 SOCKET: Final = ".sock"
 UNFINISHED: Final = ".new"
 SECRET_BYTES: Final = 32
@@ -81,6 +83,8 @@ class Registration:
     """Hash of the cluster's name and secret. Processes with equal ones admit each other."""
     table_version: int = 0
     """Version of the last partition table that the process has used as a data member."""
+    is_replaced: bool = False
+    """Whether the process is paused, and has no entries that its siblings need; see `mark_replaced`."""
 
 
 class Register:
@@ -298,6 +302,8 @@ class Register:
     def entries(self) -> list[Registration]:
         """Return the live processes, including this one, and remove the files of dead ones.
 
+        The call also removes this process's mark, because a process that makes it is not paused.
+
         Raises:
             OSError: the folder cannot be listed, or no file descriptor is free.
         """
@@ -306,8 +312,18 @@ class Register:
         except FileNotFoundError:
             return []
         ours = [name for name in names if name.endswith((JOINING, MEMBER))]
-        found = [self._look_at(self.folder / name) for name in ours[:ENTRIES_MAX]]
-        return [entry for entry in found if entry is not None]
+        found = [
+            entry for name in ours[:ENTRIES_MAX] if (entry := self._look_at(self.folder / name))
+        ]
+        marks = {name for name in names if name.endswith(REPLACED)}
+        valid = marks.intersection(_mark_of(entry) for entry in found if entry.id != self.id)
+        for name in marks - valid:
+            (self.folder / name).unlink(missing_ok=True)
+        return [replace(one, is_replaced=True) if _mark_of(one) in valid else one for one in found]
+
+    def mark_replaced(self, entry: Registration) -> None:
+        """Record that no start needs a paused process, until it reads the entries or uses another table."""
+        (self.folder / _mark_of(entry)).touch(mode=0o600)
 
     def _look_at(self, path: Path) -> Registration | None:
         try:
@@ -353,6 +369,10 @@ class Register:
             (self.folder / name).unlink(missing_ok=True)
         with suppress(OSError):  # There are dumps or other files in it, or it is gone.
             self.folder.rmdir()
+
+
+def _mark_of(entry: Registration) -> str:
+    return f"{entry.id}.{entry.table_version}{REPLACED}"
 
 
 def _is_at(descriptor: int, path: Path) -> bool:

@@ -13,7 +13,7 @@ import os
 import re
 import socket
 import sys
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -396,12 +396,13 @@ class SiblingsPresence(Presence, StreamPaths):
                 _reject_other_apps(self._register.folder, host, digest)
 
     async def find(self) -> Sequence[Address]:
-        """Return the siblings that are in the cluster, and the host member."""
+        """Return the siblings that are in the cluster and have not been replaced, and the host member."""
         if self._register is None:
             return ()
         self._register.refresh()
         self._touch_log()
-        found = list(self.running())
+        entries = self._scan(self._register)
+        found = [entry.address for entry in entries if entry.has_joined and not entry.is_replaced]
         host = None if self._host_member is None else self._host_member.advertise
         return found if host is None else [host, *found]
 
@@ -425,6 +426,14 @@ class SiblingsPresence(Presence, StreamPaths):
         if self._register is not None:
             with suppress(OSError):  # A resumed sibling then does not wait for this member.
                 self._register.record_table(version)
+
+    def mark_replaced(self, versions: Mapping[Address, int]) -> None:
+        """Mark the files of the siblings that still have these table versions."""
+        if self._register is not None:
+            with suppress(OSError):  # The next start then waits for them.
+                for entry in self._scan(self._register):
+                    if entry.has_joined and versions.get(entry.address) == entry.table_version:
+                        self._register.mark_replaced(entry)
 
     def _touch_log(self) -> None:
         """Touch the links and all files of the log, because cleaners remove old temporary files.
@@ -473,7 +482,7 @@ class SiblingsPresence(Presence, StreamPaths):
             return True
         if not register.try_lock(shared=True):
             return False
-        if all(entry.address in known for entry in register.entries()):
+        if all(entry.address in known or entry.is_replaced for entry in register.entries()):
             return True
         register.unlock()
         return False

@@ -1029,10 +1029,18 @@ class Dumps:
         if self._opening is not None and self._opening.cancel() and not self._progress().was_last:
             self._await_dumps(self.folder.last_run)
         self._expect_folders()
+        self._mark_replaced()
         self._stage = Stage.MIGRATING
         if self.folder.path is not None:
             self._replication.partitions.expects_dumps = True
         self.writer.follow_table()
+
+    def _mark_replaced(self) -> None:
+        """Spare the successors a wait for paused siblings, unless this member may lack entries itself."""
+        has_served = self._stage in (Stage.SERVING, Stage.MIGRATING) and self._start is None
+        is_current = has_served and not (self._hold.is_active or self._replication.stalled)
+        if is_current and self.folder.path is not None:
+            self._siblings.mark_replaced(self._last_loss())
 
     async def write(self) -> int | None:
         """Stop serving and dump all replicas; return the number of entries, or None if no dump was written.
@@ -1041,6 +1049,7 @@ class Dumps:
         """
         if self.folder.path is None:
             return None
+        self._mark_replaced()  # The migration may have waited for a sibling's death.
         self._stage = Stage.DUMPING
         self._replication.retire()
         until = self._clock.monotonic() + (0.0 if self.writer.is_urgent else PENDING_WRITES_TIMEOUT)

@@ -51,6 +51,24 @@ class PausedSiblings:
         """Return the siblings that run, but are no live members."""
         return self._versions().keys() - {one.address for one in self._membership.members()}
 
+    def mark_replaced(self, last_loss: float) -> None:
+        """Let later starts ignore the absent siblings whose entries this cluster has.
+
+        Such a sibling has never used a table. Or a later table has dropped it, and has lost no partition.
+
+        Args:
+            last_loss: the version of the last table in which a partition lost all replicas.
+        """
+        table = self._partitions.table
+        dropped = self.absent().difference(table.addresses.values())
+        replaced = {
+            address: version
+            for address, version in self._versions().items()
+            if address in dropped and (not version or last_loss <= version < table.id.version)
+        }
+        if replaced:
+            self._finder.mark_replaced(replaced)
+
     def holders(self, table: Table, partitions: Sequence[int]) -> set[Address]:
         """Return the running siblings that `table` lists as replicas of `partitions`."""
         listed = {table.addresses.get(one) for p in partitions for one in table.rows[p].replicas}

@@ -18,9 +18,11 @@ from unittest.mock import patch
 import pytest
 
 from cache.cluster import Node, StoreConfig
+from cache.cluster.discovery.register import REPLACED
 from cache.cluster.dumps.hold import CallHold
 from cache.cluster.dumps.service import Dumps
-from cache.cluster.leaving import Leaving
+from cache.cluster.leaving import STARTER_TIMEOUT, Leaving
+from cache.cluster.membership.joining import EXCHANGE_TIMEOUT
 from cache.cluster.membership.members import Member
 from cache.cluster.partitions.service import PartitionService
 from cache.testing import RecordingStore, TestCluster
@@ -55,6 +57,86 @@ def test_a_resumed_worker_waits_for_a_successor_that_has_formed_a_new_cluster(
     history = TWO_WORKERS + "p0 4 t1 1 + 30 ! p2 r0 4 1"
 
     assert [] == blocked.play(history, tmp_path, leave_timeout=20.0)
+
+
+@pytest.mark.parametrize(
+    ("paused_seconds", "data"), [(0.1, True), *itertools.product([6.0, 120.0], [True, False])]
+)
+def test_a_restart_does_not_wait_for_a_paused_sibling_whose_entries_it_has(
+    tmp_path: Path, paused_seconds: float, *, data: bool
+) -> None:
+    """The second restart follows a worker that has never met the paused sibling."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        paused = await cluster.add_member(peers=(), data=data)
+        await cluster.wait_for_convergence()
+        await cluster.member(0).map("shop").set_many(dict.fromkeys(blocked.KEYS, 100))
+        await cluster.pause(paused.index)
+        await cluster.sleep(paused_seconds)
+        running = [0, 1]
+        for total in (101, 102):
+            await asyncio.gather(*map(cluster.remove_member, running))
+            began_at, worker = cluster.now(), await cluster.add_member(peers=())
+
+            assert cluster.now() - began_at < EXCHANGE_TIMEOUT
+            assert {total} == {await worker.map("shop").incr(key) for key in blocked.KEYS}
+            running = [worker.index]
+
+        await cluster.resume(paused.index)
+        await cluster.wait_for_convergence()
+        assert {103} == {await paused.map("shop").incr(key) for key in blocked.KEYS}
+
+    blocked.run_on_workers(scenario, tmp_path)
+
+
+@pytest.mark.parametrize("awaits_substitute", [False, True])
+def test_only_a_worker_with_the_latest_entries_marks_a_sibling_as_replaced(
+    tmp_path: Path, *, awaits_substitute: bool
+) -> None:
+    def count_marks() -> int:
+        return len(list(tmp_path.glob(f"*/*{REPLACED}")))
+
+    async def scenario(cluster: TestCluster) -> None:
+        for index in (2, 0) if awaits_substitute else (2,):
+            await cluster.pause(index)
+            await cluster.sleep(6.0)
+        if awaits_substitute:
+            await cluster.pause(1)
+            await cluster.resume(0)
+            await cluster.sleep(6.0)
+
+        await cluster.remove_member(0)
+
+        assert (0 if awaits_substitute else 1) == count_marks()
+
+    blocked.run_on_workers(scenario, tmp_path, count=3)
+
+
+def test_a_replaced_sibling_does_not_delay_the_last_leave(tmp_path: Path) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        await cluster.pause(1)
+        await cluster.sleep(6.0)
+        await cluster.remove_member(0)
+        successor = await cluster.add_member(peers=())
+        await successor.map("shop").set("key", 1)
+        began_at = cluster.now()
+
+        await cluster.remove_member(successor.index)
+
+        assert cluster.now() - began_at < STARTER_TIMEOUT
+
+    blocked.run_on_workers(scenario, tmp_path)
+
+
+@pytest.mark.parametrize(
+    "history",
+    ["+ 4 p0 p1 7 t2 1 + 10 r0 r1 7", "p0 4 p1 r0 4 t0 1 + 10 r1 7", "p1 4 t0 2 r1 4 p1 + 10 r1 7"],
+    ids=["only replicas", "later table", "paused again"],
+)
+def test_a_restart_waits_for_paused_siblings_whose_entries_no_dump_has(
+    tmp_path: Path, history: str
+) -> None:
+    assert [] == blocked.play(TWO_WORKERS + history, tmp_path, partition_count=12)
 
 
 @pytest.mark.parametrize("stalls_at", [0.3, 1.5])

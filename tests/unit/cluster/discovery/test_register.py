@@ -11,7 +11,7 @@ from unittest.mock import patch
 
 import pytest
 
-from cache.cluster.discovery.register import ADDRESSES, Register
+from cache.cluster.discovery.register import ADDRESSES, REPLACED, Register
 from cache.cluster.ids import Address
 from cache.errors import ConfigError
 
@@ -77,6 +77,25 @@ def test_a_process_that_looks_for_the_cluster_has_not_joined(registers: _Registe
     register.promote()
 
     assert [entry.has_joined for entry in register.entries()] == [True]
+
+
+@pytest.mark.parametrize("event", ["reads", "uses a table", "dies"])
+def test_a_process_counts_as_replaced_only_while_it_is_paused(
+    registers: _Registers, event: str
+) -> None:
+    paused, other = registers.member(HERE), registers.member(THERE)
+    other.mark_replaced(next(entry for entry in other.entries() if entry.address == HERE))
+    assert [HERE] == [entry.address for entry in registers.one().entries() if entry.is_replaced]
+
+    if event == "reads":
+        paused.entries()
+    elif event == "uses a table":
+        paused.record_table(2)
+    else:
+        paused.release()
+
+    assert not any(entry.is_replaced for entry in other.entries())
+    assert [] == list(registers.folder.glob(f"*{REPLACED}"))
 
 
 def test_what_a_dead_process_left_is_removed_by_whoever_sees_it(registers: _Registers) -> None:
