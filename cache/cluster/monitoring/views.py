@@ -310,7 +310,7 @@ def _outages(picture: Picture) -> Iterator[Problem]:
 
 
 def _outages_of_groups(picture: Picture) -> Iterator[Problem]:
-    rows, title = groups(picture), "No locks can be acquired."
+    rows, title = groups(picture), "No consistent locks can be acquired."
     for name in dict.fromkeys(row["name"] for row in rows):
         group, *others = (row for row in rows if row["name"] == name)
         reports = [one["groups"][name] for one in picture.samples.values() if name in one["groups"]]

@@ -514,7 +514,9 @@ def test_replicas_that_a_full_disk_has_stopped_are_a_problem(full: list[int]) ->
         overview = await look(cluster, "overview")
 
         *worse, stopped = overview["problems"]
-        assert ["No locks can be acquired."] * (len(full) > 1) == [one["title"] for one in worse]
+        assert ["No consistent locks can be acquired."] * (len(full) > 1) == [
+            one["title"] for one in worse
+        ]
         assert all(f"m{index}" in stopped["title"] for index in full)
         assert ("is full" in stopped["detail"], False) == (True, overview["restart"]["safe"])
         assert not any(one["todo"].startswith("Start") for one in worse)
@@ -538,7 +540,9 @@ async def test_a_group_whose_voters_all_died_is_not_taken_for_unused(cluster: Te
     await cluster.sleep(views.RECENT + 60)
 
     overview = await look(cluster, "overview", at=3)
-    assert ["No locks can be acquired."] == [one["title"] for one in overview["problems"]]
+    assert ["No consistent locks can be acquired."] == [
+        one["title"] for one in overview["problems"]
+    ]
     assert not overview["restart"]["safe"]
 
 
