@@ -25,6 +25,7 @@ from cache.cluster.ids import (
     Address,
     MemberId,
     member_name,
+    tagged_hostname,
 )
 from cache.cluster.membership.messages import MemberRecord
 
@@ -95,6 +96,10 @@ class Member:
     def is_clone_of(self, other: Member) -> bool:
         """Return whether `other` is a different instance with the same Raft logs."""
         return self.id != other.id and (self.name, self.store) == (other.name, other.store)
+
+    def shares_container_with(self, other: Member) -> bool:
+        """Return whether `other` has the same host, and the same hostname on it."""
+        return self.host == other.host and tagged_hostname(self.tags) == tagged_hostname(other.tags)
 
     @property
     def holds_data(self) -> bool:
@@ -226,10 +231,15 @@ class MemberList:
         return next((m for m in same if m.address != member.address), None)
 
     def neighbours(self, member: Member) -> list[Member]:
-        """Return the other live members on the host of `member`; none if that is this member's host."""
-        if member.host in (None, self.local.host):
+        """Return the other live members on the host of `member`.
+
+        On this member's own host, only those in the container of `member` count, and none in its own.
+        """
+        if member.host is None or member.shares_container_with(self.local):
             return []
-        return [m for m in self._live_others() if m.host == member.host and m.id != member.id]
+        on_host = [m for m in self._live_others() if m.host == member.host and m.id != member.id]
+        is_remote = member.host != self.local.host
+        return on_host if is_remote else list(filter(member.shares_container_with, on_host))
 
     def at(self, address: Address) -> Member | None:
         """Return the live member that listens at `address`, if another one does."""

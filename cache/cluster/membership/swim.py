@@ -6,6 +6,7 @@ health score (failed probes, accusations, stalls) and with the lag that the targ
 
 A late probe of a member on another host also probes that host's other members, its neighbours. If none
 responds, they become suspects together. Separate probes would need many intervals to detect a dead host.
+The same holds for the members of a silent container, on any host.
 
 Source: Das et al., SWIM, DSN 2002, §3-4; Dadgar et al., Lifeguard, DSN 2018, §3.
 """
@@ -75,13 +76,18 @@ class Probe:
     nacks_missing: int = 0
     relays: dict[MemberId, None] = field(default_factory=dict)
     """The relays of this probe. Only their acks and the target's count."""
-    silent_neighbours: list[MemberId] = field(default_factory=list)
-    """The other members of the target's host. The first response of one of them empties the list."""
+    silent_neighbours: dict[MemberId, Member] = field(default_factory=dict)
+    """The other members of the target's host or container, while that is silent."""
 
     def note_response(self, member: MemberId) -> None:
-        """Record a response of `member`. If it is a neighbour, the target's host is not silent."""
-        if member in self.silent_neighbours:
-            self.silent_neighbours.clear()
+        """Record a response of `member`. If it is a neighbour, its host and container are not silent."""
+        if (responder := self.silent_neighbours.get(member)) is not None:
+            self.silent_neighbours = {
+                one.id: one
+                for one in self.silent_neighbours.values()
+                if one.shares_container_with(self.target)
+                and not one.shares_container_with(responder)
+            }
 
 
 @dataclass(slots=True)
@@ -446,7 +452,7 @@ class Swim:
         for neighbour in self.view.members.neighbours(probe.target):
             # Streams also reach a host whose firewall drops packets.
             self._probe_by_stream(neighbour, self._next_sequence(), timeout)
-            probe.silent_neighbours.append(neighbour.id)
+            probe.silent_neighbours[neighbour.id] = neighbour
 
     def _probe_by_stream(self, member: Member, token: int, timeout: float) -> None:
         self._streams[token] = _Verification(member.id, member.address)
