@@ -689,10 +689,17 @@ class PartitionService:
 
         A stalled member has no vote. Others may have served without it, and it has served nothing, even if it
         has published tables since. If some of the others serve, it counts only their votes.
+        A member that may lack entries itself counts the stalled ones, because they may have those.
         """
         tables = [one.table for one in fetched]
         serving = [one.table for one in fetched if one.is_serving]
-        voters = (serving or tables) if self.stalls.is_stalled else [*tables, self.table]
+        awake = [one.table for one in fetched if not one.is_stalled]
+        if self.stalls.is_stalled:
+            voters = serving or tables
+        elif len(awake) == len(tables) or self.awaits_entries or self.is_behind():
+            voters = [*tables, self.table]
+        else:
+            voters = [*awake, self.table]
         used = Counter(table.id for table in voters)
         by_id = {table.id: table for table in (*tables, self.table)}
 

@@ -149,6 +149,13 @@ def test_a_starter_that_stalls_forms_no_cluster_beside_a_resumed_worker(
     assert [] == blocked.play(history, tmp_path, leave_timeout=20.0)
 
 
+@pytest.mark.parametrize("seed", range(6))
+def test_two_resumed_workers_do_not_outvote_their_successor(tmp_path: Path, seed: int) -> None:
+    history = TWO_WORKERS + "+ 4 p2 7 p1 4 1 t0 0.3 + 1 r2 r1 + ~"
+
+    assert [] == blocked.play(history, tmp_path, seed=seed)
+
+
 def test_a_wait_that_has_timed_out_is_not_repeated_at_the_next_stall(tmp_path: Path) -> None:
     """Worker 1 has used many more tables than worker 0. The timeout itself loses increments."""
     history = TWO_WORKERS + "p0 4 + 4 t2 1 p1 r0 35 ! p0 2 r0 !"
