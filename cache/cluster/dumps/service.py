@@ -169,6 +169,7 @@ class Dumps:
         replication.rpc.register(FetchProgress, self._on_fetch_progress)
         membership.subscribe(self._members_changed.set)
         replication.partitions.subscribe(self._on_table)
+        replication.partitions.safe_stall = self._safe_stall
 
     # -- start -------------------------------------------------------------------------------
 
@@ -721,6 +722,16 @@ class Dumps:
         """Return the instant at which a stalled member last served. A hold joins consecutive stalls."""
         return min(self._held_since, self._replication.validity.until - STALL_LIMIT)
 
+    def _safe_stall(self) -> float:
+        """Return the longest stall of another member after which its entries restore no deleted key."""
+        if not (self._config.data and self._history.is_known):
+            return math.inf
+        lifetime = self._config.tombstone_lifetime
+        merge_seconds = lifetime - self._replication.partitions.stalls.outliving_seconds
+        return (
+            self._history.reach(self._clock.monotonic() + merge_seconds, lifetime) - merge_seconds
+        )
+
     def _history_after_stall(self) -> DeleteHistory:
         now, stalls = self._clock.monotonic(), self._replication.partitions.stalls
         if (seconds := now - self._idle_since()) <= stalls.outliving_seconds + STALL_LIMIT:
@@ -1088,13 +1099,15 @@ class Dumps:
         """Write a dump after a complete migration, so that the next start here waits for the other hosts.
 
         The dump is empty if another member stays. Siblings without other hosts write one only if their
-        timestamps are ahead of the clock, to keep versions rising.
+        timestamps are ahead of the clock, to keep versions rising. They also do so beside a paused sibling,
+        because the delete history decides whether its entries may return.
         """
         if self._start is not None:  # The successor may die before it serves, so the dumps stay.
             self.folder.unlock()
         others = self._others()
         is_last = all(member.leaving for member in others)
-        if is_last and wall_of(self._replication.hlc.last) > self._clock.wall():
+        is_ahead = wall_of(self._replication.hlc.last) > self._clock.wall()
+        if is_last and (is_ahead or self._siblings.has_absent_holder()):
             await self.write()
         elif self.folder.path is not None and not self.folder.is_only_host:
             if not is_last:

@@ -51,6 +51,10 @@ class PausedSiblings:
         """Return the siblings that run, but are no live members."""
         return self._versions().keys() - {one.address for one in self._membership.members()}
 
+    def has_absent_holder(self) -> bool:
+        """Return whether an absent sibling has used a table, and so may have entries."""
+        return any(map(self._versions().get, self.absent()))
+
     def mark_replaced(self, last_loss: float) -> None:
         """Let later starts ignore the absent siblings whose entries this cluster has.
 

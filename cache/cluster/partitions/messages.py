@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 from cache.cluster.ids import Address
 from cache.cluster.wire.messages import SecondsRemaining, WireMessage
 
@@ -79,6 +81,8 @@ class TableReply(WireMessage, frozen=True, tag=32):
     """After `FetchTable`: whether the peer serves nothing, because others may have later entries."""
     awaited_siblings: tuple[Address, ...] = ()
     """After `FetchTable`: the blocked siblings for whose entries the peer rejects all calls."""
+    safe_stall: SecondsRemaining = math.inf
+    """After `FetchTable`: the longest stall whose missed deletes the peer's cluster has tombstones for."""
 
 
 class CaughtUp(WireMessage, frozen=True, tag=33):

@@ -11,9 +11,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from contextlib import suppress
+from functools import partial
 from itertools import combinations
 from typing import Final, NamedTuple, TypeVar
 
@@ -114,7 +116,8 @@ class _Fetched(NamedTuple):
 
     table: Table
     is_stalled: bool
-    uptime: float
+    has_outlived: bool
+    """Whether the responder may lack the tombstones of deletes that this member has missed."""
     awaits_entries: bool
     awaited_siblings: tuple[Address, ...]
 
@@ -158,6 +161,8 @@ class PartitionService:
         """See `TableReply.awaited_siblings`."""
         self.is_behind: Callable[[], bool] = lambda: False
         """Returns whether a sibling has used a later table than this member, even if it is paused now."""
+        self.safe_stall: Callable[[], float] = lambda: math.inf
+        """Returns `TableReply.safe_stall`."""
         self.stalls = Stalls(config, clock.monotonic)
         self._listeners: list[TableListener] = []
         self._releaser: Releaser | None = None
@@ -363,6 +368,7 @@ class PartitionService:
             self.stalls.uptime,
             self.awaits_entries,
             self.awaited_siblings,
+            math.inf if self.stalls.is_stalled else self.safe_stall(),
         )
 
     def _on_caught_up(self, message: CaughtUp, peer: Peer) -> Reply:
@@ -567,7 +573,7 @@ class PartitionService:
             return _Fetched(
                 table,
                 is_stalled=not response.accepted,
-                uptime=response.uptime,
+                has_outlived=self.stalls.is_outlived_by(response.uptime, response.safe_stall),
                 awaits_entries=response.awaits_entries,
                 awaited_siblings=response.awaited_siblings,
             )
@@ -581,11 +587,12 @@ class PartitionService:
         If all known members are gone, search for others, which may have replaced them during the stall.
         """
         now, may_be_outlived = asyncio.get_running_loop().time, self.stalls.may_be_outlived
-        uptime_min = self.stalls.outliving_seconds if may_be_outlived else 0.0
         known = self._membership.other_addresses()
         hosts = {parse_address(one.address)[0] for one in self._membership.members()}
         awaits_network = may_be_outlived and len(hosts) > 1
-        longest = min(LONG_SEARCH_TIMEOUT, uptime_min / 2) if awaits_network else 0.0
+        longest = (
+            min(LONG_SEARCH_TIMEOUT, self.stalls.outliving_seconds / 2) if awaits_network else 0.0
+        )
         search_until = now() + max(SEARCH_TIMEOUT, longest)
         # `before` may lack a member that joined just before the stall.
         holders = (_holders(before) | _holders(self.table)) - {self._me}
@@ -602,21 +609,22 @@ class PartitionService:
                 responses[member.id], tables[member.address] = fetched, fetched.table
                 own_tables.append(self.table)
 
-        uptime = await self._check_with_members(uptime_min, note_response)
+        check = partial(self._check_with_members, note_response, may_be_outlived=may_be_outlived)
+        is_outlived = await check()
         while known and not self._membership.other_addresses():
             with suppress(TimeoutError):
                 async with time_limit(search_until - now()):
                     await self._membership.meet_peers(known)
                     if awaits_network:
                         await asyncio.sleep(RETRY_INTERVAL)
-            uptime = await self._check_with_members(uptime_min, note_response)
+            is_outlived = await check()
             if not awaits_network or now() >= search_until:
                 break
         serving = {member for member, one in responses.items() if one.is_serving}
         distinct = {table.id: table for table in (*own_tables, *tables.values())}.values()
         has_fork = any(_are_forks(*pair) for pair in combinations(distinct, 2))
         return TableCheck(
-            is_outlived=may_be_outlived and uptime >= uptime_min,
+            is_outlived=is_outlived,
             version_before=before.id.version,
             same_branch=[] if has_fork else list(tables),
             awaited_by_others=awaited,
@@ -626,20 +634,21 @@ class PartitionService:
         )
 
     async def _check_with_members(
-        self, uptime_min: float, on_response: Callable[[Member, _Fetched], None]
-    ) -> float:
-        """Request the table of every member, absorb the responses, and return the longest uptime among them.
+        self, on_response: Callable[[Member, _Fetched], None], *, may_be_outlived: bool
+    ) -> bool:
+        """Request the table of every member, absorb the responses, and return whether this one is outlived.
 
         Waits until all others have responded or count as dead, because a missing response proves nothing. The
         member that would coordinate without this one suffices, unless it has stalled, too, or nobody serves.
         Any other member may have missed the same tables, so it suffices only after `operation_timeout`. Until
-        then, some response must also have `uptime_min`, because a restarted member may respond first.
+        then, a member that `may_be_outlived` also waits for a response that says so, because a restarted
+        member may respond first.
 
         No request waits for another, and each response counts until the end. Members that stall in turns
         would otherwise wait for each other whenever they run, and never serve.
         """
         limit, now = self._config.operation_timeout, asyncio.get_running_loop().time
-        deadline = now() + (max(limit, UPTIME_TIMEOUT) if uptime_min else limit)
+        deadline = now() + (max(limit, UPTIME_TIMEOUT) if may_be_outlived else limit)
         fetched: dict[MemberId, _Fetched] = {}
         fetching: dict[MemberId, asyncio.Task[None]] = {}
 
@@ -651,8 +660,8 @@ class PartitionService:
         def vouches(member: Member | None) -> bool:
             return member is not None and member.id in fetched and not fetched[member.id].is_stalled
 
-        def uptime() -> float:
-            return max((one.uptime for one in fetched.values()), default=0.0)
+        def is_outlived() -> bool:
+            return may_be_outlived and any(one.has_outlived for one in fetched.values())
 
         while others := [one for one in self._membership.members() if one.id != self._me]:
             for member in others:
@@ -667,12 +676,14 @@ class PartitionService:
             ids = {one.id for one in (*others, *self._membership.members())} - {self._me}
             is_complete = ids <= fetched.keys()
             is_any_serving = any(one.is_serving for one in fetched.values())
-            is_vouched = vouches(elect(others)) and is_any_serving and uptime() >= uptime_min
+            is_vouched = (
+                vouches(elect(others)) and is_any_serving and is_outlived() == may_be_outlived
+            )
             if is_complete or is_vouched or (fetched and now() >= deadline):
                 break
             await asyncio.sleep(RETRY_INTERVAL)
         self._take_in(list(fetched.values()))
-        return uptime()
+        return is_outlived()
 
     async def _fetch_all(self, members: Iterable[Member], *, attempts: int = 1) -> list[_Fetched]:
         async def fetch(member: Member) -> _Fetched | None:

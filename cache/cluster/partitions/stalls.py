@@ -2,8 +2,8 @@
 
 After any stall, a member checks its table before it serves. After a stall of `tombstone_lifetime`, it may be
 *outlived*: the others may have discarded the tombstones of deletes that it missed. Its replicas could restore
-those keys, so it shares none of them until the check ends. If another member has run for as long, it then
-discards the replicas whose partitions the others have kept.
+those keys, so it shares none of them until the check ends. If the others have run for as long, even across
+a deploy, it then discards the replicas whose partitions they have kept.
 """
 
 from __future__ import annotations
@@ -106,6 +106,13 @@ class Stalls:
         if not self._holds_data or self._ends_uptime():
             return 0.0
         return self._now() - self._running_since
+
+    def is_outlived_by(self, uptime: float, safe_stall: float) -> bool:
+        """Return whether another member may lack the tombstones of deletes that this one has missed.
+
+        A member with a short `uptime` can lack them, too, because it continues the cluster after a deploy.
+        """
+        return uptime >= self.outliving_seconds or safe_stall < self.seconds
 
     def check_not_outlived(self) -> None:
         """Raise `OverloadedError`, which does not count as a failure, while this member `may_be_outlived`."""

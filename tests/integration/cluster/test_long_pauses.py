@@ -11,6 +11,7 @@ import pytest
 from cache.cluster.ids import parse_address
 from cache.testing import TestCluster, run_cluster
 from tests.integration.inside import node_of
+from tests.simulations.reloads import blocked
 
 LIFETIME = 20.0
 KEYS = dict.fromkeys(range(60), "old")
@@ -74,6 +75,47 @@ def test_deleted_keys_stay_deleted_after_a_pause_during_which_members_came_and_w
         assert KEPT == await read_all(cluster, 0)
 
     run_cluster(scenario, size=3, seed=1, partition_count=16, tombstone_lifetime=LIFETIME)
+
+
+@pytest.mark.parametrize("deploy", ["rolling", "restart"])
+def test_deleted_keys_stay_deleted_after_a_pause_that_spans_a_deploy(
+    tmp_path: Path, deploy: str
+) -> None:
+    """The new members have run only briefly, but lack the tombstones that the old ones discarded."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await delete_during_pause(cluster, [0])
+        addresses = (cluster.member(1).address, cluster.member(2).address)
+        for group in [[1], [2]] if deploy == "rolling" else [[1, 2]]:
+            await asyncio.gather(*map(cluster.remove_member, group))
+            await asyncio.gather(*(cluster.restart(one, peers=addresses) for one in group))
+            await cluster.sleep(2.0)
+
+        await cluster.resume(0)
+
+        assert KEPT == await read_all(cluster, 0)
+
+    run_cluster(
+        scenario, size=3, partition_count=16, tombstone_lifetime=LIFETIME, dump_dir=str(tmp_path)
+    )
+
+
+@pytest.mark.parametrize("kept", [KEPT, {}], ids=["entries", "empty"])
+def test_a_paused_script_restores_no_deleted_key_after_a_reload(
+    tmp_path: Path, kept: dict[int, str]
+) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        await delete_during_pause(cluster, [0])
+        await cluster.member(1).map("m").delete_many(list(KEYS.keys() - kept.keys()))
+        await cluster.sleep(150.0)  # The records of the deletes would cause a dump.
+        await cluster.remove_member(1)
+        await cluster.add_member(peers=())
+
+        await cluster.resume(0)
+
+        assert kept == await read_all(cluster, 0)
+
+    blocked.run_on_workers(scenario, tmp_path, tombstone_lifetime=LIFETIME)
 
 
 @pytest.mark.parametrize("gap", [0.0, 6.0])
