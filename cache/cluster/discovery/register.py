@@ -7,7 +7,7 @@ Each application has a folder inside a private folder (`private.py`):
     addresses         the last IP addresses of the names in `peers`
     <id>.joining      a process that listens and is looking for the cluster
     <id>.member       the same file, once the process is in the cluster
-    <id>.N.replaced   marks a paused member whose entries up to its table N the others have
+    <id>.N.replaced   marks a member that was paused at table N; the others have its entries
     <id>.sock         the Unix socket on which the process accepts streams
     *.dump            entries of the last members to leave, see `cache.cluster.dumps`
 

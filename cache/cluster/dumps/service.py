@@ -1047,7 +1047,7 @@ class Dumps:
         self.writer.follow_table()
 
     def _mark_replaced(self) -> None:
-        """Spare the successors a wait for paused siblings, unless this member may lack entries itself."""
+        """Mark the replaced siblings, so that later starts skip them. This member must lack no entries."""
         has_served = self._stage in (Stage.SERVING, Stage.MIGRATING) and self._start is None
         is_current = has_served and not (self._hold.is_active or self._replication.stalled)
         if is_current and self.folder.path is not None:
