@@ -34,7 +34,7 @@ class CallHold:
         self.is_active = False
         """Whether the member rejects calls."""
         self.lost_holders: set[MemberId] = set()
-        """The last holders of the lost partitions."""
+        """The last holders of the lost partitions, or a resumed sibling. The hold waits for their merge."""
         self.awaited: set[str] = set()
         """The names of those holders' dumps that no member has loaded since. They may be on other hosts."""
         self.partitions: frozenset[int] | None = frozenset()

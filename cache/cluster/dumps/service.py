@@ -752,7 +752,9 @@ class Dumps:
         # Only a silent holder can have left a dump that no responding member knows.
         seen = self._seen_dumps if check.has_silent_holder else self._seen_dumps | {UNLISTED}
         if may_hold and self.folder.path is not None and self.folder.all_names() - seen:
-            self._hold.begin(self._awake() + self._patience.timeout, ())
+            # A sibling may load the dump into a new cluster. The hold then lasts until both are merged.
+            returned = [self._replication.member] if self.folder.is_only_host else []
+            self._hold.begin(self._awake() + self._patience.timeout, returned)
             self._held_since = self._idle_since()
             self._apply_hold()
 

@@ -249,7 +249,7 @@ class Guarded:
     outdated_hlc: int = 0
     """The latest timestamp of a write in the outdated dumps that members have found; 0 without any."""
     outdated_load: int = 0
-    """Their latest timestamp including loads. Frequent touches put it ahead of the clock of new writes."""
+    """The latest timestamp of a write, load or touch in those dumps. It can be ahead of new writes."""
 
     def is_outdated(self, entry: Entry | None) -> bool:
         """Return whether an entry of a guarded partition may be from an outdated dump."""

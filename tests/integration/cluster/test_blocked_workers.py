@@ -156,6 +156,17 @@ def test_two_resumed_workers_do_not_outvote_their_successor(tmp_path: Path, seed
     assert [] == blocked.play(history, tmp_path, seed=seed)
 
 
+@pytest.mark.parametrize("paused", range(3))
+@pytest.mark.parametrize("seed", range(4))
+def test_a_worker_that_resumes_while_its_successor_loads_waits_for_their_merge(
+    tmp_path: Path, paused: int, seed: int
+) -> None:
+    stops = " ".join(f"t{one}" for one in range(3) if one != paused)
+    history = TWO_WORKERS + f"+ 4 p{paused} 7 1 {stops} 3 s + 0.2 + 0.001 r{paused} 0.2 + ~ 0.5"
+
+    assert [] == blocked.play(history, tmp_path, seed=seed)
+
+
 def test_a_wait_that_has_timed_out_is_not_repeated_at_the_next_stall(tmp_path: Path) -> None:
     """Worker 1 has used many more tables than worker 0. The timeout itself loses increments."""
     history = TWO_WORKERS + "p0 4 + 4 t2 1 p1 r0 35 ! p0 2 r0 !"

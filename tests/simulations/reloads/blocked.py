@@ -13,7 +13,8 @@ A history is a line of steps, such as `+ + 4 p0 4 t0 r0`:
     f     leave no file descriptor free, in any worker
     c     let other threads compete for the last descriptors, so that half of the opens and listings fail
     l     let only the listings of dumps find no free descriptor
-    F     free them again
+    s     let a founder need 0.2 s for each dump
+    F     free the descriptors again, and end `s`
     !     increment the counters, and require that every call succeeds
 """
 
@@ -35,6 +36,10 @@ from unittest.mock import patch
 from cache.cluster import Siblings
 from cache.cluster.discovery.register import Register, Registration
 from cache.cluster.discovery.siblings import SiblingsPresence
+from cache.cluster.dumps.folder import Dump
+from cache.cluster.dumps.loading import DumpLoader
+from cache.cluster.dumps.rules import DeleteHistory
+from cache.cluster.waiters import wait_for_event
 from cache.errors import CacheError, RejectedError
 from cache.testing import TestCluster, run_cluster
 from cache.testing.members import MemberHandle
@@ -103,6 +108,8 @@ class _Host:
         elif step == "l":
             error = OSError(errno.EMFILE, os.strerror(errno.EMFILE))
             self._patches.enter_context(patch.object(Path, "iterdir", side_effect=error))
+        elif step == "s":
+            self._slow_down_loads()
         elif step in ("f", "F"):
             self._patches.close()
             soft, hard = self._file_limits
@@ -118,6 +125,15 @@ class _Host:
             await self._cluster.sleep(float(step))
         elif step[0] in "pr" or int(step[1:]) in (one.index for one in self._cluster.members):
             await self._signal(step[0], int(step[1:]))
+
+    def _slow_down_loads(self) -> None:
+        fill = DumpLoader.fill
+
+        async def fill_slowly(loader: DumpLoader, dump: Dump, history: DeleteHistory) -> int:
+            await wait_for_event(asyncio.Event(), 0.2)
+            return await fill(loader, dump, history)
+
+        self._patches.enter_context(patch.object(DumpLoader, "fill", fill_slowly))
 
     def _compete(self, call: Callable[..., object], *args: object, **kwargs: object) -> object:
         if self._rng.random() < 0.5:
