@@ -256,13 +256,18 @@ class Start:
 
 
 def recovered(members: Mapping[MemberId, StartProgress]) -> set[int]:
-    """Return the partitions whose latest entries the starting members have, see `Share`."""
+    """Return the partitions whose latest entries the starting members have, see `Share`.
+
+    An outdated dump counts once every folder of the last run is searched, because no later one can come.
+    """
     starting = {member: one for member, one in members.items() if one.stage is Stage.STARTING}
     found = {name for one in starting.values() for name in one.dumps}
+    folders = {folder for one in starting.values() for folder in one.counters.folders}
+    is_searched = not folders.difference(*(one.counters.searched for one in starting.values()))
     return {
         partition
         for one in starting.values()
-        for share in _valid_shares(one)
+        for share in (one.shares if is_searched else _valid_shares(one))
         if found.issuperset(share.dumps) and (share.heir is None or share.heir in starting)
         for partition in share.partitions
     }
