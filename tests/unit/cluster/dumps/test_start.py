@@ -9,7 +9,7 @@ from typing import Final
 import pytest
 from msgspec.structs import replace
 
-from cache.cluster.dumps.messages import UNSETTLED, Share, Stage, StartProgress
+from cache.cluster.dumps.messages import UNSETTLED, GuardState, Share, Stage, StartProgress
 from cache.cluster.dumps.patience import Patience
 from cache.cluster.dumps.start import Phase, Start
 from cache.cluster.ids import Address, MemberId
@@ -25,6 +25,7 @@ def loaded(name: str, *shares: Share) -> StartProgress:
     return replace(EMPTY, expects_dumps=True, dumps=(name,), shares=shares)
 
 
+OUTDATED: Final = GuardState(folders=("mine", "theirs"), is_outdated=True, searched=("mine",))
 MEMBERS: Final = {
     "empty": EMPTY,
     "note": loaded("n"),
@@ -33,6 +34,8 @@ MEMBERS: Final = {
     "all": loaded("c", Share([0, 1])),
     "backup": loaded("d", Share([0, 1], dumps=["a"])),
     "handed": loaded("e", Share([0]), Share([1], heir=OTHER)),
+    "outdated": replace(loaded("f", Share([0, 1])), counters=OUTDATED),
+    "searched": replace(EMPTY, counters=GuardState(searched=("theirs",))),
     "moving": replace(EMPTY, settled_version=UNSETTLED),
     "ahead": replace(EMPTY, settled_version=VERSION + 1),
     "loading": replace(EMPTY, is_loading=True),
@@ -68,10 +71,10 @@ ROUNDS: Final = {
     Phase.LOADING: "loading, empty loading, empty serving loading, empty silent, all silent,"
     " empty migrating silent",
     Phase.AWAITING_HOST: "note, half empty, empty half, backup rest, handed, handed dumping, empty dumping,"
-    " empty migrating dumping",
+    " empty migrating dumping, outdated empty",
     Phase.MERGING: "all moving, all ahead",
     Phase.COMPLETE: "empty, empty moving, all, half rest, note all, backup half, handed empty, half serving,"
-    " note migrating, empty serving silent, all moving serving",
+    " note migrating, empty serving silent, all moving serving, outdated searched",
 }
 
 
