@@ -302,7 +302,7 @@ class Register:
     def entries(self) -> list[Registration]:
         """Return the live processes, including this one, and remove the files of dead ones.
 
-        The call also removes this process's mark, because a process that makes it is not paused.
+        The call also removes this process's mark, because the caller is running.
 
         Raises:
             OSError: the folder cannot be listed, or no file descriptor is free.

@@ -50,7 +50,8 @@ class DumpLoader:
     def __init__(self, folder: DumpFolder, replication: ReplicationService, repair: Repair) -> None:
         self._config = replication.config
         self._clock = folder.clock
-        self._is_only_host = folder.is_only_host
+        self.renews_tombstones = not folder.is_only_host
+        """Whether older entries may still arrive, from a late host or a paused sibling."""
         self._boot = folder.boot
         self._replication = replication
         self._repair = repair
@@ -99,12 +100,12 @@ class DumpLoader:
     def _blocks_of(self, dump: Dump, history: DeleteHistory) -> Iterator[Block]:
         """Yield the blocks of a dump. An entry expires if it exceeds a frame or its map's `max_idle`.
 
-        If other hosts may start later, the tombstones that are later than any valid dump are renewed.
+        With `renews_tombstones`, those that are later than any valid dump get their full lifetime.
         After a reboot, the age does not count for operations, because the wall clock may have jumped.
         """
         after, lifetime = history.runs.history_timestamp, self._config.tombstone_lifetime
         for block in dump.blocks():
-            if not self._is_only_host:
+            if self.renews_tombstones:
                 _renew_tombstones(block, after, lifetime)
             _expire_large(block, payload_bytes_max(self._config.limits))
             age, policies = self._clock.monotonic() - dump.written_at, self._replication.policies

@@ -199,6 +199,9 @@ class Dumps:
         self._replication.scope.spawn(self._await_first_table(deadline), name="dumps")
         is_founder = await self._membership.join(timeout, now=self._awake)
         siblings.supersede_absent()
+        self._loader.renews_tombstones |= (
+            siblings.has_absent_holder()
+        )  # `_safe_stall` relies on that.
         if not is_founder:
             self._missed_siblings = siblings.absent()
             siblings.awaits_first_table = self._config.dump_lifetime is not None
@@ -1049,7 +1052,7 @@ class Dumps:
         self.writer.follow_table()
 
     def _mark_replaced(self) -> None:
-        """Mark the replaced siblings, so that later starts skip them. This member must lack no entries."""
+        """Let later starts skip the replaced siblings. Does nothing while this member may lack entries."""
         has_served = self._stage in (Stage.SERVING, Stage.MIGRATING) and self._start is None
         is_current = has_served and not (self._hold.is_active or self._replication.stalled)
         if is_current and self.folder.path is not None:

@@ -56,9 +56,9 @@ class PausedSiblings:
         return any(map(self._versions().get, self.absent()))
 
     def mark_replaced(self, last_loss: float) -> None:
-        """Let later starts ignore the absent siblings whose entries this cluster has.
+        """Let later starts ignore the absent siblings that this cluster has replaced.
 
-        Such a sibling has never used a table. Or a later table has dropped it, and has lost no partition.
+        A sibling qualifies if it has never used a table, or if a later table has dropped it without a loss.
 
         Args:
             last_loss: the version of the last table in which a partition lost all replicas.

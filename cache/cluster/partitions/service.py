@@ -677,7 +677,7 @@ class PartitionService:
             is_complete = ids <= fetched.keys()
             is_any_serving = any(one.is_serving for one in fetched.values())
             is_vouched = (
-                vouches(elect(others)) and is_any_serving and is_outlived() == may_be_outlived
+                vouches(elect(others)) and is_any_serving and (is_outlived() or not may_be_outlived)
             )
             if is_complete or is_vouched or (fetched and now() >= deadline):
                 break

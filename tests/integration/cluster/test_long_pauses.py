@@ -118,6 +118,38 @@ def test_a_paused_script_restores_no_deleted_key_after_a_reload(
     blocked.run_on_workers(scenario, tmp_path, tombstone_lifetime=LIFETIME)
 
 
+@pytest.mark.parametrize(
+    "restarts", [(), (8,), (8, 16), (16,), (16, 28), (8, 16, 24, 32), (40,)], ids=str
+)
+@pytest.mark.parametrize("resumed_at", [14, 22, 26, 34, 42, 50, 66])
+@pytest.mark.parametrize("downtime", [0.0, 30.0])
+def test_no_order_of_restarts_lets_a_paused_script_restore_a_key(
+    tmp_path: Path, restarts: tuple[int, ...], resumed_at: int, downtime: float
+) -> None:
+    """The times count the seconds for which workers have served since the pause."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        worker, served = cluster.member(1), 4
+        await worker.map("m").set_many(KEYS)
+        await cluster.pause(0)
+        await cluster.sleep(served)
+        await worker.map("m").delete_many(list(DELETED))
+        for instant in (one for one in restarts if one < resumed_at):
+            await cluster.sleep(instant - served)
+            await cluster.remove_member(worker.index)
+            await cluster.sleep(downtime)
+            worker, served = await cluster.add_member(peers=()), instant
+        await cluster.sleep(resumed_at - served)
+
+        await cluster.resume(0)
+
+        await cluster.wait_for_convergence()
+        await cluster.sleep(5.0)
+        assert KEPT == await cluster.member(0).map("m").get_many(list(KEYS))
+
+    blocked.run_on_workers(scenario, tmp_path, tombstone_lifetime=LIFETIME)
+
+
 @pytest.mark.parametrize("gap", [0.0, 6.0])
 def test_members_that_were_suspended_together_keep_their_entries(gap: float) -> None:
     """The first one to resume declares the others dead, but it has not run for long without them."""
