@@ -119,19 +119,19 @@ async def test_following_the_remedy_replaces_a_lost_group(cluster: TestCluster) 
     for index in (1, 2):
         await cluster.kill(index)
     await cluster.sleep(20)
-    todo = (await problem_at(cluster, "No locks"))["todo"]
+    todo = (await problem_at(cluster, "No consistent locks"))["todo"]
     assert ("Start m1 and m2 again" in todo, "give_up" in todo) == (True, True)
 
     for index in (1, 2):
         await cluster.restart(index)
     await cluster.sleep(20)
-    todo = (await problem_at(cluster, "No locks"))["todo"]
+    todo = (await problem_at(cluster, "No consistent locks"))["todo"]
     assert ("Start m" in todo, "give_up" in todo) == (False, True)
 
     consistent = node_of(cluster, 0).consistent
     await run_on(cluster, 0, lambda: consistent.give_up("main", consistent.info()["main"].uuid))
     assert 1 == await count(cluster)
-    assert "No locks" not in str((await overview_at(cluster))["problems"])
+    assert "No consistent locks" not in str((await overview_at(cluster))["problems"])
 
 
 @cluster_test("simulated", partition_count=4)
