@@ -336,7 +336,8 @@ class SiblingsPresence(Presence, StreamPaths):
     ) -> None:
         """Report the loss that a killed process could not report. Other hosts may still have the entries."""
         killed, register.dead_count = register.dead_count, 0
-        if not killed or survivors or config.peers or config.dump_lifetime is None:
+        has_survivor = not all(one.is_replaced for one in survivors)
+        if not killed or has_survivor or config.peers or config.dump_lifetime is None:
             return
         if not self._siblings.has_dumps(config):
             logger.warning(

@@ -112,6 +112,23 @@ def test_only_a_worker_with_the_latest_entries_marks_a_sibling_as_replaced(
     blocked.run_on_workers(scenario, tmp_path, count=3)
 
 
+def test_a_replaced_sibling_does_not_hide_that_all_workers_were_killed(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        await cluster.pause(1)
+        await cluster.sleep(6.0)
+        await cluster.remove_member(0)
+        await blocked.kill(cluster, (await cluster.add_member(peers=())).index)
+        assert "dumps.missing" not in caplog.text
+
+        await cluster.add_member(peers=())
+
+        assert "dumps.missing" in caplog.text
+
+    blocked.run_on_workers(scenario, tmp_path)
+
+
 def test_a_replaced_sibling_does_not_delay_the_last_leave(tmp_path: Path) -> None:
     async def scenario(cluster: TestCluster) -> None:
         await cluster.pause(1)
