@@ -97,7 +97,7 @@ class Header(_Record, frozen=True, tag=1):
     span: Span | None = None
     """The writer's delete history in agreed time, if `agreed` and `remembered` cannot give it."""
     stalled_seconds: float = 0.0
-    """The time before the dump in which the writer was stalled and missed deletes; 0 if `may_be_outlived`."""
+    """The time before the dump in which the writer was stalled, and may have missed deletes."""
     expects_late_dumps: bool = False
     """Whether a dump that the writer's cluster lacked could still arrive. It stays valid in the next run."""
     counters: GuardState = GuardState()

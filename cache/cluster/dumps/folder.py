@@ -410,14 +410,19 @@ class DumpFolder:
         """Return whether a key of the dump may have lost its tombstone when an offer sent now arrives.
 
         A new dump can have old entries, if its writer ended right after a long pause. It is outlived if
-        another member kept running, like the replicas of a writer that had stayed. A shorter pause adds to
-        the age.
+        the cluster kept running, even across a deploy, like the replicas of a writer that had stayed.
+        A shorter pause adds to the age.
         """
-        stalls = self._replication.partitions.stalls
-        if dump.header.may_be_outlived and self.uptime >= stalls.outliving_seconds:
-            return True
         lifetime, stalled = self._config.tombstone_lifetime, dump.header.stalled_seconds
         arrives_at = self.clock.monotonic() + min(CALL_TIMEOUT, lifetime / 2)
+        if dump.header.may_be_outlived:
+            has_run_on = self.uptime >= self._replication.partitions.stalls.outliving_seconds
+            was_running = history.is_known and history.began_at < dump.written_at
+            paused_at = dump.written_at - stalled
+            lacks_deletes = arrives_at - paused_at > history.reach(arrives_at, lifetime)
+            if has_run_on or (was_running and lacks_deletes):
+                return True
+            stalled = 0.0  # All members may have been suspended together.
         agreed, is_age_exact = self._replication.clock.wall(), self._is_age_exact(dump.header)
         since = history.since(arrives_at, lifetime, agreed, is_age_exact=is_age_exact)
         if since is not None:

@@ -224,7 +224,7 @@ class DumpWriter:
             runs=runs,
             agreed=agreed,
             may_be_outlived=stalls.may_be_outlived,
-            stalled_seconds=0.0 if stalls.may_be_outlived else max(0.0, stalls.seconds),
+            stalled_seconds=max(0.0, stalls.seconds),
             has_majority=has_majority,
             expects_late_dumps=now < self._replication.late_dumps_until,
             counters=self._guard_state(now, agreed, replicas),

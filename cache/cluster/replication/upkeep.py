@@ -149,7 +149,7 @@ class Upkeep:
         if count:
             logger.warning(
                 "replication.outlived entries=%d stalled=%.0f s: discarded, because they could restore"
-                " deleted keys. Other members have kept these partitions for over tombstone_lifetime",
+                " deleted keys. Other members have served these partitions for over tombstone_lifetime",
                 *(count, replication.partitions.stalls.seconds),
             )
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 
 import pytest
@@ -376,7 +376,9 @@ def test_a_short_operation_timeout_does_not_end_the_wait_for_the_member_that_kep
     )
 
 
-async def dump_after_missed_deletes(cluster: TestCluster) -> None:
+async def dump_after_missed_deletes(
+    cluster: TestCluster, before_resume: Callable[[], Awaitable[None]] | None = None
+) -> None:
     """Pause member 0 during its leave, delete keys, and let it dump when it resumes."""
     entries = cluster.member(1).map("m")
     await entries.set_many(KEYS)
@@ -386,6 +388,8 @@ async def dump_after_missed_deletes(cluster: TestCluster) -> None:
     await cluster.sleep(10.0)
     await entries.delete_many(list(DELETED))
     await cluster.sleep(3 * LIFETIME)
+    if before_resume is not None:
+        await before_resume()
     await cluster.resume(0)
     assert (await leave)["dumped"]
 
@@ -395,6 +399,28 @@ def test_a_member_that_dumps_as_it_resumes_restores_no_deleted_key(tmp_path: Pat
 
     async def scenario(cluster: TestCluster) -> None:
         await dump_after_missed_deletes(cluster)
+
+        assert KEPT == await read_all(cluster, 1)
+
+    run_cluster(
+        scenario,
+        size=3,
+        seed=1,
+        partition_count=16,
+        tombstone_lifetime=LIFETIME,
+        dump_dir=str(tmp_path),
+    )
+
+
+def test_a_member_that_dumps_after_a_deploy_restores_no_deleted_key(tmp_path: Path) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        async def deploy() -> None:
+            addresses = (cluster.member(1).address, cluster.member(2).address)
+            await asyncio.gather(cluster.remove_member(1), cluster.remove_member(2))
+            await asyncio.gather(*(cluster.restart(one, peers=addresses) for one in (1, 2)))
+            await cluster.sleep(2.0)
+
+        await dump_after_missed_deletes(cluster, before_resume=deploy)
 
         assert KEPT == await read_all(cluster, 1)
 
