@@ -139,11 +139,14 @@ class Upkeep:
         """Discard the replicas that others have replaced, because they could restore deleted keys.
 
         A replica stays if its partition was lost during the stall, because nobody else has its entries.
+        A loss of all partitions counts as a restart instead, through which a lite member has kept the table.
         """
         replication, count = self._replication, 0
+        rows, version = replication.partitions.table.rows, self._valid_table.id.version
+        is_restart = all(row.lost > version for row in rows)
         for partition, replica in list(replication.replicas.items()):
-            row = replication.partitions.table.rows[partition]
-            if replication.member not in row.replicas and row.lost <= self._valid_table.id.version:
+            row = rows[partition]
+            if replication.member not in row.replicas and (is_restart or row.lost <= version):
                 count += replica.value_count
                 replication.drop_replica(partition)
         if count:

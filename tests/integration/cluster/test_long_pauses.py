@@ -101,11 +101,16 @@ def test_deleted_keys_stay_deleted_after_a_pause_that_spans_a_deploy(
 
 
 @pytest.mark.parametrize("kept", [KEPT, {}], ids=["entries", "empty"])
+@pytest.mark.parametrize("has_lite_member", [False, True])
 def test_a_paused_script_restores_no_deleted_key_after_a_reload(
-    tmp_path: Path, kept: dict[int, str]
+    tmp_path: Path, kept: dict[int, str], *, has_lite_member: bool
 ) -> None:
+    """A lite member keeps the table, which then marks all partitions as lost."""
+
     async def scenario(cluster: TestCluster) -> None:
         await delete_during_pause(cluster, [0])
+        if has_lite_member:
+            await cluster.add_member(peers=(), data=False)
         await cluster.member(1).map("m").delete_many(list(KEYS.keys() - kept.keys()))
         await cluster.sleep(150.0)  # The records of the deletes would cause a dump.
         await cluster.remove_member(1)
