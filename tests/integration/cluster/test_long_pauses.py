@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
@@ -381,9 +381,7 @@ def test_a_short_operation_timeout_does_not_end_the_wait_for_the_member_that_kep
     )
 
 
-async def dump_after_missed_deletes(
-    cluster: TestCluster, before_resume: Callable[[], Awaitable[None]] | None = None
-) -> None:
+async def dump_after_missed_deletes(cluster: TestCluster, *, has_deploy: bool = False) -> None:
     """Pause member 0 during its leave, delete keys, and let it dump when it resumes."""
     entries = cluster.member(1).map("m")
     await entries.set_many(KEYS)
@@ -393,39 +391,23 @@ async def dump_after_missed_deletes(
     await cluster.sleep(10.0)
     await entries.delete_many(list(DELETED))
     await cluster.sleep(3 * LIFETIME)
-    if before_resume is not None:
-        await before_resume()
+    if has_deploy:
+        addresses = (cluster.member(1).address, cluster.member(2).address)
+        await asyncio.gather(cluster.remove_member(1), cluster.remove_member(2))
+        await asyncio.gather(*(cluster.restart(one, peers=addresses) for one in (1, 2)))
+        await cluster.sleep(2.0)
     await cluster.resume(0)
     assert (await leave)["dumped"]
 
 
-def test_a_member_that_dumps_as_it_resumes_restores_no_deleted_key(tmp_path: Path) -> None:
+@pytest.mark.parametrize("has_deploy", [False, True])
+def test_a_member_that_dumps_as_it_resumes_restores_no_deleted_key(
+    tmp_path: Path, *, has_deploy: bool
+) -> None:
     """Its `leave_timeout` has passed during the pause, so it dumps before it has checked its table."""
 
     async def scenario(cluster: TestCluster) -> None:
-        await dump_after_missed_deletes(cluster)
-
-        assert KEPT == await read_all(cluster, 1)
-
-    run_cluster(
-        scenario,
-        size=3,
-        seed=1,
-        partition_count=16,
-        tombstone_lifetime=LIFETIME,
-        dump_dir=str(tmp_path),
-    )
-
-
-def test_a_member_that_dumps_after_a_deploy_restores_no_deleted_key(tmp_path: Path) -> None:
-    async def scenario(cluster: TestCluster) -> None:
-        async def deploy() -> None:
-            addresses = (cluster.member(1).address, cluster.member(2).address)
-            await asyncio.gather(cluster.remove_member(1), cluster.remove_member(2))
-            await asyncio.gather(*(cluster.restart(one, peers=addresses) for one in (1, 2)))
-            await cluster.sleep(2.0)
-
-        await dump_after_missed_deletes(cluster, before_resume=deploy)
+        await dump_after_missed_deletes(cluster, has_deploy=has_deploy)
 
         assert KEPT == await read_all(cluster, 1)
 
