@@ -100,7 +100,7 @@ class DumpLoader:
     def _blocks_of(self, dump: Dump, history: DeleteHistory) -> Iterator[Block]:
         """Yield the blocks of a dump. An entry expires if it exceeds a frame or its map's `max_idle`.
 
-        With `renews_tombstones`, those that are later than any valid dump get their full lifetime.
+        With `renews_tombstones`, tombstones that are later than any valid dump get their full lifetime.
         After a reboot, the age does not count for operations, because the wall clock may have jumped.
         """
         after, lifetime = history.runs.history_timestamp, self._config.tombstone_lifetime

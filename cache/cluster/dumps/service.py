@@ -199,9 +199,8 @@ class Dumps:
         self._replication.scope.spawn(self._await_first_table(deadline), name="dumps")
         is_founder = await self._membership.join(timeout, now=self._awake)
         siblings.supersede_absent()
-        self._loader.renews_tombstones |= (
-            siblings.has_absent_holder()
-        )  # `_safe_stall` relies on that.
+        # A paused sibling may return, and `_safe_stall` counts the loaded tombstones as renewed.
+        self._loader.renews_tombstones |= siblings.has_absent_holder()
         if not is_founder:
             self._missed_siblings = siblings.absent()
             siblings.awaits_first_table = self._config.dump_lifetime is not None

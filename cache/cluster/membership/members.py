@@ -233,7 +233,7 @@ class MemberList:
     def neighbours(self, member: Member) -> list[Member]:
         """Return the other live members on the host of `member`.
 
-        On this member's own host, only those in the container of `member` count, and none in its own.
+        On the local host, return only those in the container of `member`. The local one has none.
         """
         if member.host is None or member.shares_container_with(self.local):
             return []

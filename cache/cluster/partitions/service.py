@@ -707,6 +707,7 @@ class PartitionService:
         awake = [one.table for one in fetched if not one.is_stalled]
         if self.stalls.is_stalled:
             voters = serving or tables
+        # The first condition saves the scan of the siblings' files in `is_behind`.
         elif len(awake) == len(tables) or self.awaits_entries or self.is_behind():
             voters = [*tables, self.table]
         else:

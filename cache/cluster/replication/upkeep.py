@@ -139,7 +139,7 @@ class Upkeep:
         """Discard the replicas that others have replaced, because they could restore deleted keys.
 
         A replica stays if its partition was lost during the stall, because nobody else has its entries.
-        A loss of all partitions counts as a restart instead, through which a lite member has kept the table.
+        If all partitions were lost, this assumes that the data members have restarted from their dumps.
         """
         replication, count = self._replication, 0
         rows, version = replication.partitions.table.rows, self._valid_table.id.version
