@@ -25,6 +25,16 @@ class RowRecord(WireMessage, frozen=True):
     """Version of the table in which the last complete replica was lost, or 0."""
 
 
+class Loss(WireMessage, frozen=True):
+    """The partitions whose last complete replicas a member held when a table removed it."""
+
+    member: str
+    version: int
+    """The version of that table."""
+    partitions: bytes
+    """A little-endian bitmap."""
+
+
 class TableRecord(WireMessage, frozen=True):
     """A whole partition table."""
 
@@ -34,6 +44,8 @@ class TableRecord(WireMessage, frozen=True):
     members: list[str]
     addresses: list[str]
     rows: list[RowRecord]
+    losses: tuple[Loss, ...] | None = None
+    """Newest first, bounded. None in `TableChanges` means that they have not changed."""
 
 
 class TableChanges(WireMessage, frozen=True, tag=195):

@@ -138,15 +138,13 @@ class Upkeep:
     def _discard_outlived(self) -> None:
         """Discard the replicas that others have replaced, because they could restore deleted keys.
 
-        A replica stays if its partition was lost during the stall, because nobody else has its entries.
-        If all partitions were lost, this assumes that the data members have restarted from their dumps.
+        A replica stays if it was among the last ones of its partition, because nobody has replaced it.
         """
         replication, count = self._replication, 0
-        rows, version = replication.partitions.table.rows, self._valid_table.id.version
-        is_restart = all(row.lost > version for row in rows)
+        table = replication.partitions.table
+        lost = table.lost_with(replication.member, since=self._valid_table)
         for partition, replica in list(replication.replicas.items()):
-            row = rows[partition]
-            if replication.member not in row.replicas and (is_restart or row.lost <= version):
+            if replication.member not in table.rows[partition].replicas and partition not in lost:
                 count += replica.value_count
                 replication.drop_replica(partition)
         if count:

@@ -123,6 +123,52 @@ def test_a_paused_script_restores_no_deleted_key_after_a_reload(
     blocked.run_on_workers(scenario, tmp_path, tombstone_lifetime=LIFETIME)
 
 
+@pytest.mark.parametrize("delay", [0.0, 0.005, 0.01, 0.02, 0.04, 0.1])
+def test_a_paused_script_restores_no_key_whose_partition_passed_through_a_dump(
+    tmp_path: Path, delay: float
+) -> None:
+    """The new worker takes some partitions directly, and the lite member keeps the table."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        for _ in range(2):
+            await cluster.add_member(peers=())
+        await cluster.add_member(peers=(), data=False)
+        await cluster.wait_for_convergence()
+        await delete_during_pause(cluster, [0])
+        stop = asyncio.gather(*map(cluster.remove_member, (1, 2, 3)))
+        await cluster.sleep(delay)
+        await asyncio.gather(stop, cluster.add_member(peers=()))
+        await cluster.sleep(5.0)
+
+        await cluster.resume(0)
+
+        assert KEPT == await read_all(cluster, 0)
+
+    blocked.run_on_workers(scenario, tmp_path, tombstone_lifetime=LIFETIME)
+
+
+@pytest.mark.parametrize("count", [1, 2, 3])
+def test_paused_members_keep_their_entries_if_a_replacement_has_started_empty(count: int) -> None:
+    """The lite member keeps the table, which shows who held the last replicas."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        lite = await cluster.add_member(data=False)
+        await cluster.wait_for_convergence()
+        await cluster.member(0).map("m").set_many(KEYS)
+        for member in range(count):
+            await cluster.pause(member)
+        await cluster.sleep(LIFETIME + 10)
+        await cluster.add_member(peers=(lite.address,))
+        await cluster.sleep(3 * LIFETIME)
+
+        for member in range(count):
+            await cluster.resume(member)
+
+        assert KEYS == await read_all(cluster, 0)
+
+    run_cluster(scenario, size=count, seed=1, partition_count=16, tombstone_lifetime=LIFETIME)
+
+
 @pytest.mark.parametrize(
     "restarts", [(), (8,), (8, 16), (16,), (16, 28), (8, 16, 24, 32), (40,)], ids=str
 )
