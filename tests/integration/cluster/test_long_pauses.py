@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from cache.cluster.ids import parse_address
+from cache.cluster.partitions.stalls import MERGE_SECONDS
 from cache.testing import TestCluster, run_cluster
 from tests.integration.inside import node_of
 from tests.simulations.reloads import blocked
@@ -219,6 +220,45 @@ def test_members_that_were_suspended_together_keep_their_entries(gap: float) -> 
         assert KEYS == await read_all(cluster, 0)
 
     run_cluster(scenario, size=3, seed=1, partition_count=16, tombstone_lifetime=LIFETIME)
+
+
+@pytest.mark.parametrize("lived", [LIFETIME - 3, 2 * LIFETIME])
+def test_a_safe_stall_leaves_time_for_the_merge(tmp_path: Path, lived: float) -> None:
+    """The first tombstones expire during a merge that begins just before `tombstone_lifetime`."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await cluster.sleep(lived)
+
+        assert LIFETIME - MERGE_SECONDS == node_of(cluster, 0)._services.partitions.safe_stall()
+
+    run_cluster(scenario, size=1, tombstone_lifetime=LIFETIME, dump_dir=str(tmp_path))
+
+
+def test_a_resumed_member_waits_for_the_only_one_that_knows_that_it_is_outlived() -> None:
+    """The coordinator responds first, but a pause has reset its uptime, and it has no delete history."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await delete_during_pause(cluster, [0])
+        await cluster.pause(1)
+        await cluster.sleep(LIFETIME / 2)
+        await cluster.resume(1)
+        await cluster.sleep(3.0)
+
+        await cluster.pause(2)
+        await cluster.resume(0)
+        await cluster.sleep(0.7)
+        await cluster.resume(2)
+
+        assert KEPT == await read_all(cluster, 0)
+
+    run_cluster(
+        scenario,
+        size=3,
+        seed=1,
+        partition_count=16,
+        tombstone_lifetime=LIFETIME,
+        dump_lifetime=None,
+    )
 
 
 def test_a_member_without_data_outlives_nobody() -> None:
