@@ -28,7 +28,6 @@ from cache.cluster.partitions.table import (
     TableVersion,
     empty_table,
     epoch_of,
-    losses_after,
 )
 
 
@@ -166,7 +165,7 @@ class Coordinator:
         for partition in sorted(self._releases):
             releases.setdefault(self._releases[partition], []).append(partition)
         addresses = {member.id: member.address for member in members}
-        table = self._publish(rows, addresses, lost, version + 1)
+        table = self._publish(rows, addresses, version + 1)
         self._computed_for = _Basis(self.table, frozenset(live), self._targets)
         return Plan(table=table, releases=releases, lost=tuple(lost))
 
@@ -297,11 +296,7 @@ class Coordinator:
         return replicas
 
     def _publish(
-        self,
-        rows: tuple[Row, ...],
-        addresses: dict[MemberId, Address],
-        lost: list[int],
-        version: int,
+        self, rows: tuple[Row, ...], addresses: dict[MemberId, Address], version: int
     ) -> Table | None:
         previous = self.table
         # An owner that stopped serving waits for a newer table, also if the previous coordinator stopped it.
@@ -319,7 +314,6 @@ class Coordinator:
             ancestors=ancestors[:ANCESTORS_MAX],
             rows=rows,
             addresses=addresses,
-            losses=losses_after(previous, lost, version),
         )
         self._note_joining(previous)
         return self.table

@@ -25,16 +25,6 @@ class RowRecord(WireMessage, frozen=True):
     """Version of the table in which the last complete replica was lost, or 0."""
 
 
-class Loss(WireMessage, frozen=True):
-    """The partitions whose last complete replicas a member held when a table removed it."""
-
-    member: str
-    version: int
-    """The version of that table."""
-    partitions: bytes
-    """A little-endian bitmap."""
-
-
 class TableRecord(WireMessage, frozen=True):
     """A whole partition table."""
 
@@ -44,8 +34,6 @@ class TableRecord(WireMessage, frozen=True):
     members: list[str]
     addresses: list[str]
     rows: list[RowRecord]
-    losses: tuple[Loss, ...] | None = None
-    """Newest first, bounded. None in `TableChanges` means that they have not changed."""
 
 
 class TableChanges(WireMessage, frozen=True, tag=195):
@@ -95,6 +83,8 @@ class TableReply(WireMessage, frozen=True, tag=32):
     """After `FetchTable`: the blocked siblings for whose entries the peer rejects all calls."""
     safe_stall: SecondsRemaining = math.inf
     """After `FetchTable`: the longest stall whose missed deletes the peer's cluster has tombstones for."""
+    lacked_quorum: bool = False
+    """After `FetchTable`: whether the peer's cluster has recently been below its quorum for long."""
 
 
 class CaughtUp(WireMessage, frozen=True, tag=33):

@@ -118,6 +118,7 @@ class _Fetched(NamedTuple):
     is_stalled: bool
     has_outlived: bool
     """Whether the responder may lack the tombstones of deletes that this member has missed."""
+    lacked_quorum: bool
     awaits_entries: bool
     awaited_siblings: tuple[Address, ...]
 
@@ -369,6 +370,7 @@ class PartitionService:
             self.awaits_entries,
             self.awaited_siblings,
             math.inf if self.stalls.is_stalled else self.safe_stall(),
+            self.stalls.lacked_quorum,
         )
 
     def _on_caught_up(self, message: CaughtUp, peer: Peer) -> Reply:
@@ -574,6 +576,7 @@ class PartitionService:
                 table,
                 is_stalled=not response.accepted,
                 has_outlived=self.stalls.is_outlived_by(response.uptime, response.safe_stall),
+                lacked_quorum=response.lacked_quorum,
                 awaits_entries=response.awaits_entries,
                 awaited_siblings=response.awaited_siblings,
             )
@@ -585,6 +588,7 @@ class PartitionService:
         """Bring the table up to date after a stall. `before` is a table from just before the stall.
 
         If all known members are gone, search for others, which may have replaced them during the stall.
+        After a long stall, a member that was alone searches, too, because others may have started without it.
         """
         now, may_be_outlived = asyncio.get_running_loop().time, self.stalls.may_be_outlived
         known = self._membership.other_addresses()
@@ -611,7 +615,7 @@ class PartitionService:
 
         check = partial(self._check_with_members, note_response, may_be_outlived=may_be_outlived)
         is_outlived = await check()
-        while known and not self._membership.other_addresses():
+        while (known or may_be_outlived) and not self._membership.other_addresses():
             with suppress(TimeoutError):
                 async with time_limit(search_until - now()):
                     await self._membership.meet_peers(known)
@@ -625,6 +629,7 @@ class PartitionService:
         has_fork = any(_are_forks(*pair) for pair in combinations(distinct, 2))
         return TableCheck(
             is_outlived=is_outlived,
+            lacked_quorum=any(one.lacked_quorum for one in responses.values()),
             version_before=before.id.version,
             same_branch=[] if has_fork else list(tables),
             awaited_by_others=awaited,

@@ -3,7 +3,8 @@
 After any stall, a member checks its table before it serves. After a stall of `tombstone_lifetime`, it may be
 *outlived*: the others may have discarded the tombstones of deletes that it missed. Its replicas could restore
 those keys, so it shares none of them until the check ends. If the others have run for as long, even across
-a deploy, it then discards the replicas whose partitions they have kept.
+a deploy, it then discards its replicas. It does so even if nobody else has their entries, because the others
+have served those partitions, and have taken deletes for them. Only a cluster below its quorum has not.
 """
 
 from __future__ import annotations
@@ -40,6 +41,8 @@ class TableCheck(NamedTuple):
 
     is_outlived: bool
     """Whether others have run for so long that this member's replicas could restore deleted keys."""
+    lacked_quorum: bool
+    """Whether a responder's cluster has served nothing for much of the stall; see `Stalls.lacked_quorum`."""
     version_before: int
     """The version of a table that this member used just before the stall."""
     same_branch: Collection[Address]
@@ -71,7 +74,8 @@ class Stalls:
         """The instant at which the table check after the last stall ended."""
         self._holds_data = config.data
         self._now = now
-        self._running_since = self._seen_at = now()
+        self._running_since = self._seen_at = self._quorum_at = now()
+        self._lacked_quorum_at = -math.inf
         self._paused_seconds = 0.0
 
     def awake_instant(self) -> float:
@@ -107,6 +111,18 @@ class Stalls:
             return 0.0
         return self._now() - self._running_since
 
+    @property
+    def lacked_quorum(self) -> bool:
+        """Whether the cluster has recently been below its quorum for half of `outliving_seconds`."""
+        return self._now() - self._lacked_quorum_at < self.outliving_seconds
+
+    def note_quorum(self, *, has_quorum: bool) -> None:
+        """Record whether the cluster has its quorum now. Call this regularly outside stalls."""
+        if has_quorum:
+            self._quorum_at = self._now()
+        elif self._now() - self._quorum_at > self.outliving_seconds / 2:
+            self._lacked_quorum_at = self._now()
+
     def is_outlived_by(self, uptime: float, safe_stall: float) -> bool:
         """Return whether another member may lack the tombstones of deletes that this one has missed.
 
@@ -119,9 +135,11 @@ class Stalls:
         if self.may_be_outlived:
             raise OverloadedError("the member was stalled for long, and is checking its table")
 
-    def mark_checked(self) -> None:
+    def mark_checked(self, *, lacked_quorum: bool = False) -> None:
         """Record that the check of the table is over. Call this before the validity is extended."""
         self.checked_at = self._now()
+        if lacked_quorum and self.may_be_outlived:
+            self._lacked_quorum_at = self._now()  # The next member to resume may ask only this one.
         if self._ends_uptime():
             self._running_since = self._now()
 

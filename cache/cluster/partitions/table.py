@@ -7,7 +7,6 @@ split. `assignment.py` chooses the holders, and `coordinator.py` decides when th
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import compress
@@ -18,15 +17,12 @@ import msgspec
 from xxhash import xxh3_64_intdigest, xxh32_intdigest
 
 from cache.cluster.ids import Address, MemberId, parse_address
-from cache.cluster.partitions.messages import Loss, RowRecord, TableChanges, TableId, TableRecord
+from cache.cluster.partitions.messages import RowRecord, TableChanges, TableId, TableRecord
 from cache.errors import RemoteProtocolError
 from cache.native.choice import twin
 
 ANCESTORS_MAX: Final = 64
 """Maximum number of ancestors in a table. Each stands for all earlier tables of its coordinator."""
-
-LOSSES_MAX: Final = 64
-"""Maximum number of losses in a table. A paused member whose loss is dropped discards its replicas."""
 
 KeyHasher = Callable[[bytes, int], int]
 """Hashes an encoded key with the seed of its map."""
@@ -85,8 +81,6 @@ class Table:
     rows: tuple[Row, ...]
     addresses: Mapping[MemberId, Address]
     """The address of each member in this table, including every holder."""
-    losses: tuple[Loss, ...] = ()
-    """Newest first: the members that held the last replicas of partitions, see `lost_with`."""
     owners: tuple[MemberId | None, ...] = field(init=False, repr=False, compare=False)
     """The owner of each partition, precomputed because every operation looks it up."""
     _compared: tuple[tuple[Row, ...], tuple[int, ...]] = field(
@@ -129,17 +123,6 @@ class Table:
             if member in row.replicas or member in row.joining
         ]
 
-    def lost_with(self, member: MemberId, *, since: Table) -> set[int]:
-        """Return the partitions whose last complete replicas `member` held when they were lost.
-
-        The losses that the table `since` already lists do not count.
-        """
-        bitmap = 0
-        for loss in self.losses:
-            if loss.member == member and loss not in since.losses:
-                bitmap |= int.from_bytes(loss.partitions, "little")
-        return {partition for partition in range(len(self.rows)) if bitmap >> partition & 1}
-
     def changed_since(self, other: Table) -> list[int]:
         """Return the partitions whose rows may differ from those in `other`, ascending.
 
@@ -154,15 +137,14 @@ class Table:
 
     def to_record(self) -> TableRecord:
         """Return the wire form, the same for equal tables."""
-        return self._record(range(len(self.rows)), self.losses)
+        return self._record(range(len(self.rows)))
 
     def changes_record(self, base: Table) -> TableChanges:
         """Return the wire form for a member that has `base`: only the rows that changed."""
         places = self.changed_since(base)
-        losses = None if self.losses == base.losses else self.losses
-        return TableChanges(_version_to_record(base.id), places, self._record(places, losses))
+        return TableChanges(_version_to_record(base.id), places, self._record(places))
 
-    def _record(self, places: Sequence[int], losses: tuple[Loss, ...] | None) -> TableRecord:
+    def _record(self, places: Sequence[int]) -> TableRecord:
         members = sorted(self.addresses)
         index = {member: position for position, member in enumerate(members)}
         rows = [self.rows[place] for place in places]
@@ -182,7 +164,6 @@ class Table:
             members=[str(member) for member in members],
             addresses=[str(self.addresses[member]) for member in members],
             rows=list(map(records.__getitem__, rows)),
-            losses=losses,
         )
 
     @staticmethod
@@ -193,7 +174,7 @@ class Table:
             RemoteProtocolError: when the record contradicts itself or this cluster's partition count.
         """
         _require(len(record.rows) == partition_count, f"has {len(record.rows)} rows")
-        return Table._taken(record, (), ())
+        return Table._taken(record, ())
 
     def with_changes(self, record: TableChanges) -> Table:
         """Return the table that a peer sent as changes to this one.
@@ -207,7 +188,7 @@ class Table:
         _require(
             all(0 <= place < len(self.rows) for place in places), "changes a row that is not there"
         )
-        table = Table._taken(record.table, self.rows, self.losses, places)
+        table = Table._taken(record.table, self.rows, places)
         if not self.addresses.keys() <= table.addresses.keys():
             holders = (holder for row in table.rows for holder in row.holders)
             _require(
@@ -217,13 +198,7 @@ class Table:
         return table
 
     @staticmethod
-    def _taken(
-        record: TableRecord,
-        rows: Sequence[Row],
-        losses: tuple[Loss, ...],
-        places: Sequence[int] = (),
-    ) -> Table:
-        _require(len(record.losses or ()) <= LOSSES_MAX, "lists too many losses")
+    def _taken(record: TableRecord, rows: Sequence[Row], places: Sequence[int] = ()) -> Table:
         _require(len(record.ancestors) <= ANCESTORS_MAX, "lists too many ancestors")
         members = [MemberId(member) for member in record.members]
         _require(all(members), "has a member without an id")
@@ -240,11 +215,6 @@ class Table:
             ancestors=tuple(_version_from_record(ancestor) for ancestor in record.ancestors),
             rows=taken,
             addresses=dict(zip(members, map(_checked_address, record.addresses), strict=True)),
-            losses=losses if record.losses is None else record.losses,
-        )
-        size = _bitmap_bytes(len(table.rows))
-        _require(
-            all(len(one.partitions) == size for one in table.losses), "has a loss of another size"
         )
         if table.id.version == 0:
             _require(not any(row.holders for row in table.rows), "is version 0 but has holders")
@@ -260,20 +230,6 @@ def empty_table(partition_count: int) -> Table:
         rows=(row,) * partition_count,
         addresses={},
     )
-
-
-def losses_after(table: Table, lost: Iterable[int], version: int) -> tuple[Loss, ...]:
-    """Return the losses of the table `version`, which follows `table` and has lost these partitions."""
-    size, bitmaps = _bitmap_bytes(len(table.rows)), defaultdict[MemberId, int](int)
-    for partition in lost:
-        for member in table.rows[partition].replicas:
-            bitmaps[member] |= 1 << partition
-    new = (Loss(one, version, bitmap.to_bytes(size, "little")) for one, bitmap in bitmaps.items())
-    return (*new, *table.losses)[:LOSSES_MAX]
-
-
-def _bitmap_bytes(partition_count: int) -> int:
-    return (partition_count + 7) // 8
 
 
 def epoch_of(table: TableVersion) -> int:

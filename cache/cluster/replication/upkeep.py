@@ -109,14 +109,14 @@ class Upkeep:
             check = await self._check_table()
             watch.cancel()
             if check.is_outlived:
-                self._discard_outlived()
+                self._discard_outlived(keeps_lost=check.lacked_quorum)
             if self.on_resume(check):
                 self.end_leases()
                 # Below the quorum, the partitions get no new epoch, so their write-behind queues stop.
                 # This member accepts that only if it knows that a substitute has served.
                 if replication.has_quorum or replication.rejects_all_calls:
                     self._holder.reject_unfinished_writes()
-            replication.partitions.stalls.mark_checked()
+            replication.partitions.stalls.mark_checked(lacked_quorum=check.lacked_quorum)
             replication.validity.until = awake.until
 
     async def _check_table(self) -> TableCheck:
@@ -133,18 +133,20 @@ class Upkeep:
 
     def _note_valid(self, until: float) -> None:
         self._valid_table = self._replication.partitions.table
+        self._replication.partitions.stalls.note_quorum(has_quorum=self._replication.has_quorum)
         self.on_valid(until)
 
-    def _discard_outlived(self) -> None:
-        """Discard the replicas that others have replaced, because they could restore deleted keys.
+    def _discard_outlived(self, *, keeps_lost: bool) -> None:
+        """Discard the replicas that the table no longer lists, because they could restore deleted keys.
 
-        A replica stays if it was among the last ones of its partition, because nobody has replaced it.
+        Args:
+            keeps_lost: keep the partitions that were lost during the stall, because nobody has served them.
         """
         replication, count = self._replication, 0
-        table = replication.partitions.table
-        lost = table.lost_with(replication.member, since=self._valid_table)
+        rows, version = replication.partitions.table.rows, self._valid_table.id.version
         for partition, replica in list(replication.replicas.items()):
-            if replication.member not in table.rows[partition].replicas and partition not in lost:
+            row = rows[partition]
+            if replication.member not in row.replicas and not (keeps_lost and row.lost > version):
                 count += replica.value_count
                 replication.drop_replica(partition)
         if count:

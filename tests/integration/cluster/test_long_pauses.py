@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -148,26 +149,62 @@ def test_a_paused_script_restores_no_key_whose_partition_passed_through_a_dump(
     blocked.run_on_workers(scenario, tmp_path, tombstone_lifetime=LIFETIME)
 
 
-@pytest.mark.parametrize("count", [1, 2, 3])
-def test_paused_members_keep_their_entries_if_a_replacement_has_started_empty(count: int) -> None:
-    """The lite member keeps the table, which shows who held the last replicas."""
+@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("gap", [0.0, 1.0, 2.5])
+def test_a_paused_script_restores_no_key_after_a_reload_that_precedes_its_death(
+    tmp_path: Path, seed: int, gap: float
+) -> None:
+    """The script counts as the last holder, although the worker's dump refills the partitions."""
 
     async def scenario(cluster: TestCluster) -> None:
-        lite = await cluster.add_member(data=False)
-        await cluster.wait_for_convergence()
+        await cluster.add_member(peers=(), data=False)
+        await cluster.member(1).map("m").set_many(KEYS)
+        await cluster.pause(0)
+        await cluster.sleep(gap)
+        await cluster.remove_member(1)
+        worker = await cluster.add_member(peers=())
+        await cluster.sleep(45.0)
+        await worker.map("m").delete_many(list(DELETED))
+        await cluster.sleep(3 * LIFETIME)
+
+        await cluster.resume(0)
+
+        assert KEPT == await read_all(cluster, 0)
+
+    blocked.run_on_workers(scenario, tmp_path, seed=seed, tombstone_lifetime=LIFETIME)
+
+
+@pytest.mark.parametrize(
+    ("is_sibling", "has_lite_member"), [(True, False), (True, True), (False, True)]
+)
+@pytest.mark.parametrize("count", [1, 2, 3])
+def test_paused_members_restore_no_key_that_an_empty_replacement_has_deleted(
+    tmp_path: Path, count: int, *, is_sibling: bool, has_lite_member: bool
+) -> None:
+    """An application deletes a key after it has changed its source, even if the cache lacks that key."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        if has_lite_member:
+            await cluster.add_member(data=False, **peers)
         await cluster.member(0).map("m").set_many(KEYS)
         for member in range(count):
             await cluster.pause(member)
         await cluster.sleep(LIFETIME + 10)
-        await cluster.add_member(peers=(lite.address,))
+        replacement = await cluster.add_member(**peers)
+        await cluster.sleep(2 * LIFETIME)
+        await replacement.map("m").delete_many(list(DELETED))
         await cluster.sleep(3 * LIFETIME)
 
         for member in range(count):
             await cluster.resume(member)
 
-        assert KEYS == await read_all(cluster, 0)
+        assert {} == await read_all(cluster, replacement.index)
 
-    run_cluster(scenario, size=count, seed=1, partition_count=16, tombstone_lifetime=LIFETIME)
+    peers: dict[str, Any] = {"peers": ()} if is_sibling else {}  # Any: field values
+    if is_sibling:
+        blocked.run_on_workers(scenario, tmp_path, count, tombstone_lifetime=LIFETIME)
+    else:
+        run_cluster(scenario, size=count, partition_count=16, tombstone_lifetime=LIFETIME)
 
 
 @pytest.mark.parametrize(
@@ -573,13 +610,13 @@ def test_a_member_does_not_wait_for_the_network_if_it_knew_only_its_own_host() -
 
 @pytest.mark.parametrize(
     ("size", "member_quorum", "paused"),
-    [(3, 1, (1, 2)), (3, 2, (0, 1)), (3, 2, (1, 2)), (5, 3, (0, 1, 2)), (5, 3, (2, 3, 4))],
+    [(3, 2, (0, 1)), (3, 2, (1, 2)), (5, 3, (0, 1, 2)), (5, 3, (2, 3, 4))],
 )
 @pytest.mark.parametrize("gap", [0.0, 1.0, 6.0])
-def test_no_entry_is_lost_if_all_its_replicas_were_paused(
+def test_no_entry_is_lost_if_a_pause_leaves_the_others_below_their_quorum(
     size: int, member_quorum: int, paused: tuple[int, ...], gap: float
 ) -> None:
-    """The members that ran on never had these entries."""
+    """The members that ran on lack some entries, and have taken no delete."""
 
     async def scenario(cluster: TestCluster) -> None:
         await cluster.member(0).map("m").set_many(KEYS)
@@ -634,6 +671,39 @@ def test_a_paused_owner_copies_nothing_to_a_cluster_that_has_restarted(
         partition_count=16,
         tombstone_lifetime=LIFETIME,
         dump_dir=str(tmp_path),
+    )
+
+
+@pytest.mark.parametrize("member_quorum", [1, 2])
+def test_a_lost_partition_that_others_have_served_restores_no_deleted_key(
+    member_quorum: int,
+) -> None:
+    """With a quorum, the others lack it at first, and then serve for longer than `tombstone_lifetime`."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        entries = cluster.member(3).map("m")
+        await entries.set_many(KEYS)
+        await asyncio.gather(cluster.pause(0), cluster.pause(1))
+        await cluster.sleep(10.0)
+        await cluster.pause(2)
+        await cluster.sleep(LIFETIME)
+        await cluster.resume(2)
+        await cluster.sleep(5.0)
+        assert any(row.lost for row in node_of(cluster, 3).partition_table().rows)
+        await entries.delete_many(list(KEYS))
+        await cluster.sleep(3 * LIFETIME)
+
+        await asyncio.gather(cluster.resume(0), cluster.resume(1))
+
+        assert {} == await read_all(cluster, 3)
+
+    run_cluster(
+        scenario,
+        size=4,
+        seed=1,
+        partition_count=32,
+        member_quorum=member_quorum,
+        tombstone_lifetime=LIFETIME,
     )
 
 

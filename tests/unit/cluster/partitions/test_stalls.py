@@ -35,6 +35,27 @@ def test_a_short_stall_does_not_restart_the_uptime() -> None:
     assert RUN_SECONDS + 2.0 == stalls.uptime
 
 
+@pytest.mark.parametrize(
+    ("below", "since", "expected"),
+    [(0.4, 0.0, False), (0.6, 0.0, True), (0.6, 0.9, True), (0.6, 1.0, False)],
+)
+def test_only_a_long_recent_lack_of_the_quorum_counts(
+    below: float, since: float, *, expected: bool
+) -> None:
+    """The times are fractions of `tombstone_lifetime`."""
+    now = 0.0
+    stalls = Stalls(ClusterConfig.local(tombstone_lifetime=LIFETIME), lambda: now)
+
+    now = RUN_SECONDS
+    stalls.note_quorum(has_quorum=True)
+    now += below * LIFETIME
+    stalls.note_quorum(has_quorum=False)
+    now += since * LIFETIME
+    stalls.note_quorum(has_quorum=True)
+
+    assert expected == stalls.lacked_quorum
+
+
 @pytest.mark.parametrize("seconds", [0.6 * LIFETIME, 0.9 * LIFETIME])
 def test_a_member_that_resumes_shortly_before_the_limit_outlives_nobody(seconds: float) -> None:
     """Others that were suspended with it may resume after the limit."""

@@ -2,27 +2,22 @@
 
 from __future__ import annotations
 
-import dataclasses
-import itertools
-
 import msgspec
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from cache.cluster.ids import Address, MemberId
-from cache.cluster.partitions.messages import Loss, RowRecord, TableChanges, TableId, TableRecord
+from cache.cluster.partitions.messages import RowRecord, TableChanges, TableId, TableRecord
 from cache.cluster.partitions.table import (
     ANCESTORS_MAX,
     EPOCH_MAX,
-    LOSSES_MAX,
     VERSION_MAX,
     Row,
     Table,
     TableVersion,
     empty_table,
     epoch_of,
-    losses_after,
     map_seed,
     partition_of,
 )
@@ -147,10 +142,6 @@ def rows(replicas: list[int], joining: list[int], epoch: int = 1) -> dict[str, o
         pytest.param(
             {"ancestors": [TableId(1, A)] * (ANCESTORS_MAX + 1)}, "ancestors", id="ancestor count"
         ),
-        pytest.param(
-            {"losses": (Loss(A, 1, b"\1"),) * (LOSSES_MAX + 1)}, "losses", id="loss count"
-        ),
-        pytest.param({"losses": (Loss(A, 1, b"\1\0"),)}, "another size", id="loss size"),
     ],
 )
 def test_a_malformed_record_is_refused(changes: dict[str, object], complaint: str) -> None:
@@ -161,27 +152,6 @@ def test_a_malformed_record_is_refused(changes: dict[str, object], complaint: st
 
     with pytest.raises(RemoteProtocolError, match=complaint):
         Table.from_record(malformed, 1)
-
-
-def test_a_table_names_the_last_holders_of_lost_partitions() -> None:
-    before = table(Row(1, (A, B), (C,)), *[Row(1, (C,), ())] * 7, Row(1, (B,), ()))
-
-    after = dataclasses.replace(before, losses=losses_after(before, [0, 8], 6))
-
-    lost = {one: after.lost_with(one, since=before) for one in (A, B, C)}
-    assert {A: {0}, B: {0, 8}, C: set()} == lost
-    assert set() == after.lost_with(B, since=after)
-    assert after == Table.from_record(after.to_record(), 9)
-    for base, following in itertools.product((before, after), repeat=2):
-        assert following == base.with_changes(decoded(following.changes_record(base)))
-
-
-def test_a_table_keeps_only_the_latest_losses() -> None:
-    latest = table(Row(1, (A,), ()))
-    for version in range(1, LOSSES_MAX + 2):
-        latest = dataclasses.replace(latest, losses=losses_after(latest, [0], version))
-
-    assert list(range(LOSSES_MAX + 1, 1, -1)) == [loss.version for loss in latest.losses]
 
 
 ROWS = st.builds(
