@@ -39,7 +39,7 @@ from cache.integrations.rate import count_hit
 from cache.testing import TestCluster, run_cluster
 from tests.integration.inside import add_hosts, node_of, run_on
 from tests.ports import free_port
-from tests.simulations.reloads import outages, simulated
+from tests.simulations.reloads import blocked, outages, simulated
 
 COUNTERS = {f"counter-{number}": 1 for number in range(30)}
 
@@ -1080,6 +1080,35 @@ def test_the_last_host_keeps_its_loaded_dump_until_the_member_quorum_is_met(tmp_
         assert [] == dumps_in(tmp_path / "0")
 
     run_cluster(scenario, size=0, partition_count=2, member_quorum=2, join_timeout=1.0)
+
+
+@pytest.mark.parametrize("setting", ["write_quorum", "member_quorum"])
+@pytest.mark.parametrize("second_joins", [False, True])
+def test_a_first_worker_that_can_accept_no_write_keeps_its_dump_until_it_has_backups(
+    tmp_path: Path, setting: str, *, second_joins: bool
+) -> None:
+    entries = dict.fromkeys(range(30), "kept")
+
+    async def scenario(cluster: TestCluster) -> None:
+        await cluster.member(0).map("shop").set_many(entries)
+        await asyncio.gather(cluster.remove_member(0), cluster.remove_member(1))
+        first = await cluster.add_member(peers=())
+        await cluster.sleep(5.0)
+        if second_joins:
+            await cluster.add_member(peers=())
+
+        folder = node_of(cluster, first.index)._services.dumps.folder.path
+        assert folder is not None
+        await cluster.kill(first.index)
+        workers = await asyncio.gather(*(cluster.add_member(peers=()) for _ in range(2)))
+
+        await cluster.wait_for_convergence()
+        assert entries == await workers[0].map("shop").get_many(list(entries))
+        await cluster.sleep(3.0)
+        assert [] == dumps_in(folder)
+
+    settings: dict[str, Any] = {setting: 2}  # Any: field values
+    blocked.run_on_workers(scenario, tmp_path, **settings)
 
 
 async def test_a_call_does_not_wait_without_end_for_the_member_quorum(tmp_path: Path) -> None:
