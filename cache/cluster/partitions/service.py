@@ -118,7 +118,7 @@ class _Fetched(NamedTuple):
     is_stalled: bool
     has_outlived: bool
     """Whether the responder may lack the tombstones of deletes that this member has missed."""
-    lacked_quorum: bool
+    was_idle: bool
     awaits_entries: bool
     awaited_siblings: tuple[Address, ...]
 
@@ -370,7 +370,7 @@ class PartitionService:
             self.awaits_entries,
             self.awaited_siblings,
             math.inf if self.stalls.is_stalled else self.safe_stall(),
-            self.stalls.lacked_quorum,
+            self.stalls.was_idle,
         )
 
     def _on_caught_up(self, message: CaughtUp, peer: Peer) -> Reply:
@@ -576,7 +576,7 @@ class PartitionService:
                 table,
                 is_stalled=not response.accepted,
                 has_outlived=self.stalls.is_outlived_by(response.uptime, response.safe_stall),
-                lacked_quorum=response.lacked_quorum,
+                was_idle=response.was_idle,
                 awaits_entries=response.awaits_entries,
                 awaited_siblings=response.awaited_siblings,
             )
@@ -605,9 +605,12 @@ class PartitionService:
         tables: dict[Address, Table] = {}
         own_tables: list[Table] = []
         awaited: set[Address] = set()
+        idle: set[MemberId] = set()
 
         def note_response(member: Member, fetched: _Fetched) -> None:
             awaited.update(fetched.awaited_siblings)
+            if fetched.was_idle and member.holds_data:
+                idle.add(member.id)
             # Only the first response counts, because a stalled member may end its own check meanwhile.
             if member.holds_data and member.id not in responses:
                 responses[member.id], tables[member.address] = fetched, fetched.table
@@ -629,7 +632,7 @@ class PartitionService:
         has_fork = any(_are_forks(*pair) for pair in combinations(distinct, 2))
         return TableCheck(
             is_outlived=is_outlived,
-            lacked_quorum=any(one.lacked_quorum for one in responses.values()),
+            was_idle=bool(idle),
             version_before=before.id.version,
             same_branch=[] if has_fork else list(tables),
             awaited_by_others=awaited,

@@ -109,14 +109,15 @@ class Upkeep:
             check = await self._check_table()
             watch.cancel()
             if check.is_outlived:
-                self._discard_outlived(keeps_lost=check.lacked_quorum)
+                self._discard_outlived(keeps_lost=check.was_idle)
             if self.on_resume(check):
                 self.end_leases()
                 # Below the quorum, the partitions get no new epoch, so their write-behind queues stop.
                 # This member accepts that only if it knows that a substitute has served.
                 if replication.has_quorum or replication.rejects_all_calls:
                     self._holder.reject_unfinished_writes()
-            replication.partitions.stalls.mark_checked(lacked_quorum=check.lacked_quorum)
+            was_idle = check.was_idle or not check.has_serving_responder
+            replication.partitions.stalls.mark_checked(was_idle=was_idle)
             replication.validity.until = awake.until
 
     async def _check_table(self) -> TableCheck:

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from itertools import permutations
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from cache.cluster.ids import parse_address
+from cache.cluster.partitions.service import LONG_SEARCH_TIMEOUT
 from cache.cluster.partitions.stalls import MERGE_SECONDS
 from cache.testing import TestCluster, run_cluster
 from tests.integration.inside import node_of
@@ -257,6 +259,31 @@ def test_members_that_were_suspended_together_keep_their_entries(gap: float) -> 
         assert KEYS == await read_all(cluster, 0)
 
     run_cluster(scenario, size=3, seed=1, partition_count=16, tombstone_lifetime=LIFETIME)
+
+
+@pytest.mark.parametrize("order", list(permutations(range(3))), ids=str)
+@pytest.mark.parametrize("stagger", [0.5, 1.5])
+def test_members_that_were_suspended_in_turn_keep_their_entries(
+    order: tuple[int, ...], stagger: float
+) -> None:
+    """The last one has served briefly without the others, so they count as outlived."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await cluster.member(0).map("m").set_many(KEYS)
+        await cluster.sleep(2 * lifetime)
+        for member in range(3):
+            await cluster.pause(member)
+            await cluster.sleep(stagger)
+        await cluster.sleep(2 * lifetime)
+
+        for member in order:
+            await cluster.resume(member)
+            await cluster.sleep(LONG_SEARCH_TIMEOUT + 10)
+
+        assert KEYS == await read_all(cluster, 0)
+
+    lifetime = 10 * LIFETIME
+    run_cluster(scenario, size=3, seed=1, partition_count=16, tombstone_lifetime=lifetime)
 
 
 @pytest.mark.parametrize("lived", [LIFETIME - 3, 2 * LIFETIME])

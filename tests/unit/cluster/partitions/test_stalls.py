@@ -53,7 +53,7 @@ def test_only_a_long_recent_lack_of_the_quorum_counts(
     now += since * LIFETIME
     stalls.note_quorum(has_quorum=True)
 
-    assert expected == stalls.lacked_quorum
+    assert expected == stalls.was_idle
 
 
 @pytest.mark.parametrize("seconds", [0.6 * LIFETIME, 0.9 * LIFETIME])
