@@ -993,8 +993,7 @@ class Dumps:
         """Remove the loaded dumps once their entries are merged, and have as many replicas as possible.
 
         A lone member removes them when it starts serving. Its later changes exist nowhere else, so loading
-        the old dump again after a crash would restore deleted keys. Below the write quorum, it changes
-        nothing, and so keeps them.
+        the old dump again after a crash would restore deleted keys.
         """
         if not self.folder.kept or self._stage is Stage.STARTING:
             return
@@ -1010,13 +1009,11 @@ class Dumps:
             self.folder.discard()
 
     def _has_all_replicas(self) -> bool:
-        """Return whether every partition has as many replicas as the members allow, and its write quorum."""
+        """Return whether every partition has as many replicas as the members allow."""
         table = self._replication.partitions.table
         possible = sum(one.holds_data for one in self._membership.members())
         wanted = min(self._replication.partitions.replica_count(), possible)
-        return all(
-            len(row.replicas) >= max(wanted, self._config.write_quorum or 1) for row in table.rows
-        )
+        return all(len(row.replicas) >= wanted for row in table.rows)
 
     # -- leave -------------------------------------------------------------------------------
 

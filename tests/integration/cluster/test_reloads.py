@@ -1082,10 +1082,9 @@ def test_the_last_host_keeps_its_loaded_dump_until_the_member_quorum_is_met(tmp_
     run_cluster(scenario, size=0, partition_count=2, member_quorum=2, join_timeout=1.0)
 
 
-@pytest.mark.parametrize("setting", ["write_quorum", "member_quorum"])
 @pytest.mark.parametrize("second_joins", [False, True])
-def test_a_first_worker_that_can_accept_no_write_keeps_its_dump_until_it_has_backups(
-    tmp_path: Path, setting: str, *, second_joins: bool
+def test_a_first_worker_below_the_member_quorum_keeps_its_dump_until_it_has_backups(
+    tmp_path: Path, *, second_joins: bool
 ) -> None:
     entries = dict.fromkeys(range(30), "kept")
 
@@ -1107,8 +1106,7 @@ def test_a_first_worker_that_can_accept_no_write_keeps_its_dump_until_it_has_bac
         await cluster.sleep(3.0)
         assert [] == dumps_in(folder)
 
-    settings: dict[str, Any] = {setting: 2}  # Any: field values
-    blocked.run_on_workers(scenario, tmp_path, **settings)
+    blocked.run_on_workers(scenario, tmp_path, member_quorum=2)
 
 
 async def test_a_call_does_not_wait_without_end_for_the_member_quorum(tmp_path: Path) -> None:
