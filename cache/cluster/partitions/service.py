@@ -118,7 +118,7 @@ class _Fetched(NamedTuple):
     is_stalled: bool
     has_outlived: bool
     """Whether the responder may lack the tombstones of deletes that this member has missed."""
-    was_idle: bool
+    was_unavailable: bool
     awaits_entries: bool
     awaited_siblings: tuple[Address, ...]
 
@@ -370,7 +370,7 @@ class PartitionService:
             self.awaits_entries,
             self.awaited_siblings,
             math.inf if self.stalls.is_stalled else self.safe_stall(),
-            self.stalls.was_idle,
+            self.stalls.was_unavailable,
         )
 
     def _on_caught_up(self, message: CaughtUp, peer: Peer) -> Reply:
@@ -576,7 +576,7 @@ class PartitionService:
                 table,
                 is_stalled=not response.accepted,
                 has_outlived=self.stalls.is_outlived_by(response.uptime, response.safe_stall),
-                was_idle=response.was_idle,
+                was_unavailable=response.was_unavailable,
                 awaits_entries=response.awaits_entries,
                 awaited_siblings=response.awaited_siblings,
             )
@@ -605,12 +605,12 @@ class PartitionService:
         tables: dict[Address, Table] = {}
         own_tables: list[Table] = []
         awaited: set[Address] = set()
-        idle: set[MemberId] = set()
+        was_unavailable = False
 
         def note_response(member: Member, fetched: _Fetched) -> None:
+            nonlocal was_unavailable
+            was_unavailable |= fetched.was_unavailable and member.holds_data
             awaited.update(fetched.awaited_siblings)
-            if fetched.was_idle and member.holds_data:
-                idle.add(member.id)
             # Only the first response counts, because a stalled member may end its own check meanwhile.
             if member.holds_data and member.id not in responses:
                 responses[member.id], tables[member.address] = fetched, fetched.table
@@ -632,7 +632,7 @@ class PartitionService:
         has_fork = any(_are_forks(*pair) for pair in combinations(distinct, 2))
         return TableCheck(
             is_outlived=is_outlived,
-            was_idle=bool(idle),
+            was_unavailable=was_unavailable,
             version_before=before.id.version,
             same_branch=[] if has_fork else list(tables),
             awaited_by_others=awaited,

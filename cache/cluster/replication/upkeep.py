@@ -109,15 +109,16 @@ class Upkeep:
             check = await self._check_table()
             watch.cancel()
             if check.is_outlived:
-                self._discard_outlived(keeps_lost=check.was_idle)
+                self._discard_outlived(keeps_lost=check.was_unavailable)
             if self.on_resume(check):
                 self.end_leases()
                 # Below the quorum, the partitions get no new epoch, so their write-behind queues stop.
                 # This member accepts that only if it knows that a substitute has served.
                 if replication.has_quorum or replication.rejects_all_calls:
                     self._holder.reject_unfinished_writes()
-            was_idle = check.was_idle or not check.has_serving_responder
-            replication.partitions.stalls.mark_checked(was_idle=was_idle)
+            replication.partitions.stalls.mark_checked(
+                was_unavailable=check.was_unavailable or not check.has_serving_responder
+            )
             replication.validity.until = awake.until
 
     async def _check_table(self) -> TableCheck:
@@ -134,8 +135,14 @@ class Upkeep:
 
     def _note_valid(self, until: float) -> None:
         self._valid_table = self._replication.partitions.table
-        self._replication.partitions.stalls.note_quorum(has_quorum=self._replication.has_quorum)
+        self._replication.partitions.stalls.note_quorum(has_quorum=self._has_quorums())
         self.on_valid(until)
+
+    def _has_quorums(self) -> bool:
+        """Return whether the cluster has its member quorum, and any partition has its write quorum."""
+        replication = self._replication
+        needed, rows = replication.config.write_quorum or 1, replication.partitions.table.rows
+        return replication.has_quorum and any(len(row.replicas) >= needed for row in rows)
 
     def _discard_outlived(self, *, keeps_lost: bool) -> None:
         """Discard the replicas that the table no longer lists, because they could restore deleted keys.

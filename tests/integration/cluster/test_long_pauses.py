@@ -701,6 +701,24 @@ def test_a_paused_owner_copies_nothing_to_a_cluster_that_has_restarted(
     )
 
 
+@pytest.mark.parametrize("paused", [(0, 1), (1, 2)], ids=str)
+def test_no_entry_is_lost_if_a_pause_leaves_the_others_below_their_write_quorum(
+    paused: tuple[int, int],
+) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        await cluster.member(0).map("m").set_many(KEYS)
+        await asyncio.gather(*map(cluster.pause, paused))
+        await cluster.sleep(2 * LIFETIME)
+
+        await asyncio.gather(*map(cluster.resume, paused))
+
+        assert KEYS == await read_all(cluster, 0)
+
+    run_cluster(
+        scenario, size=3, seed=1, partition_count=16, write_quorum=2, tombstone_lifetime=LIFETIME
+    )
+
+
 @pytest.mark.parametrize("member_quorum", [1, 2])
 def test_a_lost_partition_that_others_have_served_restores_no_deleted_key(
     member_quorum: int,

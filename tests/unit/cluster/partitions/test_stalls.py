@@ -53,7 +53,7 @@ def test_only_a_long_recent_lack_of_the_quorum_counts(
     now += since * LIFETIME
     stalls.note_quorum(has_quorum=True)
 
-    assert expected == stalls.was_idle
+    assert expected == stalls.was_unavailable
 
 
 @pytest.mark.parametrize("seconds", [0.6 * LIFETIME, 0.9 * LIFETIME])
