@@ -68,9 +68,13 @@ def _reserve_time(worker: Any) -> float:  # Any: an object of gunicorn
 
 
 def note_stop() -> None:
-    """Record that this worker has just received SIGTERM."""
+    """Record that this worker has just received SIGTERM, and suspend `--timeout` until its member leaves.
+
+    At a reload, the other workers hand all entries to a busy one, whose request may be about to time out.
+    """
     if master := _masters.get(os.getpid()):
         master.stopped_at = min(master.stopped_at, _now())
+        send_heartbeat(master.graceful_timeout)
 
 
 def send_heartbeat(seconds: float) -> None:

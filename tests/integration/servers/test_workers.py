@@ -61,6 +61,18 @@ def pre_request(worker, request):
         pathlib.Path(__file__).with_name("held").touch()
         pair[0].recv(1)
 """
+OVERDUE_HOOK: Final = """
+import os, signal, socket
+
+timeout, graceful_timeout = 4, 16
+
+def pre_request(worker, request):
+    if request.path == "/hold":
+        signal.signal(signal.SIGABRT, signal.SIG_IGN)  # A request that waits in C runs no handler.
+        os.kill(os.getpid(), signal.SIGTERM)
+        pair = socket.socketpair()
+        pair[0].recv(1)
+"""
 SLOW_DISK_HOOK: Final = """
 import threading
 from cache.cluster.dumps import loading, writing
@@ -357,6 +369,23 @@ async def test_a_busy_worker_of_gunicorn_dumps_before_its_kill(hook: str, runtim
             os.kill(worker, signal.SIGTERM)
             await until_dumped(runtime)
             request.cancel()
+
+
+@pytest.mark.processes
+async def test_a_stopped_worker_of_gunicorn_dumps_although_its_request_times_out(
+    runtime: Path,
+) -> None:
+    """At a reload, the idle workers have handed all entries to this one."""
+    config = runtime / "hooks.py"
+    config.write_text(OVERDUE_HOOK)
+
+    async with serving(SERVERS["gunicorn"], runtime, "--workers=1", f"--config={config}") as server:
+        await server.ask("PUT", "/prices/apple?price=3")
+        async with asyncio.TaskGroup() as tasks:
+            request = tasks.create_task(server.ask("GET", "/hold"))
+            await until_dumped(runtime)
+            request.cancel()
+        server.process.send_signal(signal.SIGQUIT)
 
 
 @pytest.mark.processes
