@@ -118,6 +118,7 @@ def test_a_paused_script_restores_no_deleted_key_after_a_reload(
         await cluster.member(1).map("m").delete_many(list(KEYS.keys() - kept.keys()))
         await cluster.sleep(150.0)  # The records of the deletes would cause a dump.
         await cluster.remove_member(1)
+        await cluster.sleep(LIFETIME)  # A lite member finds the cluster unavailable meanwhile.
         await cluster.add_member(peers=())
 
         await cluster.resume(0)
@@ -753,12 +754,18 @@ def test_a_lost_partition_that_others_have_served_restores_no_deleted_key(
 
 
 def test_a_loss_before_the_pause_keeps_no_outlived_replica() -> None:
+    """The others were unavailable, so later losses would count."""
+
     async def scenario(cluster: TestCluster) -> None:
         await asyncio.gather(cluster.kill(3), cluster.kill(4))
         await cluster.wait_for_convergence()
         await cluster.sleep(1.0)
         assert any(row.lost for row in node_of(cluster, 0).partition_table().rows)
         await delete_during_pause(cluster, [0])
+        await asyncio.gather(cluster.pause(1), cluster.pause(2))
+        await cluster.sleep(LIFETIME / 2)
+        await asyncio.gather(cluster.resume(1), cluster.resume(2))
+        await cluster.sleep(2.0)
 
         await cluster.resume(0)
 
