@@ -83,8 +83,8 @@ class TableReply(WireMessage, frozen=True, tag=32):
     """After `FetchTable`: the blocked siblings for whose entries the peer rejects all calls."""
     safe_stall: SecondsRemaining = math.inf
     """After `FetchTable`: the longest stall whose missed deletes the peer's cluster has tombstones for."""
-    was_unavailable: bool = False
-    """After `FetchTable`: the peer's `Stalls.was_unavailable`."""
+    had_write_outage: bool = False
+    """After `FetchTable`: whether the peer recently took no write for half of `tombstone_lifetime`."""
 
 
 class CaughtUp(WireMessage, frozen=True, tag=33):

@@ -118,7 +118,7 @@ class _Fetched(NamedTuple):
     is_stalled: bool
     has_outlived: bool
     """Whether the responder may lack the tombstones of deletes that this member has missed."""
-    was_unavailable: bool
+    had_write_outage: bool
     awaits_entries: bool
     awaited_siblings: tuple[Address, ...]
 
@@ -370,7 +370,7 @@ class PartitionService:
             self.awaits_entries,
             self.awaited_siblings,
             math.inf if self.stalls.is_stalled else self.safe_stall(),
-            self.stalls.was_unavailable,
+            self.stalls.had_write_outage,
         )
 
     def _on_caught_up(self, message: CaughtUp, peer: Peer) -> Reply:
@@ -576,7 +576,7 @@ class PartitionService:
                 table,
                 is_stalled=not response.accepted,
                 has_outlived=self.stalls.is_outlived_by(response.uptime, response.safe_stall),
-                was_unavailable=response.was_unavailable,
+                had_write_outage=response.had_write_outage,
                 awaits_entries=response.awaits_entries,
                 awaited_siblings=response.awaited_siblings,
             )
@@ -605,11 +605,11 @@ class PartitionService:
         tables: dict[Address, Table] = {}
         own_tables: list[Table] = []
         awaited: set[Address] = set()
-        was_unavailable = False
+        had_write_outage = False
 
         def note_response(member: Member, fetched: _Fetched) -> None:
-            nonlocal was_unavailable
-            was_unavailable |= fetched.was_unavailable and member.holds_data
+            nonlocal had_write_outage
+            had_write_outage |= fetched.had_write_outage and member.holds_data
             awaited.update(fetched.awaited_siblings)
             # Only the first response counts, because a stalled member may end its own check meanwhile.
             if member.holds_data and member.id not in responses:
@@ -632,7 +632,7 @@ class PartitionService:
         has_fork = any(_are_forks(*pair) for pair in combinations(distinct, 2))
         return TableCheck(
             is_outlived=is_outlived,
-            was_unavailable=was_unavailable,
+            had_write_outage=had_write_outage,
             version_before=before.id.version,
             same_branch=[] if has_fork else list(tables),
             awaited_by_others=awaited,

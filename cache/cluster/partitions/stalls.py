@@ -4,8 +4,8 @@ After any stall, a member checks its table before it serves. After a stall of `t
 *outlived*: the others may have discarded the tombstones of deletes that it missed. Its replicas could restore
 those keys, so it shares none of them until the check ends. If the others have run for as long, even across
 a deploy, it then discards its replicas. It does so even if nobody else has their entries, because the others
-have served those partitions, and have taken deletes for them. If the others were *unavailable*, because they
-have stalled too or lacked a quorum, the member keeps the partitions that have lost all replicas.
+have served those partitions, and have taken deletes for them. In a *write outage*, the others stall too or
+lack a quorum. After a long one, the member keeps the partitions that have lost all replicas.
 """
 
 from __future__ import annotations
@@ -42,8 +42,8 @@ class TableCheck(NamedTuple):
 
     is_outlived: bool
     """Whether others have run for so long that this member's replicas could restore deleted keys."""
-    was_unavailable: bool
-    """Whether `Stalls.was_unavailable` is true for any data member that has responded."""
+    had_write_outage: bool
+    """Whether `Stalls.had_write_outage` is true for any data member that has responded."""
     version_before: int
     """The version of a table that this member used just before the stall."""
     same_branch: Collection[Address]
@@ -75,8 +75,8 @@ class Stalls:
         """The instant at which the table check after the last stall ended."""
         self._holds_data = config.data
         self._now = now
-        self._running_since = self._seen_at = self._quorum_at = now()
-        self._unavailable_at = -math.inf
+        self._running_since = self._seen_at = self._writable_at = now()
+        self._outage_at = -math.inf
         self._paused_seconds = 0.0
 
     def awake_instant(self) -> float:
@@ -113,19 +113,19 @@ class Stalls:
         return self._now() - self._running_since
 
     @property
-    def was_unavailable(self) -> bool:
+    def had_write_outage(self) -> bool:
         """Whether the cluster could take no write for half of `outliving_seconds`.
 
         It stays true for `outliving_seconds` after that.
         """
-        return self._now() - self._unavailable_at < self.outliving_seconds
+        return self._now() - self._outage_at < self.outliving_seconds
 
-    def note_quorum(self, *, has_quorum: bool) -> None:
+    def note_writable(self, *, is_writable: bool) -> None:
         """Record whether the cluster has the quorums for a write. Call this regularly outside stalls."""
-        if has_quorum:
-            self._quorum_at = self._now()
-        elif self._now() - self._quorum_at > self.outliving_seconds / 2:
-            self._unavailable_at = self._now()
+        if is_writable:
+            self._writable_at = self._now()
+        elif self._now() - self._writable_at > self.outliving_seconds / 2:
+            self._outage_at = self._now()
 
     def is_outlived_by(self, uptime: float, safe_stall: float) -> bool:
         """Return whether another member may lack the tombstones of deletes that this one has missed.
@@ -139,17 +139,17 @@ class Stalls:
         if self.may_be_outlived:
             raise OverloadedError("the member was stalled for long, and is checking its table")
 
-    def mark_checked(self, *, was_unavailable: bool = False) -> None:
+    def mark_checked(self, *, had_write_outage: bool = False) -> None:
         """Record that the check of the table is over. Call this before the validity is extended.
 
         Args:
-            was_unavailable: whether the others could take no write either, as far as the check shows.
+            had_write_outage: whether the others could take no write either, as far as the check shows.
         """
         self.checked_at = self._now()
         if self._ends_uptime():
             self._running_since = self._now()
-            if was_unavailable:
-                self._unavailable_at = self._now()
+            if had_write_outage:
+                self._outage_at = self._now()
 
     def _ends_uptime(self) -> bool:
         """Return whether the current stall resets `uptime`.

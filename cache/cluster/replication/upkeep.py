@@ -109,7 +109,7 @@ class Upkeep:
             check = await self._check_table()
             watch.cancel()
             if check.is_outlived:
-                self._discard_outlived(keeps_lost=check.was_unavailable)
+                self._discard_outlived(keeps_lost=check.had_write_outage)
             if self.on_resume(check):
                 self.end_leases()
                 # Below the quorum, the partitions get no new epoch, so their write-behind queues stop.
@@ -117,7 +117,7 @@ class Upkeep:
                 if replication.has_quorum or replication.rejects_all_calls:
                     self._holder.reject_unfinished_writes()
             replication.partitions.stalls.mark_checked(
-                was_unavailable=check.was_unavailable or not check.has_serving_responder
+                had_write_outage=check.had_write_outage or not check.has_serving_responder
             )
             replication.validity.until = awake.until
 
@@ -135,10 +135,10 @@ class Upkeep:
 
     def _note_valid(self, until: float) -> None:
         self._valid_table = self._replication.partitions.table
-        self._replication.partitions.stalls.note_quorum(has_quorum=self._has_quorums())
+        self._replication.partitions.stalls.note_writable(is_writable=self._is_writable())
         self.on_valid(until)
 
-    def _has_quorums(self) -> bool:
+    def _is_writable(self) -> bool:
         """Return whether the cluster has its member quorum, and any partition has its write quorum."""
         replication = self._replication
         needed, rows = replication.config.write_quorum or 1, replication.partitions.table.rows

@@ -47,13 +47,13 @@ def test_only_a_long_recent_lack_of_the_quorum_counts(
     stalls = Stalls(ClusterConfig.local(tombstone_lifetime=LIFETIME), lambda: now)
 
     now = RUN_SECONDS
-    stalls.note_quorum(has_quorum=True)
+    stalls.note_writable(is_writable=True)
     now += below * LIFETIME
-    stalls.note_quorum(has_quorum=False)
+    stalls.note_writable(is_writable=False)
     now += since * LIFETIME
-    stalls.note_quorum(has_quorum=True)
+    stalls.note_writable(is_writable=True)
 
-    assert expected == stalls.was_unavailable
+    assert expected == stalls.had_write_outage
 
 
 @pytest.mark.parametrize("seconds", [0.6 * LIFETIME, 0.9 * LIFETIME])
