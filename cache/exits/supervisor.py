@@ -68,7 +68,7 @@ def _reserve_time(worker: Any) -> float:  # Any: an object of gunicorn
 
 
 def note_stop() -> None:
-    """Record that this worker has just received SIGTERM, and suspend `--timeout` until its member leaves.
+    """Record that this worker has just received SIGTERM, and postpone `--timeout` by the graceful timeout.
 
     At a reload, the other workers hand all entries to a busy one, whose request may be about to time out.
     """
