@@ -84,7 +84,7 @@ class TableReply(WireMessage, frozen=True, tag=32):
     safe_stall: SecondsRemaining = math.inf
     """After `FetchTable`: the longest stall whose missed deletes the peer's cluster has tombstones for."""
     had_write_outage: bool = False
-    """After `FetchTable`: whether the peer recently took no write for half of `tombstone_lifetime`."""
+    """After `FetchTable`: whether the peer recently could take no write for half of `tombstone_lifetime`."""
 
 
 class CaughtUp(WireMessage, frozen=True, tag=33):

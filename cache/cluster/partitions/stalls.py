@@ -4,8 +4,8 @@ After any stall, a member checks its table before it serves. After a stall of `t
 *outlived*: the others may have discarded the tombstones of deletes that it missed. Its replicas could restore
 those keys, so it shares none of them until the check ends. If the others have run for as long, even across
 a deploy, it then discards its replicas. It does so even if nobody else has their entries, because the others
-have served those partitions, and have taken deletes for them. In a *write outage*, the others stall too or
-lack a quorum. After a long one, the member keeps the partitions that have lost all replicas.
+have served those partitions, and have taken deletes for them. A *write outage* is a period in which the
+others stall too, or lack a quorum. If it lasts half as long, the member keeps the partitions that were lost.
 """
 
 from __future__ import annotations
