@@ -13,10 +13,11 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable
 from typing import Any, Final, NoReturn, Protocol
 
 from cache.exits import supervisor
+from cache.exits.uvicorn import follow_uvicorn_stop
 from cache.forks import watch
 from cache.threads import end_pipe_for_signal, pipe_for_signal, thread_library, wait_readable
 
@@ -58,6 +59,42 @@ def attach_to_master() -> None:
     _, worker = _find_gunicorn()
     if worker is not None:
         supervisor.attach(worker)
+        if hasattr(worker, "callback_notify"):
+            _follow_server(worker, follow_uvicorn_stop)
+        elif hasattr(worker, "_notify_waiter"):
+            _follow_server(worker, functools.partial(_follow_aiohttp_stop, worker))
+
+
+def _follow_server(worker: Any, follow: Callable[[], None]) -> None:  # Any: an object of gunicorn
+    """Call `follow` now and at each heartbeat, because the worker's server may start after the member."""
+    notify = worker.notify
+
+    def follow_and_notify() -> None:
+        follow()
+        notify()
+
+    if "notify" not in vars(worker):
+        worker.notify = follow_and_notify
+    follow()
+
+
+def _follow_aiohttp_stop(worker: Any) -> None:  # Any: an object of aiohttp
+    """Let aiohttp's worker wait for its requests for only half of the graceful timeout. Idempotent.
+
+    It would wait until the kill, and only then run the application's clean-up.
+    """
+    frame = worker._task and worker._task.get_coro().cr_frame
+    server = frame and getattr(frame.f_locals.get("runner"), "server", None)
+    if server is None or "shutdown" in vars(server):
+        return
+    shut_down = server.shutdown
+
+    async def shutdown(timeout: float | None = None) -> None:
+        supervisor.note_stop()
+        longest = worker.cfg.graceful_timeout / 4  # aiohttp waits twice for each request.
+        await shut_down(longest if timeout is None else min(timeout, longest))
+
+    server.shutdown = shutdown
 
 
 def repeat_missed_sigterm() -> None:

@@ -50,6 +50,49 @@ async def stream():
 
     return StreamingResponse(events())
 """
+AIOHTTP_APP: Final = """
+import asyncio
+from aiohttp import web
+import cache
+
+URL = "cluster://siblings/shop"
+shop = cache.open(URL)
+if {is_blocking}:
+    blocking = cache.SyncCache.open(URL)
+    blocking.start()
+
+async def visit(request):
+    visits = asyncio.to_thread(blocking.incr, "n") if {is_blocking} else shop.incr("n")
+    return web.json_response({{"visits": await visits}})
+
+async def stream(request):
+    await web.StreamResponse().prepare(request)
+    await asyncio.Event().wait()
+
+async def lifespan(app):
+    async with shop:
+        yield
+
+app = web.Application()
+app.add_routes([web.post("/visits", visit), web.get("/stream", stream)])
+if not {is_blocking}:
+    app.cleanup_ctx.append(lifespan)
+"""
+EARLY_START_APP: Final = """
+import asyncio, os, signal
+from fastapi import FastAPI
+import cache
+
+shop = cache.SyncCache.open("cluster://siblings/shop")
+shop.start()
+app = FastAPI()
+app.get("/health")(lambda: {"worker": os.getpid()})
+
+@app.get("/hold")
+async def hold():
+    os.kill(os.getpid(), signal.SIGTERM)
+    await asyncio.Event().wait()
+"""
 HOLDING_HOOK: Final = """
 import pathlib, socket
 
@@ -573,6 +616,42 @@ async def test_a_uvicorn_worker_of_gunicorn_dumps_despite_an_open_stream(runtime
 
     async with serving(command, runtime) as server:
         assert 3 == (await server.ask("GET", "/prices/apple"))["price"]
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("is_blocking", [False, True], ids=["in the lifespan", "at the import"])
+async def test_an_aiohttp_worker_of_gunicorn_dumps_despite_an_open_stream(
+    runtime: Path, *, is_blocking: bool
+) -> None:
+    (runtime / "streaming.py").write_text(AIOHTTP_APP.format(is_blocking=is_blocking))
+    command = ["-m", "gunicorn", "-k", "aiohttp.GunicornWebWorker", f"--pythonpath={runtime}"]
+    command += ["--bind", "127.0.0.1:{port}", "streaming:app"]
+
+    async with serving(command, runtime, "--graceful-timeout=12") as server:
+        await server.ask("POST", "/visits")
+        async with server.session.get("/stream"):
+            server.process.terminate()
+            await server.process.wait()
+
+    async with serving(command, runtime) as server:
+        assert 2 == (await server.ask("POST", "/visits"))["visits"]
+
+
+@pytest.mark.processes
+async def test_a_stopped_uvicorn_worker_outlasts_the_timeout_if_its_member_started_first(
+    runtime: Path,
+) -> None:
+    """uvicorn sends no heartbeat while it waits for a request. The master still checks the timeout."""
+    (runtime / "early.py").write_text(EARLY_START_APP)
+    command = ["-m", "gunicorn", "-k", "uvicorn.workers.UvicornWorker", f"--pythonpath={runtime}"]
+    command += ["--bind", "127.0.0.1:{port}", "early:app"]
+
+    async with serving(command, runtime, "--timeout=8", "--graceful-timeout=22") as server:
+        await server.ask("GET", "/health")
+        async with server.session.get("/hold") as response:
+            assert 500 == response.status  # uvicorn has cancelled the request.
+
+        assert "WORKER TIMEOUT" not in server.log.read_text()
 
 
 @pytest.mark.processes
