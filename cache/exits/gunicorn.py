@@ -7,6 +7,7 @@ The other workers have handed their entries to that worker by then, so all would
 from __future__ import annotations
 
 import functools
+import math
 import os
 import signal
 import sys
@@ -14,8 +15,10 @@ import threading
 import time
 import traceback
 from collections.abc import Callable, Hashable
+from contextlib import suppress
 from typing import Any, Final, NoReturn, Protocol
 
+from cache.asyncio_cleanup import time_limit_at
 from cache.exits import supervisor
 from cache.exits.uvicorn import follow_uvicorn_stop
 from cache.forks import watch
@@ -42,6 +45,8 @@ def call_before_kill(leave: Leave) -> bool:
     # The application may have replaced gunicorn's handler for SIGTERM.
     aborter = signal.getsignal(signal.SIGABRT)
     worker: Any = getattr(aborter, "__self__", None)  # Any: an object of gunicorn
+    if worker is None and _is_of_aiohttp(found := _find_gunicorn()[1]):
+        worker = found  # Its event loop handles the signals.
     if callable(signal.getsignal(signal.SIGTERM)) and hasattr(worker, "max_requests"):
         supervisor.attach(worker)
         _leave_before_kill(leave, worker, pid=os.getpid(), timeout=worker.cfg.graceful_timeout)
@@ -61,8 +66,12 @@ def attach_to_master() -> None:
         supervisor.attach(worker)
         if hasattr(worker, "callback_notify"):
             _follow_server(worker, follow_uvicorn_stop)
-        elif hasattr(worker, "_notify_waiter"):
+        elif _is_of_aiohttp(worker):
             _follow_server(worker, functools.partial(_follow_aiohttp_stop, worker))
+
+
+def _is_of_aiohttp(worker: object) -> bool:
+    return hasattr(worker, "_notify_waiter")
 
 
 def _follow_server(worker: Any, follow: Callable[[], None]) -> None:  # Any: an object of gunicorn
@@ -79,22 +88,31 @@ def _follow_server(worker: Any, follow: Callable[[], None]) -> None:  # Any: an 
 
 
 def _follow_aiohttp_stop(worker: Any) -> None:  # Any: an object of aiohttp
-    """Let aiohttp's worker wait for its requests for only half of the graceful timeout. Idempotent.
+    """Let aiohttp's worker wait for hooks and requests for only half of the graceful timeout. Idempotent.
 
     It would wait until the kill, and only then run the application's clean-up.
     """
     frame = worker._task and worker._task.get_coro().cr_frame
-    server = frame and getattr(frame.f_locals.get("runner"), "server", None)
-    if server is None or "shutdown" in vars(server):
+    runner = frame and frame.f_locals.get("runner")
+    if runner is None or runner.server is None or "shutdown" in vars(runner.server):
         return
-    shut_down = server.shutdown
+    run_hooks, end_requests = runner.app.shutdown, runner.server.shutdown
+    half, deadline = worker.cfg.graceful_timeout / 2, math.inf
 
-    async def shutdown(timeout: float | None = None) -> None:
+    async def run_hooks_in_time() -> None:
+        nonlocal deadline
         supervisor.note_stop()
-        longest = worker.cfg.graceful_timeout / 4  # aiohttp waits twice for each request.
-        await shut_down(longest if timeout is None else min(timeout, longest))
+        deadline = worker.loop.time() + half
+        with suppress(TimeoutError):  # A hook that closes a websocket waits for its client.
+            async with time_limit_at(deadline):
+                await run_hooks()
 
-    server.shutdown = shutdown
+    async def end_requests_in_time(timeout: float | None = None) -> None:
+        # aiohttp waits twice for each request, and without a limit if the timeout is not positive.
+        longest = max(CHECK_INTERVAL, min(half, deadline - worker.loop.time()) / 2)
+        await end_requests(min(timeout or longest, longest))
+
+    runner.app.shutdown, runner.server.shutdown = run_hooks_in_time, end_requests_in_time
 
 
 def repeat_missed_sigterm() -> None:

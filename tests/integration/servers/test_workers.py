@@ -51,7 +51,7 @@ async def stream():
     return StreamingResponse(events())
 """
 AIOHTTP_APP: Final = """
-import asyncio
+import asyncio, threading
 from aiohttp import web
 import cache
 
@@ -67,7 +67,7 @@ async def visit(request):
 
 async def stream(request):
     await web.StreamResponse().prepare(request)
-    await asyncio.Event().wait()
+    await (asyncio.to_thread(threading.Event().wait) if {is_blocking} else asyncio.Event().wait())
 
 async def lifespan(app):
     async with shop:
@@ -77,6 +77,8 @@ app = web.Application()
 app.add_routes([web.post("/visits", visit), web.get("/stream", stream)])
 if not {is_blocking}:
     app.cleanup_ctx.append(lifespan)
+if {has_slow_hook}:
+    app.on_shutdown.append(lambda app: asyncio.Event().wait())
 """
 EARLY_START_APP: Final = """
 import asyncio, os, signal
@@ -619,11 +621,17 @@ async def test_a_uvicorn_worker_of_gunicorn_dumps_despite_an_open_stream(runtime
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize("is_blocking", [False, True], ids=["in the lifespan", "at the import"])
+@pytest.mark.parametrize(
+    ("is_blocking", "has_slow_hook"),
+    [(False, False), (False, True), (True, False)],
+    ids=["a request", "a shutdown hook", "a thread"],
+)
 async def test_an_aiohttp_worker_of_gunicorn_dumps_despite_an_open_stream(
-    runtime: Path, *, is_blocking: bool
+    runtime: Path, *, is_blocking: bool, has_slow_hook: bool
 ) -> None:
-    (runtime / "streaming.py").write_text(AIOHTTP_APP.format(is_blocking=is_blocking))
+    (runtime / "streaming.py").write_text(
+        AIOHTTP_APP.format(is_blocking=is_blocking, has_slow_hook=has_slow_hook)
+    )
     command = ["-m", "gunicorn", "-k", "aiohttp.GunicornWebWorker", f"--pythonpath={runtime}"]
     command += ["--bind", "127.0.0.1:{port}", "streaming:app"]
 
