@@ -5,7 +5,8 @@ After any stall, a member checks its table before it serves. After a stall of `t
 those keys, so it shares none of them until the check ends. If the others have run for as long, even across
 a deploy, it then discards its replicas. It does so even if nobody else has their entries, because the others
 have served those partitions, and have taken deletes for them. A *write outage* is a period in which the
-others stall too, or lack a quorum. If it lasts half as long, the member keeps the partitions that were lost.
+others stall too, or lack a quorum. If it lasts half of `outliving_seconds`, the member keeps the replicas
+of the partitions that were lost.
 """
 
 from __future__ import annotations

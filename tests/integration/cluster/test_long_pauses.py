@@ -118,7 +118,7 @@ def test_a_paused_script_restores_no_deleted_key_after_a_reload(
         await cluster.member(1).map("m").delete_many(list(KEYS.keys() - kept.keys()))
         await cluster.sleep(150.0)  # The records of the deletes would cause a dump.
         await cluster.remove_member(1)
-        await cluster.sleep(LIFETIME)  # A lite member finds the cluster unavailable meanwhile.
+        await cluster.sleep(LIFETIME)  # A lite member records a write outage meanwhile.
         await cluster.add_member(peers=())
 
         await cluster.resume(0)
@@ -157,7 +157,7 @@ def test_a_paused_script_restores_no_key_whose_partition_passed_through_a_dump(
 def test_a_paused_script_restores_no_key_after_a_reload_that_precedes_its_death(
     tmp_path: Path, seed: int, gap: float
 ) -> None:
-    """The script counts as the last holder, although the worker's dump refills the partitions."""
+    """The table marks the partitions as lost, although the worker's dump refills them."""
 
     async def scenario(cluster: TestCluster) -> None:
         await cluster.add_member(peers=(), data=False)
@@ -754,7 +754,7 @@ def test_a_lost_partition_that_others_have_served_restores_no_deleted_key(
 
 
 def test_a_loss_before_the_pause_keeps_no_outlived_replica() -> None:
-    """The others were unavailable, so later losses would count."""
+    """The others have a write outage, so the member would keep a partition that is lost during its pause."""
 
     async def scenario(cluster: TestCluster) -> None:
         await asyncio.gather(cluster.kill(3), cluster.kill(4))
