@@ -62,6 +62,8 @@ class WriteBehind:
         metrics.gauge("stores.set_aside", lambda: sum(len(one.aside) for one in retries))
         self._flushed = metrics.counter("stores.flushed")
         metrics.gauge("stores.queued", self.queued)
+        queues = [queue_of(name) for name in stores.writing]
+        metrics.gauge("stores.held", lambda: sum(map(stores.held.count, queues)))
 
     def start(self) -> None:
         """Start flushing in the background."""

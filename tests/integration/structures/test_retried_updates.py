@@ -348,6 +348,7 @@ def test_a_hold_delays_no_acknowledged_write_and_ends_when_the_backup_returns(
         rows.is_down = False
         await cluster.sleep(40.0)
         assert 1 == rows.rows["ada"]
+        assert (write == "behind") == (await cluster.member(owner).inspect("stats"))["stores.held"]
 
         await cluster.resume(backup)
         await asyncio.gather(setting, return_exceptions=True)

@@ -7,8 +7,9 @@
 * A member queues at most `queue_max` writes for each member that accepts writes.
 * A member that reported a complete leave has no unflushed writes.
 
-After the faults, the queues soon empty and the store equals the map. Each key has its last acknowledged value
-or one with an unknown outcome. A store that ignores versions must match only in runs without stall or split.
+After the faults, the queues soon empty, except for held writes, which take `MERGE_SECONDS` longer.
+The store then equals the map. Each key has its last acknowledged value or one with an unknown outcome.
+A store that ignores versions must match only in runs without stall or split.
 In the other runs, an old write may restore a deleted row of such a store, and a read then loads it.
 """
 
@@ -22,6 +23,7 @@ from random import Random
 from typing import Any, Final
 
 from cache.cluster.config import StoreConfig
+from cache.cluster.stores.held_rows import MERGE_SECONDS
 from cache.errors import CacheError
 from cache.keys import Key
 from cache.testing.cluster import TestCluster
@@ -196,31 +198,37 @@ class Behind(Feature):
     async def _look(self, rng: Random) -> None:
         await self.cluster.sleep(SAMPLE_INTERVAL)
         self._members.update(dict.fromkeys(member.index for member in self.cluster.members))
-        for index, waiting in (await self._waiting()).items():
+        for index, waiting in (await self._gauges("stores.queued")).items():
             if waiting > self.config.queue_max * len(self._members):
                 self.violations.append(
                     f"{waiting:.0f} writes wait on member {index} (queue_max "
                     f"{self.config.queue_max}) at {self.cluster.now():.3f}"
                 )
 
-    async def _waiting(self) -> dict[int, float]:
-        waiting = {}
+    async def _gauges(self, name: str) -> dict[int, float]:
+        values = {}
         for member in list(self.cluster.members):
             try:
-                waiting[member.index] = (await member.inspect("stats"))["stores.queued"]
+                values[member.index] = (await member.inspect("stats"))[name]
             except (CacheError, ProcessKilledError):
                 continue
-        return waiting
+        return values
 
     # -- the end -----------------------------------------------------------------------------
 
     async def check(self) -> Violations:
         """See `Feature`."""
 
-        async def is_empty() -> bool:
-            return not any((await self._waiting()).values())
+        async def is_flushed() -> bool:
+            held = sum((await self._gauges("stores.held")).values())
+            return all(count <= held for count in (await self._gauges("stores.queued")).values())
 
-        await self.cluster.eventually(is_empty, within=EMPTY_BOUND, what="empty queues")
+        async def is_empty() -> bool:
+            return not any((await self._gauges("stores.queued")).values())
+
+        await self.cluster.eventually(is_flushed, within=EMPTY_BOUND, what="flushed queues")
+        bound = EMPTY_BOUND + MERGE_SECONDS
+        await self.cluster.eventually(is_empty, within=bound, what="empty queues")
         finals: dict[str, Any] = {}  # Any: values of the map
         for member in self.targets():
             for key in self.names():
