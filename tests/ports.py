@@ -8,6 +8,7 @@ processes of a user take them in turn.
 from __future__ import annotations
 
 import getpass
+import re
 import socket
 import tempfile
 import zlib
@@ -55,3 +56,12 @@ def _is_free(host: str, port: int) -> bool:
         except OSError:
             return False
         return True
+
+
+def without_strangers(log: str) -> str:
+    """Return a program's log without the handshakes that a member of another test has caused.
+
+    A member listens on an ephemeral port, and its cluster keeps dialling that port after its end. If a member
+    of a concurrent test gets the same port, both sides log that they have rejected each other.
+    """
+    return re.sub(r"(?m)^rpc\.refused .* differs.*\n", "", log)

@@ -28,6 +28,7 @@ from tests.docs.documented import (
     Block,
     blocks_of,
 )
+from tests.ports import without_strangers
 from tests.redis_servers import RedisServers
 
 SERVER_URL: Final = "CACHE_URL"
@@ -81,7 +82,7 @@ def run(arguments: list[str], folder: Path, environment: dict[str, str], given: 
         check=False,
     )
     assert done.returncode == 0, done.stdout + done.stderr
-    assert "" == done.stderr
+    assert "" == without_strangers(done.stderr)
     return done.stdout
 
 

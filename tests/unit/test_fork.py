@@ -10,7 +10,7 @@ from typing import Any, Final
 
 import pytest
 
-from tests.ports import free_port
+from tests.ports import free_port, without_strangers
 
 pytestmark = pytest.mark.skipif(not hasattr(os, "fork"), reason="this system has no fork")
 
@@ -65,7 +65,7 @@ def run(program: str) -> Any:  # Any: JSON
         check=False,
     )
 
-    assert (0, "") == (done.returncode, done.stderr)
+    assert (0, "") == (done.returncode, without_strangers(done.stderr))
     return json.loads(done.stdout)
 
 

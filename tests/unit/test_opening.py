@@ -19,6 +19,7 @@ from cache.cluster.near.settings import NearCache
 from cache.cluster.opened import ClusterCache
 from cache.errors import ConfigError
 from cache.opening import LOCAL_OPTIONS
+from tests.ports import without_strangers
 
 ROOT = Path(__file__).parents[2]
 CLUSTER = "cluster://127.0.0.1:7400/users"
@@ -356,7 +357,7 @@ def test_the_guides_examples_run() -> None:
         [sys.executable, "-c", program], capture_output=True, text=True, timeout=20, check=False
     )
 
-    assert (0, "") == (done.returncode, done.stderr)
+    assert (0, "") == (done.returncode, without_strangers(done.stderr))
     assert "SyncCache" in program
 
 

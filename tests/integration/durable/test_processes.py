@@ -23,6 +23,7 @@ from cache.durable import App, SyncApp, TaskFailedError, UsageError, http, shell
 from cache.durable import signal as wait_for_signal
 from cache.durable.ready import BODY_BYTES_MAX, OUTPUT_BYTES_MAX, HttpError
 from cache.errors import ConfigError, CorruptStorageError
+from tests.ports import without_strangers
 from tests.simulations.kills import ROOT, WORKERS, raft_urls, run_kills, running
 
 pytestmark = pytest.mark.processes
@@ -102,7 +103,7 @@ def test_a_blocking_process_finishes_its_tasks_at_exit(
 
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
 
-    assert (code, printed, "") == (done.returncode, done.stdout, done.stderr)
+    assert (code, printed, "") == (done.returncode, done.stdout, without_strangers(done.stderr))
     assert ["done"] == [one.state for one in asyncio.run(App(url).report()).runs(task="slow")]
 
 
@@ -157,7 +158,7 @@ def test_a_task_can_use_caches_and_thread_pools_while_its_process_exits(
 
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
 
-    assert ("2 1\n", "") == (done.stdout, done.stderr)
+    assert ("2 1\n", "") == (done.stdout, without_strangers(done.stderr))
 
 
 POOLED = """
@@ -198,7 +199,7 @@ def test_the_process_pool_of_a_task_is_neither_in_its_run_nor_a_worker(tmp_path:
 
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
 
-    assert ("(None, False, True)\n", "") == (done.stdout, done.stderr)
+    assert ("(None, False, True)\n", "") == (done.stdout, without_strangers(done.stderr))
 
 
 SPAWNED = """
@@ -266,7 +267,7 @@ def test_an_exit_handler_can_submit_but_executes_nothing() -> None:
         [sys.executable, "-c", LATE], cwd=ROOT, capture_output=True, text=True, check=False
     )
 
-    assert ("waiting\n", "") == (done.stdout, done.stderr)
+    assert ("waiting\n", "") == (done.stdout, without_strangers(done.stderr))
 
 
 def test_the_app_runs_on_while_a_thread_outlives_the_main_thread() -> None:
@@ -274,7 +275,7 @@ def test_the_app_runs_on_while_a_thread_outlives_the_main_thread() -> None:
         [sys.executable, "-c", OUTLIVING], cwd=ROOT, capture_output=True, text=True, check=False
     )
 
-    assert ("True\n", "") == (done.stdout, done.stderr)
+    assert ("True\n", "") == (done.stdout, without_strangers(done.stderr))
 
 
 def test_the_commands_inspect_and_steer_runs_without_a_worker(tmp_path: Path) -> None:
@@ -394,7 +395,7 @@ def test_a_command_executes_nothing_although_its_module_starts_the_app(
         command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False
     )
 
-    assert ([printed], "") == (done.stdout.splitlines(), done.stderr)
+    assert ([printed], "") == (done.stdout.splitlines(), without_strangers(done.stderr))
 
 
 async def test_salvage_does_not_vouch_for_a_store_that_it_cannot_check(tmp_path: Path) -> None:
@@ -639,7 +640,9 @@ def test_an_app_uses_the_member_of_a_sync_cache_which_writes_its_dump_at_exit(
         for role in ("worker", "script")
     ]
 
-    assert [("1\n", ""), ("2\n", "")] == [(one.stdout, one.stderr) for one in ends]
+    assert [("1\n", ""), ("2\n", "")] == [
+        (one.stdout, without_strangers(one.stderr)) for one in ends
+    ]
 
 
 @pytest.mark.slow
@@ -662,7 +665,7 @@ async def test_commands_ask_for_approval_once_and_say_so() -> None:
 
         assert (0, True) == (first.returncode, "`cache approve visitor " in first.stderr)
         second = await asyncio.to_thread(call)
-        assert (0, "") == (second.returncode, second.stderr)
+        assert (0, "") == (second.returncode, without_strangers(second.stderr))
 
 
 def test_a_thread_can_start_the_app_after_the_main_thread_has_ended() -> None:

@@ -14,6 +14,8 @@ from typing import Final
 
 import pytest
 
+from tests.ports import without_strangers
+
 pytestmark = pytest.mark.processes
 
 PATCH: Final = "from gevent import monkey; monkey.patch_all()\n"
@@ -42,7 +44,7 @@ def run(folder: Path, script: str, *, head: str = PATCH + OPEN, code: int = 0) -
         timeout=60,
         check=False,
     )
-    assert (code, "") == (ran.returncode, ran.stderr)
+    assert (code, "") == (ran.returncode, without_strangers(ran.stderr))
     return ran.stdout.splitlines()
 
 
