@@ -38,6 +38,7 @@ from cache.errors import CacheError, ClosedError, NoQuorumError, UnavailableErro
 from cache.exits.async_members import AsyncMember, async_members
 from cache.exits.children import is_pool_child
 from cache.exits.gunicorn import repeat_missed_sigterm
+from cache.exits.overdue import leave_when_overdue
 from cache.exits.sigterm import track_async_member
 from cache.forks import watch
 from cache.interface import Cache, CacheStats, ConnectedCache
@@ -557,6 +558,9 @@ class ClusterCache(OpenedCache[V, Node]):
             node._on_release = track_async_member(member, loop_thread().exit_early)
         await node.start()
         repeat_missed_sigterm()
+        if self._environment is None and node.config.data:
+            watching = leave_when_overdue(loop_thread().exit_early, node._draining.locked)
+            node._scope.spawn_if_open(watching, name="leave_when_overdue")
         node._scope.spawn_if_open(_compare_settings(node), name="compare_settings")
 
     async def _start_beside(self, config: ClusterConfig, error: OSError) -> Node:

@@ -34,12 +34,12 @@ def is_uvicorn_worker() -> bool:
     return _target_module().startswith("uvicorn.")
 
 
-def hypercorn_stop_event() -> Any:  # Any: an event of `multiprocessing`
-    """Return the event by which the master of Hypercorn stops this worker; None in any other process."""
+def hypercorn_argument(name: str) -> Any:  # Any: an object of Hypercorn or `multiprocessing`
+    """Return an argument with which Hypercorn's master has started this worker; None in any other process."""
     if not _target_module().startswith("hypercorn."):
         return None
     process = sys.modules["multiprocessing.process"].current_process()
-    return process._kwargs.get("shutdown_event")
+    return process._kwargs.get(name)
 
 
 def _target_module() -> str:

@@ -7,20 +7,17 @@ The other workers have handed their entries to that worker by then, so all would
 from __future__ import annotations
 
 import functools
-import math
 import os
 import signal
 import sys
 import threading
 import time
 import traceback
-from collections.abc import Callable, Hashable
-from contextlib import suppress
+from collections.abc import Hashable
 from typing import Any, Final, NoReturn, Protocol
 
-from cache.asyncio_cleanup import time_limit_at
 from cache.exits import supervisor
-from cache.exits.uvicorn import follow_uvicorn_stop
+from cache.exits.uvicorn import is_uvicorn_stopped
 from cache.forks import watch
 from cache.threads import end_pipe_for_signal, pipe_for_signal, thread_library, wait_readable
 
@@ -45,8 +42,6 @@ def call_before_kill(leave: Leave) -> bool:
     # The application may have replaced gunicorn's handler for SIGTERM.
     aborter = signal.getsignal(signal.SIGABRT)
     worker: Any = getattr(aborter, "__self__", None)  # Any: an object of gunicorn
-    if worker is None and _is_of_aiohttp(found := _find_gunicorn()[1]):
-        worker = found  # Its event loop handles the signals.
     if callable(signal.getsignal(signal.SIGTERM)) and hasattr(worker, "max_requests"):
         supervisor.attach(worker)
         _leave_before_kill(leave, worker, pid=os.getpid(), timeout=worker.cfg.graceful_timeout)
@@ -60,59 +55,24 @@ def call_before_kill(leave: Leave) -> bool:
 
 
 def attach_to_master() -> None:
-    """Record the heartbeat file and the graceful timeout, if this process is a worker of gunicorn."""
+    """Record the heartbeat file and the timeouts, if this process is a worker of gunicorn."""
     _, worker = _find_gunicorn()
     if worker is not None:
         supervisor.attach(worker)
-        if hasattr(worker, "callback_notify"):
-            _follow_server(worker, follow_uvicorn_stop)
-        elif _is_of_aiohttp(worker):
-            _follow_server(worker, functools.partial(_follow_aiohttp_stop, worker))
 
 
-def _is_of_aiohttp(worker: object) -> bool:
-    return hasattr(worker, "_notify_waiter")
-
-
-def _follow_server(worker: Any, follow: Callable[[], None]) -> None:  # Any: an object of gunicorn
-    """Call `follow` now and at each heartbeat, because the worker's server may start after the member."""
-    notify = worker.notify
-
-    def follow_and_notify() -> None:
-        follow()
-        notify()
-
-    if "notify" not in vars(worker):
-        worker.notify = follow_and_notify
-    follow()
-
-
-def _follow_aiohttp_stop(worker: Any) -> None:  # Any: an object of aiohttp
-    """Let aiohttp's worker wait for hooks and requests for only half of the graceful timeout. Idempotent.
-
-    It would wait until the kill, and only then run the application's clean-up.
-    """
-    frame = worker._task and worker._task.get_coro().cr_frame
-    runner = frame and frame.f_locals.get("runner")
-    if runner is None or runner.server is None or "shutdown" in vars(runner.server):
-        return
-    run_hooks, end_requests = runner.app.shutdown, runner.server.shutdown
-    half, deadline = worker.cfg.graceful_timeout / 2, math.inf
-
-    async def run_hooks_in_time() -> None:
-        nonlocal deadline
+def is_stop_overdue() -> bool:
+    """Record a stop of this worker, and return whether it is overdue. This suits every worker class."""
+    if (worker := supervisor.attached_worker()) and (_is_stopped(worker) or is_uvicorn_stopped()):
         supervisor.note_stop()
-        deadline = worker.loop.time() + half
-        with suppress(TimeoutError):  # A hook that closes a websocket waits for its client.
-            async with time_limit_at(deadline):
-                await run_hooks()
+    return supervisor.is_stop_overdue()
 
-    async def end_requests_in_time(timeout: float | None = None) -> None:
-        # aiohttp waits twice for each request, and without a limit if the timeout is not positive.
-        longest = max(CHECK_INTERVAL, min(half, deadline - worker.loop.time()) / 2)
-        await end_requests(min(timeout or longest, longest))
 
-    runner.app.shutdown, runner.server.shutdown = run_hooks_in_time, end_requests_in_time
+def _is_stopped(worker: Any) -> bool:  # Any: an object of gunicorn
+    """Return whether gunicorn's handler has received SIGTERM in this process."""
+    # A worker that has served `max_requests` also clears `alive`, but no graceful timeout follows.
+    is_used_up = hasattr(worker, "max_requests") and worker.nr >= worker.max_requests
+    return not (worker.alive or is_used_up or getattr(worker, STOPPED_BEFORE_FORK, False))
 
 
 def repeat_missed_sigterm() -> None:
@@ -169,9 +129,7 @@ def _leave_before_kill(
 
     def wait_and_leave() -> None:
         while not wait_readable(stopped, timeout=CHECK_INTERVAL):
-            # A worker that has served `max_requests` also clears `alive`, but no graceful timeout follows.
-            is_used_up = hasattr(worker, "max_requests") and worker.nr >= worker.max_requests
-            if not (worker.alive or is_used_up or getattr(worker, STOPPED_BEFORE_FORK, False)):
+            if _is_stopped(worker):
                 break
         supervisor.note_stop()
         time.sleep(timeout / 2)

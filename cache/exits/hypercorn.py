@@ -2,6 +2,9 @@
 
 Hypercorn's master stops its workers through an event, and they have no handler for SIGTERM. But the master
 also sends that signal to all workers as soon as the first one has exited, and systemd sends it at a stop.
+
+The graceful timeout does not end a request that waits for a thread. Since Python 3.12, it does not end any
+connection of the `asyncio` worker. `overdue.py` then closes the caches.
 """
 
 from __future__ import annotations
@@ -9,13 +12,17 @@ from __future__ import annotations
 import asyncio
 import signal
 import sys
+import threading
+import traceback
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final
 
-from cache.exits.children import hypercorn_stop_event
-from cache.exits.sigterm import claim_sigterm
+from cache.clock import SystemClock
+from cache.exits.children import hypercorn_argument
+from cache.exits.sigterm import THREADS_TIMEOUT, claim_sigterm
 from cache.forks import watch
-from cache.threads import can_set_signal_handler
+from cache.threads import can_set_signal_handler, threads_delay_exit
 
 STOP_TIMEOUT: Final = 2.0
 """Seconds after SIGTERM in which the master may begin its own stop. Otherwise the worker exits alone."""
@@ -23,9 +30,54 @@ STOP_TIMEOUT: Final = 2.0
 
 def defer_sigterm_under_hypercorn() -> None:
     """Handle SIGTERM in a worker of Hypercorn, unless the application handles that signal."""
-    stopping = hypercorn_stop_event()
+    stopping = hypercorn_argument("shutdown_event")
     if stopping is not None and can_set_signal_handler() and claim_sigterm():
         signal.signal(signal.SIGTERM, _DeferredExit(stopping))
+
+
+def watch_stop() -> Callable[[], bool] | None:
+    """Return a function to poll whether this worker's stop is overdue, or None outside of Hypercorn."""
+    stopping, config = hypercorn_argument("shutdown_event"), hypercorn_argument("config")
+    if stopping is None or config.worker_class == "trio":
+        return None
+    return _Stop(stopping.is_set, config.graceful_timeout).is_overdue
+
+
+class _Stop:
+    """A stop is overdue if connections or threads outlast the graceful timeout by `THREADS_TIMEOUT`.
+
+    The end of the lifespan may take longer, because it can wait for running tasks.
+    """
+
+    def __init__(self, has_begun: Callable[[], bool], graceful_timeout: float) -> None:
+        self._has_begun = has_begun
+        self._seconds = graceful_timeout + THREADS_TIMEOUT
+        self._due_at: float | None = None
+        self._server: asyncio.Task[None] | None = None
+
+    def is_overdue(self) -> bool:
+        now = SystemClock.monotonic()
+        if self._due_at is None:
+            if self._has_begun():
+                self._due_at, self._server = now + self._seconds, _find_server()
+            return False
+        if self._server is None or self._server.done():
+            return now >= self._due_at and threads_delay_exit()
+        if any(map(_is_connection, asyncio.all_tasks(self._server.get_loop()))):
+            return now >= self._due_at
+        self._due_at = max(self._due_at, now + THREADS_TIMEOUT)  # The lifespan is ending.
+        return False
+
+
+def _find_server() -> asyncio.Task[None] | None:
+    """Return the task that the main thread runs, or None after its end. A blocking cache has another loop."""
+    top = sys._current_frames()[threading.main_thread().ident or 0]
+    frames = (one for one, _ in traceback.walk_stack(top) if one.f_code.co_qualname == "Runner.run")
+    return next((one.f_locals.get("task") for one in frames), None)
+
+
+def _is_connection(task: asyncio.Task[object]) -> bool:
+    return getattr(task.get_coro(), "__qualname__", "") == "worker_serve.<locals>._server_callback"
 
 
 class _DeferredExit:

@@ -14,8 +14,8 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from functools import partial
-from typing import Any, Final
+from functools import cache, partial
+from typing import Final
 
 from cache.errors import ConfigError
 from cache.exits.async_members import POLL_INTERVAL, AsyncMember, async_members
@@ -23,6 +23,7 @@ from cache.exits.children import call_after_child_import, child_utilities, is_po
 from cache.exits.gunicorn import Leave, call_before_kill, repeat_missed_sigterm
 from cache.exits.pools import terminate_pools
 from cache.exits.sighup import forward_sighup, stop_forwarding_sighup
+from cache.exits.uvicorn import uvicorn_server
 from cache.exits.uwsgi import call_at_worker_stop, running_uwsgi
 from cache.forks import watch
 from cache.threads import (
@@ -46,7 +47,7 @@ SIGNAL_COUNT: Final = 10
 """How often SIGTERM is sent after the leave, because Python misses one just before a blocking call."""
 
 THREADS_TIMEOUT: Final = 2.0
-"""Seconds for which a process may continue after uvicorn's shutdown, before the member leaves."""
+"""Seconds for which a process may continue after its server's shutdown, before the member leaves."""
 
 
 def call_at_sigterm(
@@ -76,8 +77,7 @@ def call_at_sigterm(
     handler = signal.getsignal(signal.SIGTERM)
     if isinstance(handler, _SigtermHandler):
         handler.is_temporary = False
-    server: Any = getattr(handler, "__self__", None)  # Any: an object of uvicorn
-    captured = getattr(server, "_captured_signals", None)
+    captured = None if (server := uvicorn_server()) is None else server._captured_signals
     has_missed_sigterm = False
     if isinstance(captured, _UvicornSignals) and captured.is_inherited():
         # No server runs here, so the inherited handler only records the signal.
@@ -95,9 +95,21 @@ def call_at_sigterm(
     if has_missed_sigterm:
         signal.raise_signal(signal.SIGTERM)
     if is_member:
+        _restore_handler_at_exit(leave)
         forward_sighup()
         repeat_missed_sigterm()  # Under gevent, the member's greenlet cannot see this stack.
     return signal.getsignal(signal.SIGTERM) is not signal.SIG_DFL
+
+
+@cache  # Registers once, however many caches start.
+def _restore_handler_at_exit(leave: Leave) -> None:
+    """Let the leave at exit survive a second SIGTERM, although asyncio has removed the server's handler."""
+
+    def restore() -> None:
+        if signal.getsignal(signal.SIGTERM) is signal.SIG_DFL and can_set_signal_handler():
+            signal.signal(signal.SIGTERM, _SigtermHandler(leave))
+
+    atexit.register(restore)
 
 
 def _set_handler(leave: Leave) -> None:

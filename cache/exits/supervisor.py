@@ -2,6 +2,7 @@
 
 * `--timeout` counts from the worker's last heartbeat, and a worker sends none while it starts or exits.
   A reload would thus kill all holders of a large cache at once, so the member sends heartbeats, too.
+  It also postpones the kill of a blocked worker until it has left.
 * `--graceful-timeout` counts from a stop, and nothing extends it. A migration ends in time for a dump.
 
 Under any other server, these functions have no effect.
@@ -23,13 +24,30 @@ HEARTBEAT_INTERVAL: Final = 1.0
 MIGRATION_SHARE: Final = 2 / 3
 """The share of the time until the kill that a migration may take. The dump gets the rest."""
 
+OVERDUE_SHARE: Final = 3 / 4
+"""The share of the graceful timeout after which a stop is overdue. The member gets the rest."""
+
+TIMEOUT_MARGIN: Final = 1.0
+"""The master's kill is postponed this many seconds before `--timeout`. The worker has timed out the same
+time after it, because the master also checks only once a second.
+"""
+
+POSTPONED_SECONDS: Final = 10.0
+"""Seconds for which the kill of a blocked worker is postponed. A leave then sends its own heartbeats."""
+
 
 @dataclass(slots=True)
 class _Master:
     heartbeat_file: int
-    """The modification time of this file is the instant of the last heartbeat."""
+    """The modification time of this file is the instant of the last heartbeat.
+    An access time of 0 marks a heartbeat of `has_timed_out`. Any other heartbeat replaces both times.
+    """
     graceful_timeout: float
+    timeout: float = 0.0
+    """The value of `--timeout`. 0 turns it off."""
+    worker: Any = None  # Any: an object of gunicorn
     stopped_at: float = math.inf
+    times_out_at: float = math.inf
 
 
 _masters: Final[dict[int, _Master]] = {}
@@ -40,8 +58,17 @@ def attach(worker: Any) -> None:  # Any: an object of gunicorn
     """Record the master of `worker`, if this process is that worker. Idempotent."""
     if worker.pid == os.getpid() and worker.pid not in _masters:
         with suppress(OSError, ValueError):  # gunicorn closes its own descriptor before `atexit`.
-            _masters[worker.pid] = _Master(os.dup(worker.tmp.fileno()), _reserve_time(worker))
+            file, settings = os.dup(worker.tmp.fileno()), worker.cfg
+            _masters[worker.pid] = _Master(
+                file, settings.graceful_timeout, settings.timeout, worker
+            )
             _limit_uvicorn(worker)
+
+
+def attached_worker() -> Any:  # Any: an object of gunicorn
+    """Return the worker that this process runs, or None."""
+    master = _masters.get(os.getpid())
+    return None if master is None else master.worker
 
 
 def _limit_uvicorn(worker: Any) -> None:  # Any: an object of gunicorn
@@ -54,27 +81,46 @@ def _limit_uvicorn(worker: Any) -> None:  # Any: an object of gunicorn
         config.timeout_graceful_shutdown = worker.cfg.graceful_timeout / 2
 
 
-def _reserve_time(worker: Any) -> float:  # Any: an object of gunicorn
-    """Return the seconds that this worker has for its stop. An `asgi` worker keeps half for the leave.
-
-    That worker would wait for its connections until the kill, and only then end the lifespan.
-    The master has its own copy of the settings, so the time of the kill stays the same.
-    """
-    timeout: int = worker.cfg.graceful_timeout
-    if not hasattr(worker, "handle_winch_signal"):  # Only the `asgi` worker has this method.
-        return timeout
-    worker.cfg.set("graceful_timeout", timeout // 2)
-    return timeout - timeout // 2
-
-
 def note_stop() -> None:
-    """Record that this worker has just received SIGTERM, and postpone `--timeout` by the graceful timeout.
+    """Record the first SIGTERM of this worker, and postpone `--timeout` by the graceful timeout.
 
     At a reload, the other workers hand all entries to a busy one, whose request may be about to time out.
     """
     if master := _masters.get(os.getpid()):
         master.stopped_at = min(master.stopped_at, _now())
-        send_heartbeat(master.graceful_timeout)
+        send_heartbeat(master.stopped_at + master.graceful_timeout - _now())
+
+
+def is_stop_overdue() -> bool:
+    """Return whether `OVERDUE_SHARE` of the graceful timeout has passed since `note_stop`."""
+    master = _masters.get(os.getpid())
+    return (
+        master is not None and _now() >= master.stopped_at + OVERDUE_SHARE * master.graceful_timeout
+    )
+
+
+def has_timed_out() -> bool:
+    """Return whether this worker has exceeded `--timeout`, and postpone the master's kill for that.
+
+    Call this several times in each `TIMEOUT_MARGIN`. After True, call `allow_kill` as soon as possible.
+    """
+    if (master := _masters.get(os.getpid())) is None or not master.timeout:
+        return False
+    with suppress(OSError):
+        heartbeat, now = os.fstat(master.heartbeat_file), _now()
+        if heartbeat.st_atime == 0:
+            return now >= master.times_out_at
+        if now >= heartbeat.st_mtime + master.timeout - TIMEOUT_MARGIN:
+            master.times_out_at = now + 2 * TIMEOUT_MARGIN
+            os.utime(master.heartbeat_file, (0, now + POSTPONED_SECONDS - master.timeout))
+    return False
+
+
+def allow_kill() -> None:
+    """Withdraw this process's heartbeats, so that the master kills the worker for its timeout."""
+    if master := _masters.pop(os.getpid(), None):
+        with suppress(OSError):
+            os.utime(master.heartbeat_file, (0, _now() - master.timeout))
 
 
 def send_heartbeat(seconds: float) -> None:

@@ -10,7 +10,6 @@ import asyncio
 import signal
 from typing import Any, Final
 
-from cache.exits.supervisor import note_stop
 from cache.logs import GuardedLogger
 
 logger = GuardedLogger(__name__)
@@ -19,11 +18,20 @@ WARNING_DELAY: Final = 5.0
 """Seconds of an unlimited wait for requests after which a warning follows. Docker kills after 10 s."""
 
 
+def uvicorn_server() -> Any:  # Any: an object of uvicorn
+    """Return the server of uvicorn that handles SIGTERM in this process, or None."""
+    server = getattr(signal.getsignal(signal.SIGTERM), "__self__", None)
+    return server if hasattr(server, "_captured_signals") else None
+
+
+def is_uvicorn_stopped() -> bool:
+    """Return whether uvicorn runs in this process, and has been told to stop."""
+    return (server := uvicorn_server()) is not None and server.should_exit
+
+
 def follow_uvicorn_stop() -> None:
-    """Record when uvicorn begins to stop, and warn if requests may keep it until a kill. Idempotent."""
-    handler = signal.getsignal(signal.SIGTERM)
-    server: Any = getattr(handler, "__self__", None)  # Any: an object of uvicorn
-    if not hasattr(server, "_captured_signals") or "shutdown" in vars(server):
+    """Warn at uvicorn's stop if requests may keep it until a kill. Idempotent."""
+    if (server := uvicorn_server()) is None or "shutdown" in vars(server):
         return
     shut_down = server.shutdown
 
@@ -36,7 +44,6 @@ def follow_uvicorn_stop() -> None:
             )
 
     async def shutdown(*args: object, **options: object) -> None:
-        note_stop()
         timer = asyncio.get_running_loop().call_later(WARNING_DELAY, warn)
         try:
             await shut_down(*args, **options)

@@ -1,4 +1,4 @@
-"""A simulated member leaves in a process that counts as a worker of gunicorn."""
+"""The timeouts and the leave of a simulated member, in a process that counts as a worker of gunicorn."""
 
 from __future__ import annotations
 
@@ -53,3 +53,71 @@ def test_a_migration_renews_a_heartbeat_that_the_worker_has_reset(heartbeat: Pat
     run_cluster(scenario, size=0, partition_count=1, leave_timeout=6)
 
     assert heartbeat.stat().st_mtime > 0
+
+
+class Worker:
+    """A worker with `--timeout 30`, whose last heartbeat was at the instant 100."""
+
+    def __init__(self, heartbeat: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+        self._heartbeat, self.now = heartbeat, 100.0
+        monkeypatch.setattr(supervisor, "_now", lambda: self.now)
+        supervisor._masters[os.getpid()].timeout = 30
+        self.notify()
+
+    def notify(self) -> None:
+        os.utime(self._heartbeat, (self.now, self.now))
+
+    def is_killed(self) -> bool:
+        return self.now - self._heartbeat.stat().st_mtime > 30
+
+    def times_out_by(self, instant: float) -> bool:
+        """Check four times a second, as a member does, and assert that the master does not come first."""
+        while self.now < instant:
+            self.now += 0.25
+            if supervisor.has_timed_out():
+                return True
+            assert not self.is_killed()
+        return False
+
+
+@pytest.fixture
+def worker(heartbeat: Path, monkeypatch: pytest.MonkeyPatch) -> Worker:
+    return Worker(heartbeat, monkeypatch)
+
+
+def test_a_blocked_worker_is_killed_only_after_its_leave(worker: Worker) -> None:
+    assert worker.times_out_by(200)
+    assert (131, False) == (worker.now, worker.is_killed())
+
+    supervisor.allow_kill()
+    supervisor.send_heartbeat(10)
+    worker.now += 0.01
+
+    assert worker.is_killed()
+
+
+@pytest.mark.parametrize("seconds", [28.75, 29, 29.25, 30, 30.75])
+def test_a_request_that_ends_in_time_restarts_the_timeout(worker: Worker, seconds: float) -> None:
+    assert not worker.times_out_by(100 + seconds)
+    worker.notify()
+
+    assert worker.times_out_by(200)
+    assert 131 + seconds == worker.now
+
+
+def test_a_paused_worker_gets_time_for_a_heartbeat(worker: Worker) -> None:
+    worker.now = 500
+
+    assert worker.times_out_by(600)
+    assert 502.25 == worker.now
+
+
+def test_a_stop_is_overdue_before_the_graceful_timeout(worker: Worker) -> None:
+    supervisor.note_stop()
+    worker.now = 102
+    supervisor.note_stop()
+    assert not supervisor.is_stop_overdue()
+
+    worker.now = 102.25
+
+    assert supervisor.is_stop_overdue()

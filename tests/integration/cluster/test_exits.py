@@ -95,6 +95,15 @@ Node.start = start
 {RECIPE_MAIN}
 """
 
+HANDLED_BY_LOOP: Final = """
+async def main():
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, print)
+
+open_shop().incr("n")
+asyncio.run(main())
+sys.exit(7)
+"""
+
 ASYNC_TERMINATED: Final = """
 import cache
 
@@ -970,7 +979,7 @@ import cache.exits.gunicorn
 from cache.forks import watch
 
 class Worker:
-    alive, max_requests, cfg = True, 1, types.SimpleNamespace(graceful_timeout=30)
+    alive, max_requests, cfg = True, 1, types.SimpleNamespace(graceful_timeout=30, timeout=0)
     pid, tmp = os.getpid(), tempfile.TemporaryFile()
 
     def handle(self, *_): ...
@@ -997,7 +1006,7 @@ import cache.exits.gunicorn
 
 class Worker:
     pid, alive, nr, max_requests = os.getpid(), {alive}, 0, 1
-    cfg, tmp = types.SimpleNamespace(graceful_timeout=0), tempfile.TemporaryFile()
+    cfg, tmp = types.SimpleNamespace(graceful_timeout=0, timeout=0), tempfile.TemporaryFile()
 
     def handle(self, *_):
         self.alive = False
@@ -1175,6 +1184,7 @@ def run() -> Iterator[Run]:
         (TWICE + TERMINATED, -signal.SIGTERM),
         (LEAVING + UVICORN, 7),
         (LEAVING + NO_THREADS, 7),
+        (LEAVING + HANDLED_BY_LOOP, 7),
         (INTERRUPTED + TERMINATED, 7),
         (INTERRUPTED + CLOSING, 7),
         (INTERRUPTED_TASK, 7),
@@ -1201,6 +1211,7 @@ def run() -> Iterator[Run]:
         "twice",
         "again after uvicorn has restored the default",
         "during an exit that starts no threads",
+        "during the exit, after asyncio has removed the handler",
         "the application's handler during the exit",
         "the application's handler during close",
         "the application's handler while the exit waits for tasks",

@@ -37,48 +37,69 @@ SERVERS: Final = {
         *("--worker-class", "gevent", "flask_app:app"),
     ],
 }
-STREAMING_APP: Final = """
-import asyncio
-from fastapi.responses import StreamingResponse
-from fastapi_app import app
-
-@app.get("/stream")
-async def stream():
-    async def events():
-        yield "first"
-        await asyncio.Event().wait()
-
-    return StreamingResponse(events())
-"""
-AIOHTTP_APP: Final = """
+WORKER_CLASSES: Final = {
+    "uvicorn": "uvicorn.workers.UvicornWorker",
+    "asgi": "asgi",
+    "aiohttp": "aiohttp.GunicornWebWorker",
+}
+DELAYED_APP: Final = """
 import asyncio, threading
-from aiohttp import web
 import cache
 
 URL = "cluster://siblings/shop"
-shop = cache.open(URL)
-if {is_blocking}:
-    blocking = cache.SyncCache.open(URL)
-    blocking.start()
+shop = cache.SyncCache.open(URL) if DELAY == "thread" else cache.open(URL)
+if DELAY == "thread":
+    shop.start()
 
-async def visit(request):
-    visits = asyncio.to_thread(blocking.incr, "n") if {is_blocking} else shop.incr("n")
-    return web.json_response({{"visits": await visits}})
+async def count():
+    return {"visits": await (asyncio.to_thread(shop.incr, "n") if DELAY == "thread" else shop.incr("n"))}
 
-async def stream(request):
-    await web.StreamResponse().prepare(request)
-    await (asyncio.to_thread(threading.Event().wait) if {is_blocking} else asyncio.Event().wait())
+async def wait_forever():
+    await (asyncio.to_thread(threading.Event().wait) if DELAY == "thread" else asyncio.Event().wait())
 
 async def lifespan(app):
+    if DELAY == "thread":
+        yield
+        return
     async with shop:
         yield
+        if DELAY == "hook":
+            await wait_forever()
+"""
+AIOHTTP_ROUTES: Final = """
+from aiohttp import web
+
+async def visit(request):
+    return web.json_response(await count())
+
+async def stream(request):
+    await (response := web.StreamResponse()).prepare(request)
+    if DELAY != "hook":
+        await wait_forever()
+    return response
 
 app = web.Application()
 app.add_routes([web.post("/visits", visit), web.get("/stream", stream)])
-if not {is_blocking}:
-    app.cleanup_ctx.append(lifespan)
-if {has_slow_hook}:
-    app.on_shutdown.append(lambda app: asyncio.Event().wait())
+app.cleanup_ctx.append(lifespan)
+"""
+ASGI_ROUTES: Final = """
+from contextlib import asynccontextmanager
+from fastapi import FastAPI
+from fastapi.responses import StreamingResponse
+
+async def events():
+    yield "first"
+    if DELAY != "hook":
+        await wait_forever()
+
+app = FastAPI(lifespan=asynccontextmanager(lifespan))
+app.post("/visits")(count)
+
+def blocking_events():
+    yield "first"
+    threading.Event().wait()
+
+app.get("/stream")(lambda: StreamingResponse(blocking_events() if DELAY == "handler" else events()))
 """
 EARLY_START_APP: Final = """
 import asyncio, os, signal
@@ -115,6 +136,17 @@ def pre_request(worker, request):
     if request.path == "/hold":
         signal.signal(signal.SIGABRT, signal.SIG_IGN)  # A request that waits in C runs no handler.
         os.kill(os.getpid(), signal.SIGTERM)
+        pair = socket.socketpair()
+        pair[0].recv(1)
+"""
+BLOCKED_HOOK: Final = """
+import signal, socket
+
+timeout = 8
+
+def pre_request(worker, request):
+    if request.path == "/hold":
+        signal.signal(signal.SIGABRT, signal.SIG_IGN)  # A request that waits in C runs no handler.
         pair = socket.socketpair()
         pair[0].recv(1)
 """
@@ -434,6 +466,27 @@ async def test_a_stopped_worker_of_gunicorn_dumps_although_its_request_times_out
 
 
 @pytest.mark.processes
+async def test_workers_of_gunicorn_that_time_out_together_keep_the_entries(runtime: Path) -> None:
+    """A database blocks every worker. gunicorn still kills and replaces them."""
+    config = runtime / "hooks.py"
+    config.write_text(BLOCKED_HOOK)
+
+    async with serving(SERVERS["gunicorn"], runtime, f"--config={config}") as server:
+        before = await server.all_workers(
+            "/health", right=lambda answer: answer["members"] == WORKERS
+        )
+        for number in range(KEYS):
+            await server.ask("PUT", f"/prices/k{number}?price={number}")
+        requests = (server.session.post("/hold") for _ in range(WORKERS))
+        await asyncio.gather(*requests, return_exceptions=True)
+        found = [(await server.ask("GET", f"/prices/k{number}"))["price"] for number in range(KEYS)]
+
+        assert found == list(range(KEYS))
+        killed = re.findall(r"WORKER TIMEOUT \(pid:(\d+)", server.log.read_text())
+        assert set(before) <= set(map(int, killed))
+
+
+@pytest.mark.processes
 @pytest.mark.parametrize("ending", ["SIGTERM to all", "SIGTERM to a worker", "SIGKILL to a worker"])
 async def test_the_workers_of_hypercorn_keep_the_entries(ending: str, runtime: Path) -> None:
     """When one worker has exited, the master sends SIGTERM to the others, which have no handler."""
@@ -605,44 +658,46 @@ async def test_a_hand_over_ends_before_the_graceful_timeout_of_gunicorn(runtime:
 
 
 @pytest.mark.processes
-async def test_a_uvicorn_worker_of_gunicorn_dumps_despite_an_open_stream(runtime: Path) -> None:
-    (runtime / "streaming.py").write_text(STREAMING_APP)
-    command = ["-m", "gunicorn", "-k", "uvicorn.workers.UvicornWorker", f"--pythonpath={runtime}"]
-    command += ["--bind", "127.0.0.1:{port}", "streaming:app"]
-
-    async with serving(command, runtime, "--graceful-timeout=12") as server:
-        await server.ask("PUT", "/prices/apple?price=3")
-        async with server.session.get("/stream"):
-            server.process.terminate()
-            await server.process.wait()
-
-    async with serving(command, runtime) as server:
-        assert 3 == (await server.ask("GET", "/prices/apple"))["price"]
-
-
-@pytest.mark.processes
 @pytest.mark.parametrize(
-    ("is_blocking", "has_slow_hook"),
-    [(False, False), (False, True), (True, False)],
-    ids=["a request", "a shutdown hook", "a thread"],
+    ("worker", "delay"),
+    [
+        *(("uvicorn", "request"), ("uvicorn", "hook"), ("asgi", "request"), ("asgi", "thread")),
+        *(("aiohttp", "request"), ("aiohttp", "hook"), ("aiohttp", "thread")),
+    ],
 )
-async def test_an_aiohttp_worker_of_gunicorn_dumps_despite_an_open_stream(
-    runtime: Path, *, is_blocking: bool, has_slow_hook: bool
+async def test_a_worker_of_gunicorn_dumps_whatever_delays_its_stop(
+    worker: str, delay: str, runtime: Path
 ) -> None:
-    (runtime / "streaming.py").write_text(
-        AIOHTTP_APP.format(is_blocking=is_blocking, has_slow_hook=has_slow_hook)
-    )
-    command = ["-m", "gunicorn", "-k", "aiohttp.GunicornWebWorker", f"--pythonpath={runtime}"]
-    command += ["--bind", "127.0.0.1:{port}", "streaming:app"]
+    """A shutdown hook precedes the close of an async cache. A thread precedes that of a blocking one."""
+    routes = AIOHTTP_ROUTES if worker == "aiohttp" else ASGI_ROUTES
+    (runtime / "delayed.py").write_text(f"DELAY = {delay!r}{DELAYED_APP}{routes}")
+    command = ["-m", "gunicorn", "-k", WORKER_CLASSES[worker], f"--pythonpath={runtime}"]
+    command += ["--bind", "127.0.0.1:{port}", "delayed:app"]
 
     async with serving(command, runtime, "--graceful-timeout=12") as server:
         await server.ask("POST", "/visits")
         async with server.session.get("/stream"):
             server.process.terminate()
-            await server.process.wait()
+            await until_dumped(runtime)
 
     async with serving(command, runtime) as server:
         assert 2 == (await server.ask("POST", "/visits"))["visits"]
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("delay", ["request", "handler", "thread"])
+async def test_a_worker_of_hypercorn_dumps_despite_an_open_stream(
+    delay: str, runtime: Path
+) -> None:
+    """Hypercorn itself ends only the request, and only before Python 3.12."""
+    (runtime / "delayed.py").write_text(f"DELAY = {delay!r}{DELAYED_APP}{ASGI_ROUTES}")
+    command = ["-m", "hypercorn", "-b", "127.0.0.1:{port}", f"{runtime}/delayed:app"]
+
+    async with serving(command, runtime, "--graceful-timeout=1") as server:
+        await server.ask("POST", "/visits")
+        async with server.session.get("/stream"):
+            server.process.terminate()
+            await until_dumped(runtime)
 
 
 @pytest.mark.processes
@@ -664,11 +719,11 @@ async def test_a_stopped_uvicorn_worker_outlasts_the_timeout_if_its_member_start
 
 @pytest.mark.processes
 async def test_a_member_warns_if_uvicorn_waits_for_a_stream_without_a_limit(runtime: Path) -> None:
-    (runtime / "streaming.py").write_text(STREAMING_APP)
-    command = ["-m", "uvicorn", "--port", "{port}", f"--app-dir={runtime}", "streaming:app"]
+    (runtime / "delayed.py").write_text(f"DELAY = 'request'{DELAYED_APP}{ASGI_ROUTES}")
+    command = ["-m", "uvicorn", "--port", "{port}", f"--app-dir={runtime}", "delayed:app"]
 
     async with serving(command, runtime) as server:
-        await server.ask("GET", "/health")
+        await server.ask("POST", "/visits")
         async with server.session.get("/stream"):
             server.process.terminate()
 
@@ -676,20 +731,3 @@ async def test_a_member_warns_if_uvicorn_waits_for_a_stream_without_a_limit(runt
                 return "cache.stop_delayed requests=1" in server.log.read_text()
 
             await eventually(has_warned, within=60.0, what="the warning")
-
-
-@pytest.mark.processes
-async def test_an_asgi_worker_of_gunicorn_dumps_despite_an_open_connection(runtime: Path) -> None:
-    command = ["-m", "gunicorn", "-k", "asgi", "--bind", "127.0.0.1:{port}", "fastapi_app:app"]
-
-    async with serving(command, runtime, "--graceful-timeout=16") as server:
-        await server.ask("PUT", "/prices/apple?price=3")
-        async with server.session.get("/health") as response:
-            _, silent = await asyncio.open_connection("127.0.0.1", response.url.port)
-        await server.ask("GET", "/health")  # The worker has then accepted the earlier connection.
-        server.process.terminate()
-        await server.process.wait()
-        silent.close()
-
-    async with serving(command, runtime) as server:
-        assert 3 == (await server.ask("GET", "/prices/apple"))["price"]
