@@ -24,7 +24,7 @@ from typing import Any, Final, Protocol, TypeVar
 from weakref import WeakSet
 
 from cache.errors import ClosedError, ConfigError, IndeterminateError, WrongLoopError
-from cache.exits.async_members import async_members
+from cache.exits.async_members import AsyncMember, async_members
 from cache.exits.celery import is_celery_child_exiting
 from cache.exits.children import (
     call_after_child_import,
@@ -37,6 +37,7 @@ from cache.exits.children import (
 from cache.exits.deadline import EXIT_TIMEOUT, ExitDeadline
 from cache.exits.hooks import call_at_child_exit, call_before_thread_pools_stop
 from cache.exits.pools import call_after_parent, wait_for_children
+from cache.exits.sigterm import track_async_member
 from cache.exits.uwsgi import check_thread_can_run, running_uwsgi
 from cache.forks import watch
 from cache.interface import ConnectedCache
@@ -481,6 +482,15 @@ async def _close(cache: Closable) -> None:
 def loop_thread() -> LoopThread:
     """Return the `LoopThread` of this process."""
     return LoopThread()
+
+
+def close_at_exit(
+    close: Callable[[], Coroutine[Any, Any, None]], dump: Callable[[], None]
+) -> Callable[[], None]:
+    """Register a member on the running loop with `track_async_member`, and return that function's result."""
+    loop = asyncio.get_running_loop()
+    member = AsyncMember(loop, functools.partial(submit, loop, close), dump)
+    return track_async_member(member, loop_thread().exit_early)
 
 
 def check_may_wait(target: asyncio.AbstractEventLoop, *, may_block_loop: bool = False) -> None:

@@ -17,6 +17,7 @@ from enum import StrEnum, auto
 from typing import TYPE_CHECKING, Any, Final, Literal, Self, overload
 
 from cache.asyncio_cleanup import anyio_shield, cancel_and_wait
+from cache.background import close_at_exit, loop_thread
 from cache.cluster.admission.requests import JoinRequest
 from cache.cluster.cluster_events import ClusterEvents
 from cache.cluster.config import ClusterConfig
@@ -75,6 +76,7 @@ from cache.errors import ClosedError, ConfigError
 from cache.exits.gunicorn import attach_to_master
 from cache.exits.hypercorn import defer_sigterm_under_hypercorn
 from cache.exits.supervisor import send_heartbeats_during
+from cache.exits.time_limits import has_time_limits, leave_at_time_limit
 from cache.exits.uvicorn import follow_uvicorn_stop
 from cache.file_locks import HAS_FILE_LOCKS
 from cache.file_owners import make_folders
@@ -253,12 +255,10 @@ class Node:
         """
         if self._state is not _State.NEW:
             raise ClosedError(f"node {self._name} was started before; create a new one")
+        self._follow_server()
         self._state = _State.STARTING
         self._guard = LoopGuard(self._name)
         watch(self, Node._forked)
-        defer_sigterm_under_hypercorn()
-        attach_to_master()
-        follow_uvicorn_stop()
         errors: list[Exception] = []
         task = self._scope.spawn(self._try_start(errors), name="start")
         send_heartbeats_during(task, self.config.tombstone_lifetime)  # No load takes longer.
@@ -281,7 +281,22 @@ class Node:
                 if errors
                 else ClosedError(f"node {self._name} was closed during its start")
             )
+        if self.config.data and has_time_limits():
+            watching = leave_at_time_limit(loop_thread().exit_early, self._is_leaving)
+            self._scope.spawn_if_open(watching, name="time_limits")
         logger.info("node.serving name=%s address=%s", self._name, self._address)
+
+    def _follow_server(self) -> None:
+        """Adapt this node's start and leave to the web server whose worker it runs in, if any."""
+        defer_sigterm_under_hypercorn()
+        attach_to_master()
+        follow_uvicorn_stop()
+        is_untracked = self.config.data and self._on_release is None
+        if is_untracked and has_time_limits() and not loop_thread().is_current:
+            self._on_release = close_at_exit(self.close, self._dump_at_exit)
+
+    def _is_leaving(self) -> bool:
+        return self._draining.locked() or self._drain_result is not None
 
     async def _try_start(self, errors: list[Exception]) -> None:
         try:
@@ -432,7 +447,7 @@ class Node:
         await node.start()
         if isinstance(siblings, Siblings) and folder is not None:
             record_host_folder(folder, siblings.log_link())
-        if self._is_beside_port and (self._draining.locked() or self._drain_result):
+        if self._is_beside_port and self._is_leaving():
             node._services.membership.announce_leaving()
         return node
 
@@ -566,8 +581,7 @@ class Node:
             return f"not ready: {wanted - missing} of {wanted} members have joined (min_members)"
         # The workers of a host share the port, so one that leaves responds for those that stay.
         siblings = self._members_of_host() if self._has_siblings else []
-        is_leaving = self._draining.locked() or self._drain_result is not None
-        if is_leaving and not any(one.holds_data and not one.leaving for one in siblings):
+        if self._is_leaving() and not any(one.holds_data and not one.leaving for one in siblings):
             return "not ready: the member is leaving"
         # A rollout stops the next pod when this one is ready. Only a pod's oldest worker waits.
         local = self._services.membership.local()

@@ -14,14 +14,14 @@ import os
 from abc import abstractmethod
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import suppress
-from functools import partial, wraps
+from functools import wraps
 from typing import Any, ClassVar, Final, Generic, Protocol, Self, TypeVar, cast
 from weakref import WeakKeyDictionary, WeakSet
 
 import msgpack
 
 from cache.asyncio_cleanup import FutureWaiters, anyio_shield, mark_retrieved, time_limit
-from cache.background import loop_thread, submit
+from cache.background import close_at_exit, loop_thread
 from cache.cluster.client.messages import Inspect, Inspected
 from cache.cluster.config import ClusterConfig
 from cache.cluster.discovery.hosts import settings_of_entry_point, with_process_tag
@@ -35,11 +35,9 @@ from cache.cluster.node import Node
 from cache.cluster.scope import Scope
 from cache.durations import DEFAULT
 from cache.errors import CacheError, ClosedError, NoQuorumError, UnavailableError
-from cache.exits.async_members import AsyncMember, async_members
+from cache.exits.async_members import async_members
 from cache.exits.children import is_pool_child
 from cache.exits.gunicorn import repeat_missed_sigterm
-from cache.exits.overdue import leave_when_overdue
-from cache.exits.sigterm import track_async_member
 from cache.forks import watch
 from cache.interface import Cache, CacheStats, ConnectedCache
 from cache.keys import Key, Ttl
@@ -553,14 +551,9 @@ class ClusterCache(OpenedCache[V, Node]):
             self._instance.starting = node
         # This precedes the start, because others may migrate entries to the node during it.
         if self._environment is None and node.config.data and not loop_thread().is_current:
-            loop = asyncio.get_running_loop()
-            member = AsyncMember(loop, partial(submit, loop, self.close), node._dump_at_exit)
-            node._on_release = track_async_member(member, loop_thread().exit_early)
+            node._on_release = close_at_exit(self.close, node._dump_at_exit)
         await node.start()
         repeat_missed_sigterm()
-        if self._environment is None and node.config.data:
-            watching = leave_when_overdue(loop_thread().exit_early, node._draining.locked)
-            node._scope.spawn_if_open(watching, name="leave_when_overdue")
         node._scope.spawn_if_open(_compare_settings(node), name="compare_settings")
 
     async def _start_beside(self, config: ClusterConfig, error: OSError) -> Node:

@@ -13,11 +13,11 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable
 from typing import Any, Final, NoReturn, Protocol
 
 from cache.exits import supervisor
-from cache.exits.uvicorn import is_uvicorn_stopped
+from cache.exits.uvicorn import uvicorn_server
 from cache.forks import watch
 from cache.threads import end_pipe_for_signal, pipe_for_signal, thread_library, wait_readable
 
@@ -61,18 +61,30 @@ def attach_to_master() -> None:
         supervisor.attach(worker)
 
 
-def is_stop_overdue() -> bool:
-    """Record a stop of this worker, and return whether it is overdue. This suits every worker class."""
-    if (worker := supervisor.attached_worker()) and (_is_stopped(worker) or is_uvicorn_stopped()):
-        supervisor.note_stop()
-    return supervisor.is_stop_overdue()
+def watch_stop() -> Callable[[], bool] | None:
+    """Return a function that records a stop and says if its time is up, or None outside of gunicorn."""
+    worker, server = supervisor.attached_worker(), uvicorn_server()
+
+    def poll_stop() -> bool:
+        nonlocal server
+        server = (
+            server or uvicorn_server()
+        )  # Only its handler refers to it, and that may be gone soon.
+        if _is_stopping(worker) or (server is not None and server.should_exit):
+            supervisor.note_stop()
+        return supervisor.is_stop_out_of_time()
+
+    return None if worker is None else poll_stop
 
 
-def _is_stopped(worker: Any) -> bool:  # Any: an object of gunicorn
-    """Return whether gunicorn's handler has received SIGTERM in this process."""
-    # A worker that has served `max_requests` also clears `alive`, but no graceful timeout follows.
+def _is_stopping(worker: Any) -> bool:  # Any: an object of gunicorn
+    """Return whether the graceful timeout of this worker has begun.
+
+    A worker also clears `alive` after `max_requests`. Only a worker with an event loop limits its wait then.
+    """
     is_used_up = hasattr(worker, "max_requests") and worker.nr >= worker.max_requests
-    return not (worker.alive or is_used_up or getattr(worker, STOPPED_BEFORE_FORK, False))
+    has_no_limit = is_used_up and not hasattr(worker, "loop")
+    return not (worker.alive or has_no_limit or getattr(worker, STOPPED_BEFORE_FORK, False))
 
 
 def repeat_missed_sigterm() -> None:
@@ -129,7 +141,7 @@ def _leave_before_kill(
 
     def wait_and_leave() -> None:
         while not wait_readable(stopped, timeout=CHECK_INTERVAL):
-            if _is_stopped(worker):
+            if _is_stopping(worker):
                 break
         supervisor.note_stop()
         time.sleep(timeout / 2)

@@ -4,7 +4,7 @@ Hypercorn's master stops its workers through an event, and they have no handler 
 also sends that signal to all workers as soon as the first one has exited, and systemd sends it at a stop.
 
 The graceful timeout does not end a request that waits for a thread. Since Python 3.12, it does not end any
-connection of the `asyncio` worker. `overdue.py` then closes the caches.
+connection of the `asyncio` worker. `time_limits.py` then closes the caches.
 """
 
 from __future__ import annotations
@@ -36,15 +36,15 @@ def defer_sigterm_under_hypercorn() -> None:
 
 
 def watch_stop() -> Callable[[], bool] | None:
-    """Return a function to poll whether this worker's stop is overdue, or None outside of Hypercorn."""
+    """Return a function that records a stop and says if its time is up, or None outside of Hypercorn."""
     stopping, config = hypercorn_argument("shutdown_event"), hypercorn_argument("config")
     if stopping is None or config.worker_class == "trio":
         return None
-    return _Stop(stopping.is_set, config.graceful_timeout).is_overdue
+    return _Stop(stopping.is_set, config.graceful_timeout).poll
 
 
 class _Stop:
-    """A stop is overdue if connections or threads outlast the graceful timeout by `THREADS_TIMEOUT`.
+    """A stop's time is up if connections or threads outlast the graceful timeout by `THREADS_TIMEOUT`.
 
     The end of the lifespan may take longer, because it can wait for running tasks.
     """
@@ -55,7 +55,8 @@ class _Stop:
         self._due_at: float | None = None
         self._server: asyncio.Task[None] | None = None
 
-    def is_overdue(self) -> bool:
+    def poll(self) -> bool:
+        """Follow the stop, and return whether its time is up."""
         now = SystemClock.monotonic()
         if self._due_at is None:
             if self._has_begun():

@@ -23,6 +23,7 @@ from cache.exits.children import call_after_child_import, child_utilities, is_po
 from cache.exits.gunicorn import Leave, call_before_kill, repeat_missed_sigterm
 from cache.exits.pools import terminate_pools
 from cache.exits.sighup import forward_sighup, stop_forwarding_sighup
+from cache.exits.supervisor import note_stop
 from cache.exits.uvicorn import uvicorn_server
 from cache.exits.uwsgi import call_at_worker_stop, running_uwsgi
 from cache.forks import watch
@@ -285,6 +286,7 @@ class _SigtermHandler:
     def _begin_leave(self) -> None:
         self.is_temporary = False
         self._stop_watching()
+        note_stop()
         # A handler of the application may have called this one, in any thread. It must not run again.
         if can_set_signal_handler():
             signal.signal(signal.SIGTERM, self)

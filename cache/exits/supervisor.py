@@ -24,12 +24,12 @@ HEARTBEAT_INTERVAL: Final = 1.0
 MIGRATION_SHARE: Final = 2 / 3
 """The share of the time until the kill that a migration may take. The dump gets the rest."""
 
-OVERDUE_SHARE: Final = 3 / 4
-"""The share of the graceful timeout after which a stop is overdue. The member gets the rest."""
+STOP_SHARE: Final = 3 / 4
+"""The share of the graceful timeout after which the caches close. The member gets the rest."""
 
 TIMEOUT_MARGIN: Final = 1.0
-"""The master's kill is postponed this many seconds before `--timeout`. The worker has timed out the same
-time after it, because the master also checks only once a second.
+"""The member postpones the kill this many seconds before `--timeout`, and closes the caches this many
+seconds after it. The master also checks only once a second.
 """
 
 POSTPONED_SECONDS: Final = 10.0
@@ -40,7 +40,8 @@ POSTPONED_SECONDS: Final = 10.0
 class _Master:
     heartbeat_file: int
     """The modification time of this file is the instant of the last heartbeat.
-    An access time of 0 marks a heartbeat of `has_timed_out`. Any other heartbeat replaces both times.
+    An access time of 0 marks a heartbeat of `poll_timeout`. Any other heartbeat replaces both times, so the
+    mark also shows that the worker has sent none since.
     """
     graceful_timeout: float
     timeout: float = 0.0
@@ -91,15 +92,13 @@ def note_stop() -> None:
         send_heartbeat(master.stopped_at + master.graceful_timeout - _now())
 
 
-def is_stop_overdue() -> bool:
-    """Return whether `OVERDUE_SHARE` of the graceful timeout has passed since `note_stop`."""
+def is_stop_out_of_time() -> bool:
+    """Return whether `STOP_SHARE` of the graceful timeout has passed since `note_stop`."""
     master = _masters.get(os.getpid())
-    return (
-        master is not None and _now() >= master.stopped_at + OVERDUE_SHARE * master.graceful_timeout
-    )
+    return master is not None and _now() >= master.stopped_at + STOP_SHARE * master.graceful_timeout
 
 
-def has_timed_out() -> bool:
+def poll_timeout() -> bool:
     """Return whether this worker has exceeded `--timeout`, and postpone the master's kill for that.
 
     Call this several times in each `TIMEOUT_MARGIN`. After True, call `allow_kill` as soon as possible.

@@ -24,11 +24,6 @@ def uvicorn_server() -> Any:  # Any: an object of uvicorn
     return server if hasattr(server, "_captured_signals") else None
 
 
-def is_uvicorn_stopped() -> bool:
-    """Return whether uvicorn runs in this process, and has been told to stop."""
-    return (server := uvicorn_server()) is not None and server.should_exit
-
-
 def follow_uvicorn_stop() -> None:
     """Warn at uvicorn's stop if requests may keep it until a kill. Idempotent."""
     if (server := uvicorn_server()) is None or "shutdown" in vars(server):

@@ -6,12 +6,13 @@ import asyncio
 import os
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
 import pytest
 
 from cache.cluster.replication.repair import Repair
-from cache.exits import supervisor
+from cache.exits import gunicorn, supervisor
 from cache.testing import TestCluster, run_cluster
 
 
@@ -74,7 +75,7 @@ class Worker:
         """Check four times a second, as a member does, and assert that the master does not come first."""
         while self.now < instant:
             self.now += 0.25
-            if supervisor.has_timed_out():
+            if supervisor.poll_timeout():
                 return True
             assert not self.is_killed()
         return False
@@ -112,12 +113,29 @@ def test_a_paused_worker_gets_time_for_a_heartbeat(worker: Worker) -> None:
     assert 502.25 == worker.now
 
 
-def test_a_stop_is_overdue_before_the_graceful_timeout(worker: Worker) -> None:
+def test_a_stop_is_out_of_time_before_the_graceful_timeout(worker: Worker) -> None:
     supervisor.note_stop()
     worker.now = 102
     supervisor.note_stop()
-    assert not supervisor.is_stop_overdue()
+    assert not supervisor.is_stop_out_of_time()
 
     worker.now = 102.25
 
-    assert supervisor.is_stop_overdue()
+    assert supervisor.is_stop_out_of_time()
+
+
+def test_a_stop_of_uvicorn_counts_after_its_handler_is_gone(
+    worker: Worker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """An idle server ends between two polls, but running tasks can still delay the exit."""
+    server = SimpleNamespace(should_exit=False)
+    monkeypatch.setattr(gunicorn, "uvicorn_server", lambda: None if server.should_exit else server)
+    supervisor._masters[os.getpid()].worker = SimpleNamespace(alive=True)
+    poll_stop = gunicorn.watch_stop()
+    assert poll_stop is not None
+
+    server.should_exit = True
+    assert not poll_stop()
+    worker.now += 3
+
+    assert poll_stop()

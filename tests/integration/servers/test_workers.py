@@ -44,15 +44,16 @@ WORKER_CLASSES: Final = {
 }
 DELAYED_APP: Final = """
 import asyncio, threading
-import cache
+import cache, cache.cluster
 
 URL = "cluster://siblings/shop"
 shop = cache.SyncCache.open(URL) if DELAY == "thread" else cache.open(URL)
 if DELAY == "thread":
     shop.start()
 
-async def count():
-    return {"visits": await (asyncio.to_thread(shop.incr, "n") if DELAY == "thread" else shop.incr("n"))}
+async def count(by: int = 1):
+    counting = asyncio.to_thread(shop.incr, "n", by) if DELAY == "thread" else shop.incr("n", by)
+    return {"visits": await counting}
 
 async def wait_forever():
     await (asyncio.to_thread(threading.Event().wait) if DELAY == "thread" else asyncio.Event().wait())
@@ -60,6 +61,11 @@ async def wait_forever():
 async def lifespan(app):
     if DELAY == "thread":
         yield
+        return
+    if DELAY == "request beside a node":
+        async with cache.cluster.Node(shop.config) as node:
+            globals()["shop"] = node.map("shop")
+            yield
         return
     async with shop:
         yield
@@ -663,6 +669,7 @@ async def test_a_hand_over_ends_before_the_graceful_timeout_of_gunicorn(runtime:
     [
         *(("uvicorn", "request"), ("uvicorn", "hook"), ("asgi", "request"), ("asgi", "thread")),
         *(("aiohttp", "request"), ("aiohttp", "hook"), ("aiohttp", "thread")),
+        *(("asgi", "request beside a node"), ("asgi", "last request")),
     ],
 )
 async def test_a_worker_of_gunicorn_dumps_whatever_delays_its_stop(
@@ -674,9 +681,15 @@ async def test_a_worker_of_gunicorn_dumps_whatever_delays_its_stop(
     command = ["-m", "gunicorn", "-k", WORKER_CLASSES[worker], f"--pythonpath={runtime}"]
     command += ["--bind", "127.0.0.1:{port}", "delayed:app"]
 
-    async with serving(command, runtime, "--graceful-timeout=12") as server:
+    limit = 2 if delay == "last request" else 0
+
+    async with serving(
+        command, runtime, "--graceful-timeout=12", f"--max-requests={limit}"
+    ) as server:
         await server.ask("POST", "/visits")
         async with server.session.get("/stream"):
+            if limit:
+                await server.ask("POST", "/visits?by=0")
             server.process.terminate()
             await until_dumped(runtime)
 
