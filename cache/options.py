@@ -23,6 +23,7 @@ USUAL_NAMES: Final[Mapping[str, str]] = {
     "expire": "ttl",
     "maxsize": "max_entries",
     "maxmemory": "max_bytes",
+    "memory": "max_bytes",
     "nodes": "peers",
     "replica_count": "replicas",
     "seeds": "peers",
@@ -34,7 +35,7 @@ USUAL_NAMES: Final[Mapping[str, str]] = {
 USUAL_CLUSTER_NAMES: Final[Mapping[str, str]] = {
     **USUAL_NAMES,
     **dict.fromkeys(
-        ("capacity", "max_bytes", "max_entries", "maxmemory", "maxsize", "size"),
+        ("capacity", "max_bytes", "max_entries", "maxmemory", "maxsize", "memory", "size"),
         "limits.memory_bytes_max",
     ),
 }

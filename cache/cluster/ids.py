@@ -60,8 +60,10 @@ def parse_address(text: str) -> tuple[str, int]:
     """Split `host:port` into its parts.
 
     Raises:
-        ValueError: when the host is empty, the port is missing, not a number or outside 0..65535.
+        ValueError: the text is a list, the host is empty, or the port is not a number from 0 to 65535.
     """
+    if "," in text:
+        raise ValueError(f"address {text!r} is a list; give one host:port")
     host, separator, port_text = text.rpartition(":")
     if host.startswith("[") and host.endswith("]"):
         host = host[1:-1]

@@ -410,4 +410,6 @@ class Member:
             async with time_limit_at(deadline):
                 return await owner.serve(request)
         except TimeoutError:
-            raise OperationTimeoutError("the store is slow or full, or an entity is busy") from None
+            raise OperationTimeoutError(
+                "the store is slow, full or without a majority of its hosts, or an entity is busy"
+            ) from None

@@ -300,7 +300,7 @@ def refusals() -> Iterator[tuple[str, str]]:
     yield "cluster://127.0.0.1:7400/a/b", "needs one map"
     yield "cluster://siblings", "write cluster://siblings/APP"
     yield f"{CLUSTER}?replica=2", "no option 'replica'; did you mean 'replicas'?"
-    for limit in ("max_entries", "max_bytes", "maxsize", "maxmemory"):
+    for limit in ("max_entries", "max_bytes", "maxsize", "maxmemory", "memory"):
         yield f"{CLUSTER}?{limit}=1000", "did you mean 'limits.memory_bytes_max'?"
     yield "client://127.0.0.1:7400/users?max_bytes=1000", "did you mean 'near_cache.max_bytes'?"
     yield f"{CLUSTER}?replicas=2&replica_count=2", "replicas and replica_count set the same thing"

@@ -158,5 +158,5 @@ class Committer:
 
     def _note_problem(self, error: Exception) -> None:
         if not self._problem:
-            logger.error("durable.write_failed", exc_info=error)
+            logger.error("durable.write_failed error=%r", error, exc_info=error)
         self._problem = str(error) or repr(error)

@@ -72,6 +72,11 @@ def test_bad_address_is_refused_with_its_text(text: str) -> None:
     assert repr(text) in str(caught.value)
 
 
+def test_a_list_of_addresses_is_not_taken_for_an_ipv6_host() -> None:
+    with pytest.raises(ValueError, match="is a list; give one host:port"):
+        parse_address("10.0.0.1:7400,10.0.0.2:7400")
+
+
 @given(st.ip_addresses().map(str), st.integers(0, 65535))
 def test_any_ip_address_survives_a_round_trip(host: str, port: int) -> None:
     """IPv6 hosts travel in brackets."""
