@@ -51,6 +51,7 @@ def call_before_kill(leave: Leave) -> bool:
         _leave_before_kill(leave, worker, pid=os.getpid(), timeout=timeout)
         _leave_before_os_exit(leave, pid=os.getpid())
         return True
+    attach_to_master()  # Under gevent, the member's greenlet cannot see this stack.
     return False
 
 
@@ -63,13 +64,15 @@ def attach_to_master() -> None:
 
 def watch_stop() -> Callable[[], bool] | None:
     """Return a function that records a stop and says if its time is up, or None outside of gunicorn."""
-    worker, server = supervisor.attached_worker(), uvicorn_server()
+    worker = supervisor.attached_worker()
+    server: Any = None  # Any: an object of uvicorn
+    handler: object = None
 
     def poll_stop() -> bool:
-        nonlocal server
-        server = (
-            server or uvicorn_server()
-        )  # Only its handler refers to it, and that may be gone soon.
+        nonlocal server, handler
+        # uvicorn may start after the member, and it may end between two polls.
+        if server is None and (current := signal.getsignal(signal.SIGTERM)) is not handler:
+            server, handler = uvicorn_server(), current
         if _is_stopping(worker) or (server is not None and server.should_exit):
             supervisor.note_stop()
         return supervisor.is_stop_out_of_time()

@@ -12,14 +12,13 @@ from __future__ import annotations
 import asyncio
 import signal
 import sys
-import threading
-import traceback
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final
 
 from cache.clock import SystemClock
 from cache.exits.children import hypercorn_argument
+from cache.exits.main_thread import find_main_task
 from cache.exits.sigterm import THREADS_TIMEOUT, claim_sigterm
 from cache.forks import watch
 from cache.threads import can_set_signal_handler, threads_delay_exit
@@ -53,14 +52,14 @@ class _Stop:
         self._has_begun = has_begun
         self._seconds = graceful_timeout + THREADS_TIMEOUT
         self._due_at: float | None = None
-        self._server: asyncio.Task[None] | None = None
+        self._server: asyncio.Task[object] | None = None
 
     def poll(self) -> bool:
         """Follow the stop, and return whether its time is up."""
         now = SystemClock.monotonic()
         if self._due_at is None:
             if self._has_begun():
-                self._due_at, self._server = now + self._seconds, _find_server()
+                self._due_at, self._server = now + self._seconds, find_main_task()
             return False
         if self._server is None or self._server.done():
             return now >= self._due_at and threads_delay_exit()
@@ -68,13 +67,6 @@ class _Stop:
             return now >= self._due_at
         self._due_at = max(self._due_at, now + THREADS_TIMEOUT)  # The lifespan is ending.
         return False
-
-
-def _find_server() -> asyncio.Task[None] | None:
-    """Return the task that the main thread runs, or None after its end. A blocking cache has another loop."""
-    top = sys._current_frames()[threading.main_thread().ident or 0]
-    frames = (one for one, _ in traceback.walk_stack(top) if one.f_code.co_qualname == "Runner.run")
-    return next((one.f_locals.get("task") for one in frames), None)
 
 
 def _is_connection(task: asyncio.Task[object]) -> bool:

@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import cache, partial
-from typing import Final
+from typing import Any, Final
 
 from cache.errors import ConfigError
 from cache.exits.async_members import POLL_INTERVAL, AsyncMember, async_members
@@ -78,12 +78,15 @@ def call_at_sigterm(
     handler = signal.getsignal(signal.SIGTERM)
     if isinstance(handler, _SigtermHandler):
         handler.is_temporary = False
-    captured = None if (server := uvicorn_server()) is None else server._captured_signals
+    # Any: an object of uvicorn
+    server: Any = None if isinstance(handler, _SigtermHandler) else uvicorn_server()
+    captured = None if server is None else server._captured_signals
     has_missed_sigterm = False
     if isinstance(captured, _UvicornSignals) and captured.is_inherited():
         # No server runs here, so the inherited handler only records the signal.
-        has_missed_sigterm = signal.SIGTERM in captured
-        handler, captured = signal.SIG_DFL, None
+        if getattr(handler, "__self__", None) is server:
+            has_missed_sigterm, handler = signal.SIGTERM in captured, signal.SIG_DFL
+        captured = None
     if captured is not None:
         # uvicorn has no setting for this.
         server._captured_signals = _UvicornSignals(leave, captured)

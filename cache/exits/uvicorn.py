@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import asyncio
 import signal
+import sys
 from typing import Any, Final
 
+from cache.exits.main_thread import find_coroutine_local
 from cache.logs import GuardedLogger
 
 logger = GuardedLogger(__name__)
@@ -19,8 +21,12 @@ WARNING_DELAY: Final = 5.0
 
 
 def uvicorn_server() -> Any:  # Any: an object of uvicorn
-    """Return the server of uvicorn that handles SIGTERM in this process, or None."""
-    server = getattr(signal.getsignal(signal.SIGTERM), "__self__", None)
+    """Return the server of uvicorn that handles SIGTERM in this process, or None. Do not poll this."""
+    handler = signal.getsignal(signal.SIGTERM)
+    server = getattr(handler, "__self__", None)
+    if callable(handler) and "uvicorn" in sys.modules and not hasattr(server, "_captured_signals"):
+        # The application's own handler may call uvicorn's.
+        server = find_coroutine_local("Server._serve", "self")
     return server if hasattr(server, "_captured_signals") else None
 
 

@@ -133,9 +133,16 @@ def test_a_stop_of_uvicorn_counts_after_its_handler_is_gone(
     supervisor._masters[os.getpid()].worker = SimpleNamespace(alive=True)
     poll_stop = gunicorn.watch_stop()
     assert poll_stop is not None
+    assert not poll_stop()
 
     server.should_exit = True
     assert not poll_stop()
     worker.now += 3
 
     assert poll_stop()
+
+
+def test_a_timeout_of_zero_never_ends(worker: Worker) -> None:
+    supervisor._masters[os.getpid()].timeout = 0
+
+    assert not worker.times_out_by(120)

@@ -549,6 +549,12 @@ async def app(scope, receive, send):
 uvicorn.run(app, port=0)
 """
 
+UVICORN_BEHIND_A_HANDLER: Final = UVICORN.replace(
+    "    await asyncio.to_thread",
+    "    previous = signal.signal(signal.SIGTERM, lambda *arguments: previous(*arguments))\n"
+    "    await asyncio.to_thread",
+)
+
 OUTLIVES_UVICORN: Final = """
 import cache.exits.sigterm, uvicorn
 
@@ -1178,6 +1184,7 @@ def run() -> Iterator[Run]:
         (TWICE + ASYNC_RECIPE_DURING_START, 1),
         (UVICORN, 0),
         (HANDLED + UVICORN, 7),
+        (UVICORN_BEHIND_A_HANDLER, 0),
         (OUTLIVES_UVICORN + UVICORN, -signal.SIGTERM),
         (HELD + BY_THREAD + UVICORN, 0),
         (HELD + BY_EXECUTOR + UVICORN, 0),
@@ -1205,6 +1212,7 @@ def run() -> Iterator[Run]:
         "the same recipe before the start returns",
         "uvicorn",
         "uvicorn and the application's handler",
+        "a handler that calls uvicorn's",
         "uvicorn beside other work",
         "uvicorn with a thread that delays the exit",
         "uvicorn with an executor that a daemon has started",

@@ -43,7 +43,7 @@ WORKER_CLASSES: Final = {
     "aiohttp": "aiohttp.GunicornWebWorker",
 }
 DELAYED_APP: Final = """
-import asyncio, threading
+import asyncio, signal, threading
 import cache, cache.cluster
 
 URL = "cluster://siblings/shop"
@@ -59,6 +59,8 @@ async def wait_forever():
     await (asyncio.to_thread(threading.Event().wait) if DELAY == "thread" else asyncio.Event().wait())
 
 async def lifespan(app):
+    if DELAY == "hook beside a handler":
+        previous = signal.signal(signal.SIGTERM, lambda *arguments: previous(*arguments))
     if DELAY == "thread":
         yield
         return
@@ -69,7 +71,7 @@ async def lifespan(app):
         return
     async with shop:
         yield
-        if DELAY == "hook":
+        if "hook" in DELAY:
             await wait_forever()
 """
 AIOHTTP_ROUTES: Final = """
@@ -80,7 +82,7 @@ async def visit(request):
 
 async def stream(request):
     await (response := web.StreamResponse()).prepare(request)
-    if DELAY != "hook":
+    if "hook" not in DELAY:
         await wait_forever()
     return response
 
@@ -95,7 +97,7 @@ from fastapi.responses import StreamingResponse
 
 async def events():
     yield "first"
-    if DELAY != "hook":
+    if "hook" not in DELAY:
         await wait_forever()
 
 app = FastAPI(lifespan=asynccontextmanager(lifespan))
@@ -670,6 +672,7 @@ async def test_a_hand_over_ends_before_the_graceful_timeout_of_gunicorn(runtime:
         *(("uvicorn", "request"), ("uvicorn", "hook"), ("asgi", "request"), ("asgi", "thread")),
         *(("aiohttp", "request"), ("aiohttp", "hook"), ("aiohttp", "thread")),
         *(("asgi", "request beside a node"), ("asgi", "last request")),
+        ("uvicorn", "hook beside a handler"),
     ],
 )
 async def test_a_worker_of_gunicorn_dumps_whatever_delays_its_stop(
