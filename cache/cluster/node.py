@@ -281,9 +281,6 @@ class Node:
                 if errors
                 else ClosedError(f"node {self._name} was closed during its start")
             )
-        if self.config.data and has_time_limits():
-            watching = leave_at_time_limit(loop_thread().exit_early, self._is_leaving)
-            self._scope.spawn_if_open(watching, name="time_limits")
         logger.info("node.serving name=%s address=%s", self._name, self._address)
 
     def _follow_server(self) -> None:
@@ -291,9 +288,12 @@ class Node:
         defer_sigterm_under_hypercorn()
         attach_to_master()
         follow_uvicorn_stop()
-        is_untracked = self.config.data and self._on_release is None
-        if is_untracked and has_time_limits() and not loop_thread().is_current:
+        if not (self.config.data and has_time_limits()):
+            return
+        if self._on_release is None and not loop_thread().is_current:  # No cache closes this node.
             self._on_release = close_at_exit(self.close, self._dump_at_exit)
+        watching = leave_at_time_limit(loop_thread().exit_early, self._is_leaving)
+        self._scope.spawn(watching, name="time_limits")
 
     def _is_leaving(self) -> bool:
         return self._draining.locked() or self._drain_result is not None
