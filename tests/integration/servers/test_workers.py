@@ -694,7 +694,7 @@ async def test_a_worker_of_gunicorn_dumps_whatever_delays_its_stop(
             if limit:
                 await server.ask("POST", "/visits?by=0")
             server.process.terminate()
-            await until_dumped(runtime)
+            await server.process.wait()
 
     async with serving(command, runtime) as server:
         assert 2 == (await server.ask("POST", "/visits"))["visits"]
