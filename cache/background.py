@@ -63,8 +63,8 @@ DEADLOCK_CHECK_INTERVAL: Final = 0.25
 
 TOO_LATE: Final = (
     "this process is exiting, or the parent of its pool is, and the member has left. End requests"
-    " within half of the server's graceful timeout, join threads that use the cache, and register"
-    " exit handlers after opening it. Under Celery, start it before `worker_process_shutdown`"
+    " within the server's timeout and half of its graceful timeout, join threads that use the cache, and"
+    " register exit handlers after opening it. Under Celery, start it before `worker_process_shutdown`"
 )
 
 IS_INSPECTED: Final = ContextVar("is_inspected", default=False)
@@ -487,10 +487,14 @@ def loop_thread() -> LoopThread:
 def close_at_exit(
     close: Callable[[], Coroutine[Any, Any, None]], dump: Callable[[], None]
 ) -> Callable[[], None]:
-    """Register a member on the running loop with `track_async_member`, and return that function's result."""
+    """Close a member of the running loop at SIGTERM or a server's time limit, or dump it at the exit.
+
+    Returns:
+        The function to call when the member has stopped.
+    """
     loop = asyncio.get_running_loop()
-    member = AsyncMember(loop, functools.partial(submit, loop, close), dump)
-    return track_async_member(member, loop_thread().exit_early)
+    begin_close = functools.partial(submit, loop, async_members().close_after_apps, close)
+    return track_async_member(AsyncMember(loop, begin_close, dump), loop_thread().exit_early)
 
 
 def check_may_wait(target: asyncio.AbstractEventLoop, *, may_block_loop: bool = False) -> None:

@@ -16,7 +16,7 @@ from zoneinfo import ZoneInfo
 from cronsim import CronSimError
 
 from cache.asyncio_cleanup import anyio_shield
-from cache.background import wait_for
+from cache.background import loop_thread, wait_for
 from cache.clock import Clock
 from cache.cluster.config import ClusterConfig
 from cache.cluster.config.checks import require
@@ -38,6 +38,7 @@ from cache.durable.reports import Report
 from cache.durable.store import SHARD_COUNT, Store
 from cache.durable.tasks import BlockingTask, Run, Task, check_name, check_run_id
 from cache.errors import ConfigError
+from cache.exits.async_members import async_members
 from cache.forks import watch
 from cache.interface import Cache
 from cache.sync import SyncCache
@@ -361,6 +362,8 @@ class App:
             await member.start()
             if isinstance(self._location, OnCluster) and self._location.link is not None:
                 self._location.link.board = self._board(self.report)
+            if worker and not loop_thread().is_current:
+                async_members().add_app(self)
         except BaseException:
             self._discard_member()
             raise

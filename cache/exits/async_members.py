@@ -3,6 +3,8 @@
 At SIGTERM, such a member leaves on its loop. That loop may stop at any time, for example because the main
 task of `asyncio.run` ends at the same signal. A member whose loop has stopped writes a dump instead. It also
 does so at a normal exit.
+
+The async apps close first. Their tasks would otherwise use up their attempts on closed caches.
 """
 
 from __future__ import annotations
@@ -11,10 +13,11 @@ import asyncio
 import atexit
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, Protocol
+from weakref import WeakSet
 
 from cache.errors import ClosedError
 from cache.exits.children import is_pool_child
@@ -24,6 +27,23 @@ from cache.threads import running_loop, singleton
 
 POLL_INTERVAL: Final = 0.01
 """Seconds between two checks whether the members have left."""
+
+APPS_TIMEOUT: Final = 1.0
+"""Seconds for which a member waits until the apps on its loop have handed their tasks back."""
+
+
+class AsyncApp(Protocol):
+    """An app that executes tasks on one of the application's event loops."""
+
+    async def close(self) -> None:
+        """Stop the app. Idempotent."""
+        ...
+
+    def _hurry(self) -> None:
+        """Make `close` stop waiting for the running tasks."""
+        ...
+
+    def _running_loop(self) -> asyncio.AbstractEventLoop | None: ...
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -47,6 +67,8 @@ class AsyncMembers:
 
     def _forget(self) -> None:
         self._members: dict[AsyncMember, None] = {}
+        self._apps: WeakSet[AsyncApp] = WeakSet()
+        self._closing_apps: list[asyncio.Task[None]] = []
         self._deadline: ExitDeadline | None = None
         """The end of the wait for the members; None until `begin_leave`."""
         self._is_dumping = self._has_finalizer = False
@@ -73,12 +95,32 @@ class AsyncMembers:
         self._members.pop(member, None)
         return not self._members
 
+    def add_app(self, app: AsyncApp) -> None:
+        """Register an app that has started. The reference is weak."""
+        self._apps.add(app)
+
     def begin_leave(self) -> None:
-        """Close every member as soon as its loop runs."""
+        """Interrupt every app and close every member, as soon as its loop runs."""
         self._deadline = ExitDeadline()
+        apps, self._apps = self._apps, WeakSet()
+        for app in apps:
+            if (loop := app._running_loop()) is not None:
+                with suppress(RuntimeError):  # The loop was closed already.
+                    loop.call_soon_threadsafe(self._interrupt, app)
         for member in self._members.copy():
             with suppress(ClosedError):
                 member.begin_close()
+
+    def _interrupt(self, app: AsyncApp) -> None:
+        app._hurry()
+        self._closing_apps.append(asyncio.create_task(app.close()))
+
+    async def close_after_apps(self, close: Callable[[], Awaitable[None]]) -> None:
+        """Await `close` once the interrupted apps of this loop have closed, or after `APPS_TIMEOUT`."""
+        loop = asyncio.get_running_loop()
+        if closing := [task for task in self._closing_apps if task.get_loop() is loop]:
+            await asyncio.wait(closing, timeout=APPS_TIMEOUT)
+        await close()
 
     def is_interrupted(self) -> bool:
         """Return whether the calling signal handler has interrupted the exit's dump or a member's loop."""

@@ -150,7 +150,7 @@ def _leave_before_kill(
         time.sleep(timeout / 2)
         # A start that still uses the cache will fail, and a boot error would halt the master.
         worker.booted = True
-        leave(task_timeout=timeout / 4)  # The member gets the last quarter.
+        leave(task_timeout=(supervisor.STOP_SHARE - 1 / 2) * timeout)
 
     _wake_at_sigquit(worker)
     stopped = pipe_for_signal(signal.SIGTERM)

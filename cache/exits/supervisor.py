@@ -2,7 +2,7 @@
 
 * `--timeout` counts from the worker's last heartbeat, and a worker sends none while it starts or exits.
   A reload would thus kill all holders of a large cache at once, so the member sends heartbeats, too.
-  It also postpones the kill of a blocked worker until it has left.
+  The member also postpones a blocked worker's kill until its leave ends.
 * `--graceful-timeout` counts from a stop, and nothing extends it. A migration ends in time for a dump.
 
 Under any other server, these functions have no effect.
@@ -83,7 +83,7 @@ def _limit_uvicorn(worker: Any) -> None:  # Any: an object of gunicorn
 
 
 def note_stop() -> None:
-    """Record the first SIGTERM of this worker, and postpone `--timeout` by the graceful timeout.
+    """Record when this worker began to stop, and postpone `--timeout` by the graceful timeout.
 
     At a reload, the other workers hand all entries to a busy one, whose request may be about to time out.
     """
@@ -111,6 +111,7 @@ def poll_timeout() -> bool:
             return now >= master.times_out_at
         if now >= heartbeat.st_mtime + master.timeout - TIMEOUT_MARGIN:
             master.times_out_at = now + 2 * TIMEOUT_MARGIN
+            # The master adds the timeout to this instant.
             os.utime(master.heartbeat_file, (0, now + POSTPONED_SECONDS - master.timeout))
     return False
 

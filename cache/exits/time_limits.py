@@ -2,8 +2,8 @@
 
 A server waits for requests, hooks and threads before it ends the lifespan or the process. The other workers
 hand their entries to a worker that is delayed in this way, so its kill would lose them all. Each member
-therefore compares its worker with the time limits of gunicorn or Hypercorn. uvicorn alone does not kill its
-workers at a stop, and `uwsgi.py` handles uWSGI.
+therefore compares its worker with the time limits of gunicorn or Hypercorn. Standalone uvicorn sets no time
+limit, and `uwsgi.py` handles uWSGI.
 """
 
 from __future__ import annotations
@@ -25,15 +25,16 @@ POLL_INTERVAL: Final = supervisor.TIMEOUT_MARGIN / 4
 """Seconds between two checks of the time limits."""
 
 
-def has_time_limits() -> bool:
-    """Return whether this process is a worker of gunicorn or Hypercorn."""
-    return _watch_stop() is not None
+def watch_stop() -> Callable[[], bool] | None:
+    """Return the `poll_stop` for `leave_at_time_limit`, or None if no server limits this process's time."""
+    return gunicorn.watch_stop() or hypercorn.watch_stop()
 
 
-async def leave_at_time_limit(leave: gunicorn.Leave, is_leaving: Callable[[], bool]) -> None:
+async def leave_at_time_limit(
+    poll_stop: Callable[[], bool], leave: gunicorn.Leave, is_leaving: Callable[[], bool]
+) -> None:
     """Call `leave` and close the async members once the server's time is up. Stop when `is_leaving()`."""
-    poll_stop = _watch_stop()
-    while poll_stop is not None and not is_leaving():
+    while not is_leaving():
         if poll_stop():
             _close_caches(leave, "--graceful-timeout", then=lambda: None)
             return
@@ -44,10 +45,6 @@ async def leave_at_time_limit(leave: gunicorn.Leave, is_leaving: Callable[[], bo
             _close_caches(leave, "--timeout", then=supervisor.allow_kill)
             return
         await asyncio.sleep(POLL_INTERVAL)
-
-
-def _watch_stop() -> Callable[[], bool] | None:
-    return gunicorn.watch_stop() or hypercorn.watch_stop()
 
 
 def _close_caches(leave: gunicorn.Leave, option: str, *, then: Callable[[], None]) -> None:

@@ -116,6 +116,39 @@ async def main():
 asyncio.run(main())
 """
 
+ASYNC_TASK: Final = """
+import cache
+from cache.cluster import Node
+from cache.durable import App
+
+url = URL + sys.argv[1] + "&data_dir=" + sys.argv[1] + "/data"
+shop, jobs, is_recorded = cache.open(url), App(url), asyncio.Event()
+
+async def close_slowly(node, close=Node.close):
+    await asyncio.sleep(0.5)
+    await close(node)
+
+@jobs.task(retries=0)
+async def work(first: int) -> str:
+    if os.getpid() == first:
+        await is_recorded.wait()
+        Node.close = close_slowly
+        signal.raise_signal(signal.SIGTERM)
+    while os.getpid() == first:
+        await shop.incr("n")
+        await asyncio.sleep(0.001)
+    return "done"
+
+async def main():
+    async with shop, jobs:
+        run = await work.submit(os.getpid()) if {is_first} else jobs.run(await shop.get("run"))
+        await shop.set("run", run.id)
+        is_recorded.set()
+        print(await run.result())
+
+asyncio.run(main())
+"""
+
 THREAD_LIMIT: Final = """
 def refuse(_):
     raise RuntimeError("can't start new thread")
@@ -1230,6 +1263,13 @@ def test_sigterm_keeps_the_entries(run: Run, program: str, status: int) -> None:
     assert (status, "") == run(program)
 
     assert (0, "2") == run("print(open_shop().incr('n'))")
+
+
+def test_sigterm_costs_the_task_of_an_async_app_no_attempt(run: Run) -> None:
+    """The task would fail if it used the cache during the leave."""
+    run(ASYNC_TASK.format(is_first=True))
+
+    assert (0, "done") == run(ASYNC_TASK.format(is_first=False))
 
 
 def test_a_program_that_ends_after_sigterm_at_the_thread_limit_gets_no_sigalrm(run: Run) -> None:

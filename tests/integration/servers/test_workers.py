@@ -109,6 +109,41 @@ def blocking_events():
 
 app.get("/stream")(lambda: StreamingResponse(blocking_events() if DELAY == "handler" else events()))
 """
+TASK_APP: Final = """
+import asyncio, os
+from contextlib import asynccontextmanager
+from fastapi import FastAPI
+import cache
+from cache.durable import App
+
+URL = "cluster://siblings/shop"
+shop, jobs = cache.open(URL), App(URL)
+
+@jobs.task(retries=0)
+async def work(first_worker: int) -> str:
+    while os.getpid() == first_worker:
+        await shop.incr("n")
+        await asyncio.sleep(0.001)
+    return "done"
+
+@asynccontextmanager
+async def lifespan(app):
+    async with shop, jobs:
+        yield
+
+app = FastAPI(lifespan=lifespan)
+
+@app.post("/runs")
+async def start():
+    run = await work.submit(os.getpid())
+    while not await shop.get("n"):
+        await asyncio.sleep(0.01)
+    return {"id": run.id}
+
+@app.get("/runs/{run}")
+async def result(run: str):
+    return {"result": await jobs.run(run).result()}
+"""
 EARLY_START_APP: Final = """
 import asyncio, os, signal
 from fastapi import FastAPI
@@ -698,6 +733,25 @@ async def test_a_worker_of_gunicorn_dumps_whatever_delays_its_stop(
 
     async with serving(command, runtime) as server:
         assert 2 == (await server.ask("POST", "/visits"))["visits"]
+
+
+@pytest.mark.processes
+async def test_a_task_that_outlasts_the_stop_of_gunicorn_runs_again(
+    runtime: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its only attempt would fail if the cache closed first."""
+    monkeypatch.setenv("XDG_STATE_HOME", str(runtime))
+    (runtime / "working.py").write_text(TASK_APP)
+    command = ["-m", "gunicorn", "-k", WORKER_CLASSES["uvicorn"], f"--pythonpath={runtime}"]
+    command += ["--bind", "127.0.0.1:{port}", "working:app"]
+
+    async with serving(command, runtime, "--graceful-timeout=12") as server:
+        run = (await server.ask("POST", "/runs"))["id"]
+        server.process.terminate()
+        await server.process.wait()
+
+    async with serving(command, runtime) as server:
+        assert {"result": "done"} == await server.ask("GET", f"/runs/{run}")
 
 
 @pytest.mark.processes
