@@ -187,8 +187,8 @@ def singleton(make: Callable[[], R]) -> Callable[[], R]:
     return get
 
 
-_PIPED_SIGNALS: Final[set[int]] = set()
-"""The signals that `pipe_for_signal` has given a handler. Handlers belong to the whole process."""
+_PIPED_SIGNALS: Final[dict[int, object]] = {}
+"""The handler in Python that each signal had at `pipe_for_signal`. Handlers belong to the whole process."""
 
 
 @atexit.register  # At import, so that it runs after the exit handlers that close the caches.
@@ -198,7 +198,7 @@ def _end_pipes() -> None:
     `faulthandler` would otherwise restore Python's handler after that reset. A late signal would then run it
     without an interpreter, and crash the process.
     """
-    for number in _PIPED_SIGNALS:
+    for number in list(_PIPED_SIGNALS):
         end_pipe_for_signal(number)
 
 
@@ -207,12 +207,20 @@ def pipe_for_signal(number: int) -> int:
 
     A handler in Python does not run while the main thread waits in C code. `faulthandler` sets one in C,
     which writes a traceback to the pipe. A forked child must call `end_pipe_for_signal`.
+    The pipe ends at the next call for this signal, and at the next `signal.signal`.
     """
+    if number in _PIPED_SIGNALS:  # `faulthandler` would assume that its handler is still set.
+        end_pipe_for_signal(number)
     readable, writable = os.pipe()
     os.set_blocking(writable, False)
     faulthandler.register(number, writable, all_threads=False, chain=True)
-    _PIPED_SIGNALS.add(number)
+    _PIPED_SIGNALS[number] = signal.getsignal(number)
     return readable
+
+
+def has_pipe_for_signal(number: int) -> bool:
+    """Return whether `pipe_for_signal` was called for the current handler of a signal."""
+    return number in _PIPED_SIGNALS and _PIPED_SIGNALS[number] is signal.getsignal(number)
 
 
 def end_pipe_for_signal(number: int) -> None:
@@ -222,6 +230,7 @@ def end_pipe_for_signal(number: int) -> None:
     """
     handler = signal.getsignal(number)
     faulthandler.unregister(number)
+    _PIPED_SIGNALS.pop(number, None)
     if isinstance(handler, signal.Handlers):
         with suppress(ValueError):  # Only the main thread can set a handler.
             signal.signal(number, handler)

@@ -14,6 +14,7 @@ import atexit
 import sys
 import time
 from collections.abc import Awaitable, Callable
+from concurrent.futures import Future
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from typing import Final, Protocol
@@ -68,7 +69,7 @@ class AsyncMembers:
     def _forget(self) -> None:
         self._members: dict[AsyncMember, None] = {}
         self._apps: WeakSet[AsyncApp] = WeakSet()
-        self._closing_apps: list[asyncio.Task[None]] = []
+        self._closing_apps: list[tuple[asyncio.AbstractEventLoop, Future[None]]] = []
         self._deadline: ExitDeadline | None = None
         """The end of the wait for the members; None until `begin_leave`."""
         self._is_dumping = self._has_finalizer = False
@@ -106,19 +107,19 @@ class AsyncMembers:
         for app in apps:
             if (loop := app._running_loop()) is not None:
                 with suppress(RuntimeError):  # The loop was closed already.
-                    loop.call_soon_threadsafe(self._interrupt, app)
+                    loop.call_soon_threadsafe(app._hurry)
+                    closing = asyncio.run_coroutine_threadsafe(app.close(), loop)
+                    self._closing_apps.append((loop, closing))
         for member in self._members.copy():
             with suppress(ClosedError):
                 member.begin_close()
 
-    def _interrupt(self, app: AsyncApp) -> None:
-        app._hurry()
-        self._closing_apps.append(asyncio.create_task(app.close()))
-
     async def close_after_apps(self, close: Callable[[], Awaitable[None]]) -> None:
         """Await `close` once the interrupted apps of this loop have closed, or after `APPS_TIMEOUT`."""
         loop = asyncio.get_running_loop()
-        if closing := [task for task in self._closing_apps if task.get_loop() is loop]:
+        if closing := [
+            asyncio.wrap_future(one) for its_loop, one in self._closing_apps if its_loop is loop
+        ]:
             await asyncio.wait(closing, timeout=APPS_TIMEOUT)
         await close()
 

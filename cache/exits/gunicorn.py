@@ -19,7 +19,14 @@ from typing import Any, Final, NoReturn, Protocol
 from cache.exits import supervisor
 from cache.exits.uvicorn import uvicorn_server
 from cache.forks import watch
-from cache.threads import end_pipe_for_signal, pipe_for_signal, thread_library, wait_readable
+from cache.threads import (
+    end_pipe_for_signal,
+    has_pipe_for_signal,
+    is_python_exiting,
+    pipe_for_signal,
+    thread_library,
+    wait_readable,
+)
 
 CHECK_INTERVAL: Final = 0.25
 """Seconds between checks whether a worker of gunicorn has been told to stop."""
@@ -65,19 +72,41 @@ def attach_to_master() -> None:
 def watch_stop() -> Callable[[], bool] | None:
     """Return a function that records a stop and says if its time is up, or None outside of gunicorn."""
     worker = supervisor.attached_worker()
-    server: Any = None  # Any: an object of uvicorn
-    handler: object = None
+    return None if worker is None else _stop_of(worker).poll
 
-    def poll_stop() -> bool:
-        nonlocal server, handler
-        # uvicorn may start after the member, and it may end between two polls.
-        if server is None and (current := signal.getsignal(signal.SIGTERM)) is not handler:
-            server, handler = uvicorn_server(), current
-        if _is_stopping(worker) or (server is not None and server.should_exit):
+
+class _Stop:
+    """Notices the stop of a worker of any class.
+
+    The worker's own flags are not enough, because only its main thread sets them, and that may be blocked.
+    A pipe is not enough either, because it misses an earlier signal, and ends when the handler changes.
+    """
+
+    def __init__(self, worker: Any) -> None:  # Any: an object of gunicorn
+        self._worker = worker
+        self._uvicorn: Any = None  # Any: an object of uvicorn
+        self._handler: object = None
+        self._pipes: list[int] = []
+
+    def poll(self) -> bool:
+        """Record a stop, and return whether its time is up."""
+        if (handler := signal.getsignal(signal.SIGTERM)) is not self._handler:
+            self._handler = handler
+            self._uvicorn = self._uvicorn or uvicorn_server()
+            # A thread of this library waits on any existing pipe, and leaves by itself.
+            if callable(handler) and not (
+                has_pipe_for_signal(signal.SIGTERM) or is_python_exiting()
+            ):
+                watch(self, lambda _: end_pipe_for_signal(signal.SIGTERM), signals=[signal.SIGTERM])
+                self._pipes.append(pipe_for_signal(signal.SIGTERM))
+        is_flagged = _is_stopping(self._worker) or getattr(self._uvicorn, "should_exit", False)
+        if is_flagged or wait_readable(*self._pipes, timeout=0):
             supervisor.note_stop()
         return supervisor.is_stop_out_of_time()
 
-    return None if worker is None else poll_stop
+
+_stop_of = functools.cache(_Stop)
+"""All members of a worker share its pipe."""
 
 
 def _is_stopping(worker: Any) -> bool:  # Any: an object of gunicorn

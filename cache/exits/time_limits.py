@@ -54,14 +54,15 @@ def _close_caches(leave: gunicorn.Leave, option: str, *, then: Callable[[], None
         try:
             leave(task_timeout=0.0 if worker else None)  # Only gunicorn kills at a known time.
             async_members().wait_while_busy()
+            # This comes last, because the worker may be blocked in a logging handler.
+            logger.warning(
+                "cache.out_of_time: the caches have closed, because this worker was still busy at the"
+                " server's %s. Later calls raise ClosedError",
+                option,
+            )
         finally:
             then()
 
-    logger.warning(
-        "cache.out_of_time: the caches close now, because this worker is still busy at the server's %s."
-        " Later calls raise ClosedError",
-        option,
-    )
     if worker:  # A start that still uses the cache will fail, which would halt the master.
         worker.booted = True
     async_members().begin_leave()

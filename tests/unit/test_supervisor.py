@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import os
+import signal
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
@@ -12,7 +15,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from cache.cluster.replication.repair import Repair
-from cache.exits import gunicorn, supervisor
+from cache.exits import gunicorn, supervisor, time_limits
 from cache.testing import TestCluster, run_cluster
 
 
@@ -130,9 +133,7 @@ def test_a_stop_of_uvicorn_counts_after_its_handler_is_gone(
     """An idle server ends between two polls, but running tasks can still delay the exit."""
     server = SimpleNamespace(should_exit=False)
     monkeypatch.setattr(gunicorn, "uvicorn_server", lambda: None if server.should_exit else server)
-    supervisor._masters[os.getpid()].worker = SimpleNamespace(alive=True)
-    poll_stop = gunicorn.watch_stop()
-    assert poll_stop is not None
+    poll_stop = gunicorn._Stop(SimpleNamespace(alive=True)).poll
     assert not poll_stop()
 
     server.should_exit = True
@@ -146,3 +147,55 @@ def test_a_timeout_of_zero_never_ends(worker: Worker) -> None:
     supervisor._masters[os.getpid()].timeout = 0
 
     assert not worker.times_out_by(120)
+
+
+@pytest.mark.parametrize("has_loop", [False, True])
+def test_max_requests_count_as_a_stop_only_in_a_worker_with_an_event_loop(
+    *, has_loop: bool
+) -> None:
+    used_up = SimpleNamespace(
+        alive=False, nr=2, max_requests=2, **({"loop": None} if has_loop else {})
+    )
+
+    assert has_loop == gunicorn._is_stopping(used_up)
+
+
+def test_a_heartbeat_never_brings_the_kill_forward(worker: Worker) -> None:
+    supervisor.send_heartbeat(20)
+    supervisor.send_heartbeat(1)
+    worker.now += 45
+
+    assert not worker.is_killed()
+
+
+def test_a_migration_has_no_limit_in_a_reload_that_outlasts_the_graceful_timeout(
+    worker: Worker,
+) -> None:
+    supervisor.note_stop()
+    worker.now += 4
+
+    assert math.inf == supervisor.migration_seconds_max()
+
+
+async def test_a_worker_that_has_timed_out_stops_serving_and_leaves_before_its_kill(
+    heartbeat: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    steps: list[str] = []
+    is_killed, booting = threading.Event(), SimpleNamespace(booted=False)
+    members = SimpleNamespace(
+        begin_leave=lambda: steps.append("begin"), wait_while_busy=lambda: steps.append("async")
+    )
+    supervisor._masters[os.getpid()].worker = booting
+    monkeypatch.setattr(time_limits, "async_members", lambda: members)
+    monkeypatch.setattr(supervisor, "poll_timeout", lambda: True)
+    monkeypatch.setattr(supervisor, "allow_kill", is_killed.set)
+    monkeypatch.setattr(signal, "getsignal", lambda _: print)
+    monkeypatch.setattr(os, "kill", lambda _, number: steps.append(number.name))
+
+    def leave(task_timeout: float | None = None) -> None:
+        steps.append(f"blocking {task_timeout}")
+
+    await time_limits.leave_at_time_limit(lambda: False, leave, lambda: False)
+
+    assert is_killed.wait(30)
+    assert (["SIGTERM", "begin", "blocking 0.0", "async"], True) == (steps, booting.booted)

@@ -43,25 +43,33 @@ WORKER_CLASSES: Final = {
     "aiohttp": "aiohttp.GunicornWebWorker",
 }
 DELAYED_APP: Final = """
-import asyncio, signal, threading
+import asyncio, os, signal, threading
 import cache, cache.cluster
 
 URL = "cluster://siblings/shop"
-shop = cache.SyncCache.open(URL) if DELAY == "thread" else cache.open(URL)
-if DELAY == "thread":
+IS_BLOCKING = "thread" in DELAY
+shop = cache.SyncCache.open(URL) if IS_BLOCKING else cache.open(URL)
+if IS_BLOCKING:
     shop.start()
 
 async def count(by: int = 1):
-    counting = asyncio.to_thread(shop.incr, "n", by) if DELAY == "thread" else shop.incr("n", by)
+    counting = asyncio.to_thread(shop.incr, "n", by) if IS_BLOCKING else shop.incr("n", by)
     return {"visits": await counting}
 
 async def wait_forever():
-    await (asyncio.to_thread(threading.Event().wait) if DELAY == "thread" else asyncio.Event().wait())
+    if DELAY == "main thread":
+        await asyncio.sleep(0)
+        while not cache.threads.has_pipe_for_signal(signal.SIGTERM):  # The server has just started.
+            await asyncio.sleep(0.01)
+        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])  # C code runs no handler.
+        os.kill(os.getppid(), signal.SIGTERM)
+        threading.Event().wait()
+    await (asyncio.to_thread(threading.Event().wait) if IS_BLOCKING else asyncio.Event().wait())
 
 async def lifespan(app):
     if DELAY == "hook beside a handler":
         previous = signal.signal(signal.SIGTERM, lambda *arguments: previous(*arguments))
-    if DELAY == "thread":
+    if IS_BLOCKING:
         yield
         return
     if DELAY == "request beside a node":
@@ -708,6 +716,7 @@ async def test_a_hand_over_ends_before_the_graceful_timeout_of_gunicorn(runtime:
         *(("aiohttp", "request"), ("aiohttp", "hook"), ("aiohttp", "thread")),
         *(("asgi", "request beside a node"), ("asgi", "last request")),
         ("uvicorn", "hook beside a handler"),
+        *(("uvicorn", "main thread"), ("asgi", "main thread")),
     ],
 )
 async def test_a_worker_of_gunicorn_dumps_whatever_delays_its_stop(
@@ -728,7 +737,8 @@ async def test_a_worker_of_gunicorn_dumps_whatever_delays_its_stop(
         async with server.session.get("/stream"):
             if limit:
                 await server.ask("POST", "/visits?by=0")
-            server.process.terminate()
+            if delay != "main thread":  # That request stops the server by itself.
+                server.process.terminate()
             await server.process.wait()
 
     async with serving(command, runtime) as server:
