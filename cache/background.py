@@ -63,8 +63,9 @@ DEADLOCK_CHECK_INTERVAL: Final = 0.25
 
 TOO_LATE: Final = (
     "this process is exiting, or the parent of its pool is, and the member has left. End requests"
-    " within the server's timeout and half of its graceful timeout, join threads that use the cache, and"
-    " register exit handlers after opening it. Under Celery, start it before `worker_process_shutdown`"
+    " before the server's timeout, and within half of its graceful timeout after a stop. Join threads that"
+    " use the cache, and register exit handlers after opening it. Under Celery, start it before"
+    " `worker_process_shutdown`"
 )
 
 IS_INSPECTED: Final = ContextVar("is_inspected", default=False)
@@ -484,10 +485,10 @@ def loop_thread() -> LoopThread:
     return LoopThread()
 
 
-def close_at_exit(
+def register_async_member(
     close: Callable[[], Coroutine[Any, Any, None]], dump: Callable[[], None]
 ) -> Callable[[], None]:
-    """Close a member of the running loop at SIGTERM or a server's time limit, or dump it at the exit.
+    """Register a member of the running loop, so that SIGTERM or a time limit closes it, or the exit dumps it.
 
     Returns:
         The function to call when the member has stopped.

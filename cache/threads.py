@@ -187,8 +187,8 @@ def singleton(make: Callable[[], R]) -> Callable[[], R]:
     return get
 
 
-_PIPED_SIGNALS: Final[dict[int, object]] = {}
-"""The handler in Python that each signal had at `pipe_for_signal`. Handlers belong to the whole process."""
+_PIPED_SIGNALS: Final[set[int]] = set()
+"""The signals that `write_at_signal` has given a handler. Handlers belong to the whole process."""
 
 
 @atexit.register  # At import, so that it runs after the exit handlers that close the caches.
@@ -203,34 +203,33 @@ def _end_pipes() -> None:
 
 
 def pipe_for_signal(number: int) -> int:
-    """Return a pipe that becomes readable at a signal. The current handler still runs.
-
-    A handler in Python does not run while the main thread waits in C code. `faulthandler` sets one in C,
-    which writes a traceback to the pipe. A forked child must call `end_pipe_for_signal`.
-    The pipe ends at the next call for this signal, and at the next `signal.signal`.
-    """
-    if number in _PIPED_SIGNALS:  # `faulthandler` would assume that its handler is still set.
-        end_pipe_for_signal(number)
+    """Return a new pipe that becomes readable at a signal; see `write_at_signal`."""
     readable, writable = os.pipe()
-    os.set_blocking(writable, False)
-    faulthandler.register(number, writable, all_threads=False, chain=True)
-    _PIPED_SIGNALS[number] = signal.getsignal(number)
+    write_at_signal(number, writable)
     return readable
 
 
-def has_pipe_for_signal(number: int) -> bool:
-    """Return whether `pipe_for_signal` was called for the current handler of a signal."""
-    return number in _PIPED_SIGNALS and _PIPED_SIGNALS[number] is signal.getsignal(number)
+def write_at_signal(number: int, pipe: int) -> None:
+    """Write to `pipe` at a signal, until the next call or `signal.signal`. The current handler still runs.
+
+    A handler in Python does not run while the main thread waits in C code. `faulthandler` sets one in C,
+    which writes a traceback to the pipe. A forked child must call `end_pipe_for_signal`.
+    """
+    if number in _PIPED_SIGNALS:  # `faulthandler` would assume that its handler is still set.
+        end_pipe_for_signal(number)
+    os.set_blocking(pipe, False)
+    faulthandler.register(number, pipe, all_threads=False, chain=True)
+    _PIPED_SIGNALS.add(number)
 
 
 def end_pipe_for_signal(number: int) -> None:
-    """Remove the handler of `pipe_for_signal`, and keep a `SIG_IGN` or `SIG_DFL` that was set since.
+    """Remove the handler of `write_at_signal`, and keep a `SIG_IGN` or `SIG_DFL` that was set since.
 
     `faulthandler` restores the handler that it once replaced, whichever one is current.
     """
     handler = signal.getsignal(number)
     faulthandler.unregister(number)
-    _PIPED_SIGNALS.pop(number, None)
+    _PIPED_SIGNALS.discard(number)
     if isinstance(handler, signal.Handlers):
         with suppress(ValueError):  # Only the main thread can set a handler.
             signal.signal(number, handler)

@@ -17,7 +17,7 @@ from enum import StrEnum, auto
 from typing import TYPE_CHECKING, Any, Final, Literal, Self, overload
 
 from cache.asyncio_cleanup import anyio_shield, cancel_and_wait
-from cache.background import close_at_exit, loop_thread
+from cache.background import loop_thread, register_async_member
 from cache.cluster.admission.requests import JoinRequest
 from cache.cluster.cluster_events import ClusterEvents
 from cache.cluster.config import ClusterConfig
@@ -76,7 +76,7 @@ from cache.errors import ClosedError, ConfigError
 from cache.exits.gunicorn import attach_to_master
 from cache.exits.hypercorn import defer_sigterm_under_hypercorn
 from cache.exits.supervisor import send_heartbeats_during
-from cache.exits.time_limits import leave_at_time_limit, watch_stop
+from cache.exits.time_limits import leave_at_time_limit, stop_poller
 from cache.exits.uvicorn import follow_uvicorn_stop
 from cache.file_locks import HAS_FILE_LOCKS
 from cache.file_owners import make_folders
@@ -288,10 +288,10 @@ class Node:
         defer_sigterm_under_hypercorn()
         attach_to_master()
         follow_uvicorn_stop()
-        if not self.config.data or (poll_stop := watch_stop()) is None:
+        if not self.config.data or (poll_stop := stop_poller()) is None:
             return
         if self._on_release is None and not loop_thread().is_current:  # No cache closes this node.
-            self._on_release = close_at_exit(self.close, self._dump_at_exit)
+            self._on_release = register_async_member(self.close, self._dump_at_exit)
         watching = leave_at_time_limit(poll_stop, loop_thread().exit_early, self._is_leaving)
         self._scope.spawn(watching, name="time_limits")
 

@@ -21,7 +21,7 @@ from weakref import WeakKeyDictionary, WeakSet
 import msgpack
 
 from cache.asyncio_cleanup import FutureWaiters, anyio_shield, mark_retrieved, time_limit
-from cache.background import close_at_exit, loop_thread
+from cache.background import loop_thread, register_async_member
 from cache.cluster.client.messages import Inspect, Inspected
 from cache.cluster.config import ClusterConfig
 from cache.cluster.discovery.hosts import settings_of_entry_point, with_process_tag
@@ -551,7 +551,7 @@ class ClusterCache(OpenedCache[V, Node]):
             self._instance.starting = node
         # This precedes the start, because others may migrate entries to the node during it.
         if self._environment is None and node.config.data and not loop_thread().is_current:
-            node._on_release = close_at_exit(self.close, node._dump_at_exit)
+            node._on_release = register_async_member(self.close, node._dump_at_exit)
         await node.start()
         repeat_missed_sigterm()
         node._scope.spawn_if_open(_compare_settings(node), name="compare_settings")

@@ -14,6 +14,7 @@ import threading
 import time
 import traceback
 from collections.abc import Callable, Hashable
+from contextlib import suppress
 from typing import Any, Final, NoReturn, Protocol
 
 from cache.exits import supervisor
@@ -21,11 +22,11 @@ from cache.exits.uvicorn import uvicorn_server
 from cache.forks import watch
 from cache.threads import (
     end_pipe_for_signal,
-    has_pipe_for_signal,
     is_python_exiting,
     pipe_for_signal,
     thread_library,
     wait_readable,
+    write_at_signal,
 )
 
 CHECK_INTERVAL: Final = 0.25
@@ -69,50 +70,73 @@ def attach_to_master() -> None:
         supervisor.attach(worker)
 
 
-def watch_stop() -> Callable[[], bool] | None:
+def stop_poller() -> Callable[[], bool] | None:
     """Return a function that records a stop and says if its time is up, or None outside of gunicorn."""
     worker = supervisor.attached_worker()
-    return None if worker is None else _stop_of(worker).poll
+    return None if worker is None else _stop_of(worker, os.getpid()).poll
 
 
 class _Stop:
     """Notices the stop of a worker of any class.
 
     The worker's own flags are not enough, because only its main thread sets them, and that may be blocked.
-    A pipe is not enough either, because it misses an earlier signal, and ends when the handler changes.
+    A pipe is not enough either, because it misses an earlier signal, and each new handler disconnects it.
     """
 
     def __init__(self, worker: Any) -> None:  # Any: an object of gunicorn
         self._worker = worker
         self._uvicorn: Any = None  # Any: an object of uvicorn
         self._handler: object = None
-        self._pipes: list[int] = []
+        self._unpiped_address: int | None = None
+        """The address of the handler in C that the pipe has replaced. `signal.signal` restores it."""
+        self.pipe, self._writable = os.pipe()
+        watch(self, lambda _: end_pipe_for_signal(signal.SIGTERM), signals=[signal.SIGTERM])
+
+    def connect_pipe(self) -> None:
+        """Make the next SIGTERM write to `pipe`, unless it does so already."""
+        handler, address = signal.getsignal(signal.SIGTERM), _sigterm_address()
+        has_own_pipe = hasattr(handler, "watch_main_thread")  # It is the handler of `sigterm.py`.
+        is_needed = callable(handler) and not (has_own_pipe or is_python_exiting())
+        if is_needed and self._unpiped_address in (None, address):
+            write_at_signal(signal.SIGTERM, self._writable)
+            self._unpiped_address = address
 
     def poll(self) -> bool:
         """Record a stop, and return whether its time is up."""
         if (handler := signal.getsignal(signal.SIGTERM)) is not self._handler:
-            self._handler = handler
-            self._uvicorn = self._uvicorn or uvicorn_server()
-            # A thread of this library waits on any existing pipe, and leaves by itself.
-            if callable(handler) and not (
-                has_pipe_for_signal(signal.SIGTERM) or is_python_exiting()
-            ):
-                watch(self, lambda _: end_pipe_for_signal(signal.SIGTERM), signals=[signal.SIGTERM])
-                self._pipes.append(pipe_for_signal(signal.SIGTERM))
+            self._handler, self._uvicorn = handler, self._uvicorn or uvicorn_server()
         is_flagged = _is_stopping(self._worker) or getattr(self._uvicorn, "should_exit", False)
-        if is_flagged or wait_readable(*self._pipes, timeout=0):
+        if is_flagged or wait_readable(self.pipe, timeout=0):
             supervisor.note_stop()
+        else:
+            self.connect_pipe()
         return supervisor.is_stop_out_of_time()
 
 
-_stop_of = functools.cache(_Stop)
-"""All members of a worker share its pipe."""
+@functools.cache  # All members of a process share one pipe.
+def _stop_of(worker: Any, pid: int) -> _Stop:  # Any: an object of gunicorn
+    return _Stop(worker)
+
+
+def _sigterm_address() -> int:
+    """Return the address of the handler in C for SIGTERM, or 0 if this Python cannot tell."""
+    return _handler_lookup()(signal.SIGTERM) or 0
+
+
+@functools.cache
+def _handler_lookup() -> Callable[[int], int | None]:
+    with suppress(ImportError, AttributeError):
+        import ctypes  # noqa: PLC0415  # It is optional.
+
+        return ctypes.PYFUNCTYPE(ctypes.c_void_p, ctypes.c_int)(("PyOS_getsig", ctypes.pythonapi))
+    return lambda _: None
 
 
 def _is_stopping(worker: Any) -> bool:  # Any: an object of gunicorn
     """Return whether the graceful timeout of this worker has begun.
 
-    A worker also clears `alive` after `max_requests`. Only a worker with an event loop limits its wait then.
+    A worker also clears `alive` after `max_requests`. Only aiohttp's and the `asgi` worker then apply
+    the graceful timeout.
     """
     is_used_up = hasattr(worker, "max_requests") and worker.nr >= worker.max_requests
     has_no_limit = is_used_up and not hasattr(worker, "loop")
@@ -172,7 +196,7 @@ def _leave_before_kill(
     """
 
     def wait_and_leave() -> None:
-        while not wait_readable(stopped, timeout=CHECK_INTERVAL):
+        while not wait_readable(stop.pipe, timeout=CHECK_INTERVAL):
             if _is_stopping(worker):
                 break
         supervisor.note_stop()
@@ -182,8 +206,9 @@ def _leave_before_kill(
         leave(task_timeout=(supervisor.STOP_SHARE - 1 / 2) * timeout)
 
     _wake_at_sigquit(worker)
-    stopped = pipe_for_signal(signal.SIGTERM)
-    watch(worker, _in_child, signals=[signal.SIGTERM])
+    stop = _stop_of(worker, pid)
+    stop.connect_pipe()
+    watch(worker, _in_child)
     threading.Thread(target=wait_and_leave, name="cache.exit", daemon=True).start()
 
 
@@ -211,8 +236,7 @@ def _wake_at_sigquit(worker: Any) -> None:  # Any: an object of gunicorn
 
 
 def _in_child(worker: Any) -> None:  # Any: an object of gunicorn
-    """Keep a signal to this forked child from counting as its parent's, and the reverse."""
-    end_pipe_for_signal(signal.SIGTERM)
+    """Keep a signal to the parent from counting as this forked child's."""
     setattr(worker, STOPPED_BEFORE_FORK, not worker.alive)
 
 

@@ -34,7 +34,7 @@ def defer_sigterm_under_hypercorn() -> None:
         signal.signal(signal.SIGTERM, _DeferredExit(stopping))
 
 
-def watch_stop() -> Callable[[], bool] | None:
+def stop_poller() -> Callable[[], bool] | None:
     """Return a function that records a stop and says if its time is up, or None outside of Hypercorn."""
     stopping, config = hypercorn_argument("shutdown_event"), hypercorn_argument("config")
     if stopping is None or config.worker_class == "trio":

@@ -25,9 +25,9 @@ POLL_INTERVAL: Final = supervisor.TIMEOUT_MARGIN / 4
 """Seconds between two checks of the time limits."""
 
 
-def watch_stop() -> Callable[[], bool] | None:
-    """Return the `poll_stop` for `leave_at_time_limit`, or None if no server limits this process's time."""
-    return gunicorn.watch_stop() or hypercorn.watch_stop()
+def stop_poller() -> Callable[[], bool] | None:
+    """Return a function that says whether a stop's time is up, or None if no server limits that time."""
+    return gunicorn.stop_poller() or hypercorn.stop_poller()
 
 
 async def leave_at_time_limit(

@@ -58,8 +58,9 @@ async def count(by: int = 1):
 
 async def wait_forever():
     if DELAY == "main thread":
-        await asyncio.sleep(0)
-        while not cache.threads.has_pipe_for_signal(signal.SIGTERM):  # The server has just started.
+        signal.signal(signal.SIGTERM, signal.getsignal(signal.SIGTERM))  # This disconnects the pipe.
+        unpiped = cache.exits.gunicorn._sigterm_address()
+        while cache.exits.gunicorn._sigterm_address() == unpiped:
             await asyncio.sleep(0.01)
         signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])  # C code runs no handler.
         os.kill(os.getppid(), signal.SIGTERM)
