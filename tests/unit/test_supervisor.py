@@ -15,7 +15,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from cache.cluster.replication.repair import Repair
-from cache.exits import gunicorn, supervisor, time_limits
+from cache.exits import async_members, gunicorn, hypercorn, supervisor, time_limits
 from cache.testing import TestCluster, run_cluster
 
 
@@ -200,3 +200,47 @@ async def test_a_worker_that_has_timed_out_stops_serving_and_leaves_before_its_k
 
     assert is_killed.wait(30)
     assert (["SIGTERM", "begin", "blocking 0.0", "async"], True) == (steps, booting.booted)
+
+
+async def test_a_slow_end_of_the_lifespan_under_hypercorn_has_no_limit(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The threads that delay the exit afterwards still get their own time."""
+    clock, server = SimpleNamespace(now=0.0), asyncio.get_running_loop().create_future()
+    monkeypatch.setattr(hypercorn, "SystemClock", SimpleNamespace(monotonic=lambda: clock.now))
+    monkeypatch.setattr(hypercorn, "find_main_task", lambda: server)
+    monkeypatch.setattr(hypercorn, "threads_delay_exit", lambda: True)
+    stop = hypercorn._Stop(lambda: True, graceful_timeout=3)
+
+    def poll_at(instant: float) -> bool:
+        clock.now = instant
+        return stop.poll()
+
+    assert [False, False] == [poll_at(0), poll_at(20)]
+    server.set_result(None)
+    assert [False, True] == [poll_at(21.75), poll_at(22)]
+
+
+async def test_a_member_closes_after_the_apps_on_its_loop(monkeypatch: pytest.MonkeyPatch) -> None:
+    steps: list[str] = []
+
+    class App:
+        _running_loop = staticmethod(asyncio.get_running_loop)
+
+        def _hurry(self) -> None:
+            steps.append("hurry")
+
+        async def close(self) -> None:
+            steps.append("app")
+
+    async def close_member() -> None:
+        steps.append("member")
+
+    monkeypatch.setattr(async_members, "APPS_TIMEOUT", 60)
+    members, app = async_members.AsyncMembers(), App()
+    members.add_app(app)
+
+    members.begin_leave()
+    await members.close_after_apps(close_member)
+
+    assert ["hurry", "app", "member"] == steps
