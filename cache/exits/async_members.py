@@ -101,7 +101,7 @@ class AsyncMembers:
         self._apps.add(app)
 
     def begin_leave(self) -> None:
-        """Interrupt every app and close every member, as soon as its loop runs."""
+        """Schedule the close of each app and member on its own loop. The apps cancel their tasks."""
         self._deadline = ExitDeadline()
         apps, self._apps = self._apps, WeakSet()
         for app in apps:

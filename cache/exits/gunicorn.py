@@ -88,7 +88,7 @@ class _Stop:
         self._uvicorn: Any = None  # Any: an object of uvicorn
         self._handler: object = None
         self._unpiped_address: int | None = None
-        """The address of the handler in C that the pipe has replaced. `signal.signal` restores it."""
+        """The address of Python's handler in C. If it is current again, the pipe was disconnected."""
         self.pipe, self._writable = os.pipe()
         watch(self, lambda _: end_pipe_for_signal(signal.SIGTERM), signals=[signal.SIGTERM])
 

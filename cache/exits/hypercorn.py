@@ -43,7 +43,7 @@ def stop_poller() -> Callable[[], bool] | None:
 
 
 class _Stop:
-    """A stop's time is up if connections or threads outlast the graceful timeout by `THREADS_TIMEOUT`.
+    """Reports when connections or threads outlast Hypercorn's graceful timeout by `THREADS_TIMEOUT`.
 
     The end of the lifespan may take longer, because it can wait for running tasks.
     """

@@ -99,7 +99,7 @@ def is_stop_out_of_time() -> bool:
 
 
 def poll_timeout() -> bool:
-    """Return whether this worker has exceeded `--timeout`, and postpone the master's kill for that.
+    """Postpone the kill shortly before `--timeout`. Return True once the worker has exceeded that timeout.
 
     Call this several times in each `TIMEOUT_MARGIN`. After True, call `allow_kill` as soon as possible.
     """
@@ -117,7 +117,7 @@ def poll_timeout() -> bool:
 
 
 def allow_kill() -> None:
-    """Withdraw this process's heartbeats, so that the master kills the worker for its timeout."""
+    """Withdraw this process's heartbeats and forget its master, so that the master kills the worker for its timeout."""
     if master := _masters.pop(os.getpid(), None):
         with suppress(OSError):
             os.utime(master.heartbeat_file, (0, _now() - master.timeout))

@@ -296,7 +296,7 @@ GAUGES: Final[Mapping[str, tuple[str, str]]] = {
     "shared.bytes": ("Bytes of the entries that this member has published in shared memory.", NORMAL),
     "shared.owners": ("Siblings whose shared memory this member reads.", NORMAL),
     "stores.held": ("Queued writes that wait, because the backup failed before confirming them.",
-        "They are flushed a minute after the backup returns, or after `tombstone_lifetime`."),
+        "Nothing. They are flushed a minute after the backup returns, or after `tombstone_lifetime`."),
     "stores.queued": ("Writes that wait for their store.", "The database is slow or down; check it."),
     "stores.set_aside": ("Queued writes that the store keeps rejecting.",
         "Read the store's error in the log."),
