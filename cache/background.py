@@ -12,6 +12,7 @@ import atexit
 import concurrent.futures
 import contextlib
 import functools
+import os
 import sys
 import threading
 import time
@@ -37,7 +38,7 @@ from cache.exits.children import (
 from cache.exits.deadline import EXIT_TIMEOUT, ExitDeadline
 from cache.exits.hooks import call_at_child_exit, call_before_thread_pools_stop
 from cache.exits.pools import call_after_parent, wait_for_children
-from cache.exits.sigterm import track_async_member
+from cache.exits.sigterm import restore_handler_at_exit, track_async_member
 from cache.exits.uwsgi import check_thread_can_run, running_uwsgi
 from cache.forks import watch
 from cache.interface import ConnectedCache
@@ -295,6 +296,7 @@ class LoopThread:
         if not self._has_thread_pool_hook:
             self._has_thread_pool_hook = True
             call_before_thread_pools_stop(self._close_thread_users)
+            restore_handler_at_exit(self.exit_early, os.getpid())  # It must precede that close.
 
     def _close_thread_users(self) -> None:
         """Close the apps and members that need thread pools."""

@@ -5,11 +5,11 @@ from __future__ import annotations
 import sys
 import threading
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Final
 
 from cache.exits.celery import call_at_celery_exit
 from cache.exits.children import child_utilities, is_uvicorn_worker
+from cache.exits.main_thread import call_at_main_thread_end
 from cache.exits.sigterm import library_handles_sigterm
 from cache.threads import executor_threads, threads_delay_exit
 
@@ -48,7 +48,7 @@ def call_before_thread_pools_stop(finish: Callable[[], None]) -> None:
     """Call `finish` when the main thread ends, unless other threads keep the process alive.
 
     `atexit` is too late for the application's code, because Python has stopped `concurrent.futures` by then,
-    and with it `asyncio.to_thread` and the resolution of host names. Python has no public hook for this.
+    and with it `asyncio.to_thread` and the resolution of host names.
     """
 
     def finish_if_last() -> None:
@@ -56,11 +56,7 @@ def call_before_thread_pools_stop(finish: Callable[[], None]) -> None:
         if all(one.daemon or one in ending for one in threading.enumerate()):
             finish()
 
-    with suppress(RuntimeError):  # The main thread has ended already.
-        # The hooks run in reverse order, and these two modules register theirs at import.
-        from concurrent.futures import process, thread  # noqa: F401, PLC0415  # They are slow.
-
-        threading._register_atexit(finish_if_last)  # type: ignore[attr-defined]  # It is private.
+    call_at_main_thread_end(finish_if_last)
 
 
 def are_thread_pools_stopping() -> bool:

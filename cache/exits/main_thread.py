@@ -1,6 +1,6 @@
-"""Finds the objects of a server on the main thread's stack, because no server offers them to a library.
+"""Follows the main thread: its end, and the objects of a server on its stack. Neither has a public interface.
 
-Do not poll these functions. `sys._current_frames` can deadlock with the garbage collector (gh-106883).
+Do not poll the searches. `sys._current_frames` can deadlock with the garbage collector (gh-106883).
 """
 
 from __future__ import annotations
@@ -9,7 +9,18 @@ import asyncio
 import sys
 import threading
 import traceback
+from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
+
+
+def call_at_main_thread_end(hook: Callable[[], None]) -> None:
+    """Call `hook` before Python waits for other threads and their pools, and before the earlier hooks."""
+    with suppress(RuntimeError):  # The main thread has ended already.
+        # These two modules register their hooks at import.
+        from concurrent.futures import process, thread  # noqa: F401, PLC0415  # They are slow.
+
+        threading._register_atexit(hook)  # type: ignore[attr-defined]  # It is private.
 
 
 def find_local(function: str, name: str) -> Any:  # Any: an object of a server

@@ -21,6 +21,8 @@ from cache.errors import ConfigError
 from cache.exits.async_members import POLL_INTERVAL, AsyncMember, async_members
 from cache.exits.children import call_after_child_import, child_utilities, is_pool_child
 from cache.exits.gunicorn import Leave, call_before_kill, repeat_missed_sigterm
+from cache.exits.main_thread import call_at_main_thread_end
+from cache.exits.mod_wsgi import call_at_mod_wsgi_stop
 from cache.exits.pools import terminate_pools
 from cache.exits.sighup import forward_sighup, stop_forwarding_sighup
 from cache.exits.supervisor import note_stop
@@ -75,6 +77,8 @@ def call_at_sigterm(
             with suppress(ConfigError):
                 call_at_worker_stop(uwsgi, leave)
         return True
+    if not child_utilities() and call_at_mod_wsgi_stop(leave):
+        return True
     handler = signal.getsignal(signal.SIGTERM)
     if isinstance(handler, _SigtermHandler):
         handler.is_temporary = False
@@ -99,21 +103,27 @@ def call_at_sigterm(
     if has_missed_sigterm:
         signal.raise_signal(signal.SIGTERM)
     if is_member:
-        _restore_handler_at_exit(leave)
+        _restore_handler_once(leave, os.getpid())
         forward_sighup()
         repeat_missed_sigterm()  # Under gevent, the member's greenlet cannot see this stack.
     return signal.getsignal(signal.SIGTERM) is not signal.SIG_DFL
 
 
-@cache  # Registers once, however many caches start.
-def _restore_handler_at_exit(leave: Leave) -> None:
-    """Let the leave at exit survive a second SIGTERM, although asyncio has removed the server's handler."""
+def restore_handler_at_exit(leave: Leave, pid: int) -> None:
+    """Handle SIGTERM again when the main thread of process `pid` ends, if nothing else handles it then.
+
+    asyncio removes a server's handler with the loop. Threads and the leave can take long after that.
+    """
 
     def restore() -> None:
-        if signal.getsignal(signal.SIGTERM) is signal.SIG_DFL and can_set_signal_handler():
+        is_unhandled = signal.getsignal(signal.SIGTERM) is signal.SIG_DFL and not running_uwsgi()
+        if is_unhandled and os.getpid() == pid and can_set_signal_handler():
             signal.signal(signal.SIGTERM, _SigtermHandler(leave))
 
-    atexit.register(restore)
+    call_at_main_thread_end(restore)
+
+
+_restore_handler_once = cache(restore_handler_at_exit)
 
 
 def _set_handler(leave: Leave) -> None:

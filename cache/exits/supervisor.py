@@ -117,7 +117,7 @@ def poll_timeout() -> bool:
 
 
 def allow_kill() -> None:
-    """Withdraw this process's heartbeats and forget its master, so that the master kills the worker for its timeout."""
+    """Withdraw this worker's heartbeats and send no more, so that the master kills it for its timeout."""
     if master := _masters.pop(os.getpid(), None):
         with suppress(OSError):
             os.utime(master.heartbeat_file, (0, _now() - master.timeout))
