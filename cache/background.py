@@ -296,7 +296,7 @@ class LoopThread:
         if not self._has_thread_pool_hook:
             self._has_thread_pool_hook = True
             call_before_thread_pools_stop(self._close_thread_users)
-            restore_handler_at_exit(self.exit_early, os.getpid())  # It must precede that close.
+            restore_handler_at_exit(self.exit_early, os.getpid())  # A later hook runs first.
 
     def _close_thread_users(self) -> None:
         """Close the apps and members that need thread pools."""

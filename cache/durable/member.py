@@ -411,5 +411,5 @@ class Member:
                 return await owner.serve(request)
         except TimeoutError:
             raise OperationTimeoutError(
-                "the store is slow, full or without a majority of its hosts, or an entity is busy"
+                "the store is slow or full, most of its hosts are down, or an entity is busy"
             ) from None

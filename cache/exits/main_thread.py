@@ -1,6 +1,6 @@
 """Follows the main thread: its end, and the objects of a server on its stack. Neither has a public interface.
 
-Do not poll the searches. `sys._current_frames` can deadlock with the garbage collector (gh-106883).
+Do not poll the `find_*` functions. They can deadlock with the garbage collector (gh-106883).
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import Any
 
 
 def call_at_main_thread_end(hook: Callable[[], None]) -> None:
-    """Call `hook` before Python waits for other threads and their pools, and before the earlier hooks."""
+    """Call `hook` before Python waits for other threads and their pools. The hooks run in reverse order."""
     with suppress(RuntimeError):  # The main thread has ended already.
         # These two modules register their hooks at import.
         from concurrent.futures import process, thread  # noqa: F401, PLC0415  # They are slow.
