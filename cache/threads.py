@@ -214,6 +214,7 @@ def write_at_signal(number: int, pipe: int) -> None:
 
     A handler in Python does not run while the main thread waits in C code. `faulthandler` sets one in C,
     which writes a traceback to the pipe. A forked child must call `end_pipe_for_signal`.
+    On Python 3.11 and 3.12, that traceback occasionally crashes a thread that is running Python code.
     """
     if number in _PIPED_SIGNALS:  # `faulthandler` would assume that its handler is still set.
         end_pipe_for_signal(number)

@@ -108,7 +108,8 @@ class _Stop:
         is_flagged = _is_stopping(self._worker) or getattr(self._uvicorn, "should_exit", False)
         if is_flagged or wait_readable(self.pipe, timeout=0):
             supervisor.note_stop()
-        else:
+        elif threading.current_thread() is not threading.main_thread():
+            # A member in the main thread could not leave while that is blocked, and a pipe has a risk.
             self.connect_pipe()
         return supervisor.is_stop_out_of_time()
 

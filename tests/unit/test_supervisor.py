@@ -133,7 +133,7 @@ def test_a_stop_of_uvicorn_counts_after_its_handler_is_gone(
     """An idle server ends between two polls, but running tasks can still delay the exit."""
     server = SimpleNamespace(should_exit=False)
     monkeypatch.setattr(gunicorn, "uvicorn_server", lambda: None if server.should_exit else server)
-    monkeypatch.setattr(gunicorn._Stop, "connect_pipe", lambda _: None)
+    monkeypatch.setattr(gunicorn._Stop, "connect_pipe", None)  # The main thread needs no pipe.
     poll_stop = gunicorn._Stop(SimpleNamespace(alive=True)).poll
     assert not poll_stop()
 
