@@ -109,7 +109,7 @@ class _Stop:
         if is_flagged or wait_readable(self.pipe, timeout=0):
             supervisor.note_stop()
         elif threading.current_thread() is not threading.main_thread():
-            # A member in the main thread could not leave while that is blocked, and a pipe has a risk.
+            # The pipe's handler can crash Python, and it cannot help a member in the main thread.
             self.connect_pipe()
         return supervisor.is_stop_out_of_time()
 

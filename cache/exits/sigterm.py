@@ -112,7 +112,7 @@ def call_at_sigterm(
 def restore_handler_at_exit(leave: Leave, pid: int) -> None:
     """Handle SIGTERM again when the main thread of process `pid` ends, if nothing else handles it then.
 
-    asyncio removes a server's handler with the loop. Threads and the leave can take long after that.
+    asyncio removes a server's handler when it closes the loop. Threads can keep the process long after that.
     """
 
     def restore() -> None:
