@@ -55,7 +55,7 @@ def watch(
         before: called in the parent before the fork.
         in_parent: called in the parent after the fork.
         signals: the signals whose handlers `in_child` removes. They wait until then, because a child can get
-            one at once. Python would discard it, and `faulthandler` would report it to the parent's pipe.
+            one at once. Python would discard it, and `tap_signal` would report it to the parent's pipe.
     """
     watched = _watched()
 

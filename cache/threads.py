@@ -8,11 +8,8 @@ function has its own, too, because the threads of any other pool may be waiting 
 from __future__ import annotations
 
 import asyncio
-import atexit
-import faulthandler
 import functools
 import os
-import select
 import signal
 import sys
 import threading
@@ -185,63 +182,6 @@ def singleton(make: Callable[[], R]) -> Callable[[], R]:
         return made[None] if made else made.setdefault(None, make())
 
     return get
-
-
-_PIPED_SIGNALS: Final[set[int]] = set()
-"""The signals that `write_at_signal` has given a handler. Handlers belong to the whole process."""
-
-
-@atexit.register  # At import, so that it runs after the exit handlers that close the caches.
-def _end_pipes() -> None:
-    """Remove the handlers of `pipe_for_signal` while Python can still reset its own.
-
-    `faulthandler` would otherwise restore Python's handler after that reset. A late signal would then run it
-    without an interpreter, and crash the process.
-    """
-    for number in list(_PIPED_SIGNALS):
-        end_pipe_for_signal(number)
-
-
-def pipe_for_signal(number: int) -> int:
-    """Return a new pipe that becomes readable at a signal; see `write_at_signal`."""
-    readable, writable = os.pipe()
-    write_at_signal(number, writable)
-    return readable
-
-
-def write_at_signal(number: int, pipe: int) -> None:
-    """Write to `pipe` at a signal, until the next call or `signal.signal`. The current handler still runs.
-
-    A handler in Python does not run while the main thread waits in C code. `faulthandler` sets one in C,
-    which writes a traceback to the pipe. A forked child must call `end_pipe_for_signal`.
-    On Python 3.11 and 3.12, that traceback occasionally crashes a thread that is running Python code.
-    """
-    if number in _PIPED_SIGNALS:  # `faulthandler` would assume that its handler is still set.
-        end_pipe_for_signal(number)
-    os.set_blocking(pipe, False)
-    faulthandler.register(number, pipe, all_threads=False, chain=True)
-    _PIPED_SIGNALS.add(number)
-
-
-def end_pipe_for_signal(number: int) -> None:
-    """Remove the handler of `write_at_signal`, and keep a `SIG_IGN` or `SIG_DFL` that was set since.
-
-    `faulthandler` restores the handler that it once replaced, whichever one is current.
-    """
-    handler = signal.getsignal(number)
-    faulthandler.unregister(number)
-    _PIPED_SIGNALS.discard(number)
-    if isinstance(handler, signal.Handlers):
-        with suppress(ValueError):  # Only the main thread can set a handler.
-            signal.signal(number, handler)
-
-
-def wait_readable(*pipes: int, timeout: float | None = None) -> bool:
-    """Wait until one of the pipes has data, for at most `timeout` seconds, and return whether one has."""
-    poll = select.poll()
-    for pipe in pipes:
-        poll.register(pipe, select.POLLIN)
-    return bool(poll.poll(None if timeout is None else 1000 * timeout))
 
 
 def reserve_standard_descriptors() -> None:

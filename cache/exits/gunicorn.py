@@ -18,16 +18,15 @@ from contextlib import suppress
 from typing import Any, Final, NoReturn, Protocol
 
 from cache.exits import supervisor
-from cache.exits.uvicorn import uvicorn_server
-from cache.forks import watch
-from cache.threads import (
+from cache.exits.signal_pipes import (
     end_pipe_for_signal,
-    is_python_exiting,
     pipe_for_signal,
-    thread_library,
     wait_readable,
     write_at_signal,
 )
+from cache.exits.uvicorn import uvicorn_server
+from cache.forks import watch
+from cache.threads import is_python_exiting, thread_library
 
 CHECK_INTERVAL: Final = 0.25
 """Seconds between checks whether a worker of gunicorn has been told to stop."""
@@ -109,7 +108,7 @@ class _Stop:
         if is_flagged or wait_readable(self.pipe, timeout=0):
             supervisor.note_stop()
         elif threading.current_thread() is not threading.main_thread():
-            # The pipe's handler can crash Python, and it cannot help a member in the main thread.
+            # A pipe cannot help a member in the main thread; see `tap_signal` for its risk.
             self.connect_pipe()
         return supervisor.is_stop_out_of_time()
 
@@ -225,13 +224,12 @@ def _wake_at_sigquit(worker: Any) -> None:  # Any: an object of gunicorn
 
     def wait_and_wake() -> None:
         wait_readable(quitting)
-        # `faulthandler` writes before it passes the signal on to Python.
+        # The pipe is written before Python gets the signal.
         time.sleep(CHECK_INTERVAL)
         if worker.alive and (main := threading.main_thread().ident):
             signal.pthread_kill(main, signal.SIGWINCH)  # The worker's handler for it does nothing.
 
     quitting = pipe_for_signal(signal.SIGQUIT)
-    signal.siginterrupt(signal.SIGQUIT, True)  # `faulthandler` would restart system calls.
     watch(handler, lambda _: end_pipe_for_signal(signal.SIGQUIT), signals=[signal.SIGQUIT])
     threading.Thread(target=wait_and_wake, name="cache.exit", daemon=True).start()
 

@@ -25,19 +25,17 @@ from cache.exits.main_thread import call_at_main_thread_end
 from cache.exits.mod_wsgi import call_at_mod_wsgi_stop
 from cache.exits.pools import terminate_pools
 from cache.exits.sighup import forward_sighup, stop_forwarding_sighup
+from cache.exits.signal_pipes import end_pipe_for_signal, pipe_for_signal, wait_readable
 from cache.exits.supervisor import note_stop
 from cache.exits.uvicorn import uvicorn_server
 from cache.exits.uwsgi import call_at_worker_stop, running_uwsgi
 from cache.forks import watch
 from cache.threads import (
     can_set_signal_handler,
-    end_pipe_for_signal,
     is_python_exiting,
-    pipe_for_signal,
     running_loop,
     thread_library,
     threads_delay_exit,
-    wait_readable,
 )
 
 HANDLER_TIMEOUT: Final = 2.0
@@ -256,7 +254,6 @@ class _SigtermHandler:
         if sys.platform == "win32" or is_python_exiting():
             return
         stopped = pipe_for_signal(signal.SIGTERM)
-        signal.siginterrupt(signal.SIGTERM, True)  # `faulthandler` would restart system calls.
         self._is_watching = True
         threading.Thread(
             target=self._leave_if_stuck, args=[stopped], name="cache.exit", daemon=True

@@ -7,7 +7,6 @@ way. A second signal interrupts an `atexit` that has begun. A member would then 
 from __future__ import annotations
 
 import atexit
-import faulthandler
 import functools
 import math
 import os
@@ -25,8 +24,9 @@ from typing import Any, Final
 
 from cache.errors import ConfigError
 from cache.exits.pools import limit_wait_for_pool_lock, terminate_pools
+from cache.exits.signal_pipes import tap_signal, untap_signal, wait_readable
 from cache.forks import watch
-from cache.threads import is_python_exiting, threads_delay_exit, wait_readable
+from cache.threads import is_python_exiting, threads_delay_exit
 
 REQUEST_TIMEOUT: Final = 2.0
 """Seconds for which requests may continue after SIGINT or SIGTERM, before the member leaves."""
@@ -140,8 +140,8 @@ def _find_kill_time(uwsgi: ModuleType) -> int | None:
 class _WorkerStop:
     """Catches the signals that stop a worker, and turns them into one graceful stop.
 
-    A handler in Python would never run, because an idle worker waits in C. `faulthandler` sets one in C, from
-    any thread. It writes a traceback to a pipe, which wakes a thread of this class.
+    A handler in Python would never run, because an idle worker waits in C. `tap_signal` sets one in C,
+    which wakes a thread of this class through a pipe.
     """
 
     def __init__(self, uwsgi: ModuleType, leave: Callable[[], None]) -> None:
@@ -214,8 +214,8 @@ class _WorkerStop:
     def _catch_signals(self) -> None:
         for number, pipe in self._pipes.items():
             os.set_blocking(pipe, False)
-            faulthandler.unregister(number)
-            faulthandler.register(number, pipe, all_threads=False)
+            untap_signal(number)
+            tap_signal(number, pipe, chains=False)
             # The handler that exits may interrupt this one, and then stays on its stack.
             self._set_handler(number, self._handler_of(number))
 
@@ -223,7 +223,7 @@ class _WorkerStop:
         for number in self._pipes:  # A signal to the child must not stop its parent.
             is_pending = number in signal.sigpending()
             # This can restore `SIG_IGN`, which discards a pending signal.
-            faulthandler.unregister(number)
+            untap_signal(number)
             signal.signal(number, signal.SIG_DFL)
             if is_pending:
                 signal.raise_signal(number)

@@ -43,6 +43,7 @@ static PyModuleDef_Slot core_slots[] = {
     {Py_mod_exec, copying_exec},
     {Py_mod_exec, entry_exec},
     {Py_mod_exec, clock_exec},
+    {Py_mod_exec, signals_exec},
     {Py_mod_exec, stream_exec},
     {Py_mod_exec, writes_exec},
     {0, NULL},

@@ -129,6 +129,7 @@ int cells_exec(PyObject *module);
 int clock_exec(PyObject *module);
 int copying_exec(PyObject *module);
 int entry_exec(PyObject *module);
+int signals_exec(PyObject *module);
 int stream_exec(PyObject *module);
 int writes_exec(PyObject *module);
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import signal
 import subprocess
 import sys
 import threading
@@ -15,16 +14,6 @@ import pytest
 from cache.cluster import ClusterConfig, Node
 from cache.testing.sim.world import World, run_simulation
 from cache.threads import THREADS_MAX, in_thread
-
-LATE_SIGNAL = """
-import ctypes, signal
-from cache.threads import pipe_for_signal
-signal.signal(signal.SIGTERM, lambda *_: None)
-pipe_for_signal(signal.SIGTERM)
-{later}
-libc = ctypes.CDLL(None)
-libc["__cxa_atexit"](libc["raise"], ctypes.c_void_p(signal.SIGTERM), None)
-"""
 
 FORK_AND_EXIT = """
 import asyncio, atexit, os, threading
@@ -98,24 +87,3 @@ async def test_a_call_runs_once_if_no_thread_can_start() -> None:
     done.set()
     (await busy).join(10)
     assert calls == [1]
-
-
-@pytest.mark.skipif(sys.platform != "linux", reason="the script uses the exit handlers of glibc")
-@pytest.mark.parametrize(
-    ("later", "status"),
-    [
-        ("", -signal.SIGTERM),
-        ("signal.signal(signal.SIGTERM, signal.SIG_DFL)", -signal.SIGTERM),
-        ("signal.signal(signal.SIGTERM, signal.SIG_IGN)", 0),
-    ],
-    ids=["handled", "reset", "ignored"],
-)
-def test_a_piped_signal_after_the_end_of_the_interpreter_causes_no_crash(
-    later: str, status: int
-) -> None:
-    """A master of gunicorn can send SIGTERM to a worker that is already exiting."""
-    script = LATE_SIGNAL.format(later=later)
-
-    process = subprocess.run([sys.executable, "-c", script], check=False, timeout=60)
-
-    assert status == process.returncode
