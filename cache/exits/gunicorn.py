@@ -13,11 +13,12 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Callable, Hashable
+from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Final, NoReturn, Protocol
+from typing import Any, Final, NoReturn
 
 from cache.exits import supervisor
+from cache.exits.leave import Leave
 from cache.exits.signal_pipes import (
     end_pipe_for_signal,
     pipe_for_signal,
@@ -35,13 +36,6 @@ STOPPED_BEFORE_FORK: Final = "_cachegrid_stopped_before_fork"
 """An attribute of a child's copy of the worker. If it is true, `worker.alive` shows a SIGTERM to the parent,
 which does not count: the child of an old worker may outlive a reload.
 """
-
-
-class Leave(Hashable, Protocol):
-    """The function that closes the apps and caches of this process."""
-
-    def __call__(self, task_timeout: float | None = None) -> None:
-        """See `LoopThread.exit_early`."""
 
 
 def call_before_kill(leave: Leave) -> bool:

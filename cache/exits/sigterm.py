@@ -20,7 +20,8 @@ from typing import Any, Final
 from cache.errors import ConfigError
 from cache.exits.async_members import POLL_INTERVAL, AsyncMember, async_members
 from cache.exits.children import call_after_child_import, child_utilities, is_pool_child
-from cache.exits.gunicorn import Leave, call_before_kill, repeat_missed_sigterm
+from cache.exits.gunicorn import call_before_kill, repeat_missed_sigterm
+from cache.exits.leave import Leave
 from cache.exits.main_thread import call_at_main_thread_end
 from cache.exits.mod_wsgi import call_at_mod_wsgi_stop
 from cache.exits.pools import terminate_pools

@@ -17,6 +17,7 @@ from typing import Final
 
 from cache.exits import gunicorn, hypercorn, supervisor
 from cache.exits.async_members import async_members
+from cache.exits.leave import Leave
 from cache.logs import GuardedLogger
 
 logger = GuardedLogger(__name__)
@@ -31,7 +32,7 @@ def stop_poller() -> Callable[[], bool] | None:
 
 
 async def leave_at_time_limit(
-    poll_stop: Callable[[], bool], leave: gunicorn.Leave, is_leaving: Callable[[], bool]
+    poll_stop: Callable[[], bool], leave: Leave, is_leaving: Callable[[], bool]
 ) -> None:
     """Call `leave` and close the async members once the server's time is up. Stop when `is_leaving()`."""
     while not is_leaving():
@@ -47,7 +48,7 @@ async def leave_at_time_limit(
         await asyncio.sleep(POLL_INTERVAL)
 
 
-def _close_caches(leave: gunicorn.Leave, option: str, *, then: Callable[[], None]) -> None:
+def _close_caches(leave: Leave, option: str, *, then: Callable[[], None]) -> None:
     worker = supervisor.attached_worker()
 
     def close() -> None:

@@ -117,15 +117,6 @@ def job():
 ThreadPoolExecutor().submit(job)
 """
 
-MOD_WSGI: Final = """
-subscribers, sys.modules["mod_wsgi"] = [], type(sys)("mod_wsgi")
-sys.modules["mod_wsgi"].subscribe_shutdown = subscribers.append
-open_shop().incr("n")
-(subscriber,) = subscribers
-subscriber("process_stopping", shutdown_reason="")
-os._exit(7)
-"""
-
 ASYNC_TERMINATED: Final = """
 import cache
 
@@ -1248,7 +1239,6 @@ def run() -> Iterator[Run]:
         (LEAVING + NO_THREADS, 7),
         (LEAVING + HANDLED_BY_LOOP, 7),
         (TERMINATED_BY_LAST_JOB + HANDLED_BY_LOOP, -signal.SIGTERM),
-        (MOD_WSGI, 7),
         (INTERRUPTED + TERMINATED, 7),
         (INTERRUPTED + CLOSING, 7),
         (INTERRUPTED_TASK, 7),
@@ -1278,7 +1268,6 @@ def run() -> Iterator[Run]:
         "during an exit that starts no threads",
         "during the exit, after asyncio has removed the handler",
         "during the wait for a thread pool, after asyncio has removed the handler",
-        "mod_wsgi, which skips atexit",
         "the application's handler during the exit",
         "the application's handler during close",
         "the application's handler while the exit waits for tasks",

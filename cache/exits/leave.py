@@ -1,0 +1,13 @@
+"""The type of the function that each hook of this package calls."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable
+from typing import Protocol
+
+
+class Leave(Hashable, Protocol):
+    """The function that closes the apps and caches of this process."""
+
+    def __call__(self, task_timeout: float | None = None) -> None:
+        """See `LoopThread.exit_early`."""
