@@ -22,6 +22,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
+from cache.exits.children import imported
 from cache.forks import watch
 from cache.logs import GuardedLogger
 
@@ -66,7 +67,7 @@ def call_after_parent(leave: Callable[[], None]) -> None:
 
 def wait_for_children(timeout: float) -> None:
     """Tell the members in this process's pools to leave, and wait for them for at most `timeout` seconds."""
-    if sys.platform != "linux" or (multiprocessing := sys.modules.get("multiprocessing")) is None:
+    if sys.platform != "linux" or (multiprocessing := imported("multiprocessing")) is None:
         return
     _own_flags().set(LEFT)
     deadline = time.monotonic() + timeout
@@ -86,7 +87,7 @@ def terminate_pools() -> None:
     A SIGTERM to all processes kills them while this one still leaves, so the pool replaces them. The new
     workers would wait without end for a lock of the dead ones. `Pool.terminate` needs that lock, too.
     """
-    if (pools := sys.modules.get("multiprocessing.pool")) is None:
+    if (pools := imported("multiprocessing.pool")) is None:
         return
     for thread in threading.enumerate():
         if getattr(thread, "_target", None) == pools.Pool._handle_workers:

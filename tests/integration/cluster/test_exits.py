@@ -35,6 +35,16 @@ os.kill(os.getpid(), signal.SIGTERM)
 threading.Event().wait()
 """
 
+HALF_IMPORTED: Final = """
+import importlib.util
+
+names = ["multiprocessing" + part for part in ("", ".pool", ".process", ".util")]
+for spec in [importlib.util.find_spec(name) for name in names]:
+    spec._initializing = True  # Another thread has begun the import.
+    sys.modules[spec.name] = importlib.util.module_from_spec(spec)
+threading.excepthook = print
+"""
+
 AS_FIRST_PROCESS: Final = """
 import cache.exits.sigterm
 
@@ -1217,6 +1227,7 @@ def run() -> Iterator[Run]:
     [
         (TERMINATED, -signal.SIGTERM),
         (HANDLED + TERMINATED, 7),
+        (HALF_IMPORTED + TERMINATED, -signal.SIGTERM),
         (ASYNC_TERMINATED, -signal.SIGTERM),
         ("open_shop()" + ASYNC_TERMINATED, -signal.SIGTERM),
         (THREAD_LIMIT + ASYNC_TERMINATED, -signal.SIGTERM),
@@ -1246,6 +1257,7 @@ def run() -> Iterator[Run]:
     ids=[
         "no handler",
         "the application's handler",
+        "while another thread imports multiprocessing",
         "an async cache without a handler",
         "an async cache beside a blocking one",
         "async at the thread limit",
