@@ -21,7 +21,7 @@ from weakref import ref
 OwnerT = TypeVar("OwnerT")
 Hook = Callable[[OwnerT], None]
 
-LATE_IMPORTS: Final = ("cache", "ctypes", "encodings", "uvloop")
+LATE_IMPORTS: Final = ("cache", "concurrent", "ctypes", "encodings", "uvloop")
 """The packages of which a cache imports modules when it opens or starts."""
 
 IMPORT_TIMEOUT: Final = 5.0

@@ -5,7 +5,6 @@ from __future__ import annotations
 import sys
 import threading
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Final
 
 from cache.exits.celery import call_at_celery_exit
@@ -57,9 +56,6 @@ def call_before_thread_pools_stop(finish: Callable[[], None]) -> None:
         if all(one.daemon or one in ending for one in threading.enumerate()):
             finish()
 
-    with suppress(RuntimeError):  # The main thread has ended already.
-        # The hooks run in reverse order, and these two modules register theirs at import.
-        from concurrent.futures import process, thread  # noqa: F401, PLC0415  # They are slow.
     call_at_main_thread_end(finish_if_last)
 
 

@@ -127,6 +127,23 @@ def job():
 ThreadPoolExecutor().submit(job)
 """
 
+TERMINATED_BY_PROCESS_POOL: Final = """
+open_shop()
+from concurrent.futures import process
+
+def terminate_during_exit(_):
+    while not process._global_shutdown:
+        os.sched_yield()
+    pool._processes.popitem()[1].kill()  # It would keep the output open.
+    signal.pthread_kill(threading.main_thread().ident, signal.SIGTERM)
+    threading.Event().wait()
+
+pool = process.ProcessPoolExecutor(1, multiprocessing.get_context("fork"))
+readable, writable = os.pipe()
+pool.submit(os.read, readable, 1).add_done_callback(terminate_during_exit)
+os.write(writable, b"!")
+"""
+
 ASYNC_TERMINATED: Final = """
 import cache
 
@@ -1250,6 +1267,7 @@ def run() -> Iterator[Run]:
         (LEAVING + NO_THREADS, 7),
         (LEAVING + HANDLED_BY_LOOP, 7),
         (TERMINATED_BY_LAST_JOB + HANDLED_BY_LOOP, -signal.SIGTERM),
+        (TERMINATED_BY_PROCESS_POOL + HANDLED_BY_LOOP, -signal.SIGTERM),
         (INTERRUPTED + TERMINATED, 7),
         (INTERRUPTED + CLOSING, 7),
         (INTERRUPTED_TASK, 7),
@@ -1280,6 +1298,7 @@ def run() -> Iterator[Run]:
         "during an exit that starts no threads",
         "during the exit, after asyncio has removed the handler",
         "during the wait for a thread pool, after asyncio has removed the handler",
+        "during the wait for a process pool that was imported after the cache had opened",
         "the application's handler during the exit",
         "the application's handler during close",
         "the application's handler while the exit waits for tasks",
