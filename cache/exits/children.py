@@ -10,7 +10,7 @@ from types import ModuleType
 from typing import Any
 
 
-def imported(name: str) -> ModuleType | None:
+def complete_module(name: str) -> ModuleType | None:
     """Return a module whose import has ended, or None. Another thread may be in the middle of it."""
     module = sys.modules.get(name)
     is_incomplete = getattr(getattr(module, "__spec__", None), "_initializing", False)
@@ -24,7 +24,7 @@ def is_child_exiting() -> bool:
 
 def child_utilities() -> ModuleType | None:
     """Return `multiprocessing.util` if `multiprocessing` started this process."""
-    util = imported("multiprocessing.util")
+    util = complete_module("multiprocessing.util")
     return util if util is not None and util.process.parent_process() is not None else None
 
 
@@ -60,7 +60,7 @@ def call_after_child_import(begin: Callable[[], None]) -> None:
     Until then, a child that is not forked from its parent knows neither that parent nor its target.
     Python has no hook for this moment, but it discards the provisional process object then.
     """
-    process = imported("multiprocessing.process")
+    process = complete_module("multiprocessing.process")
     if process and hasattr(provisional := process.current_process(), "_inheriting"):
         weakref.finalize(provisional, begin).atexit = False
 

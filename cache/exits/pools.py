@@ -22,7 +22,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
-from cache.exits.children import imported
+from cache.exits.children import complete_module
 from cache.forks import watch
 from cache.logs import GuardedLogger
 
@@ -67,7 +67,7 @@ def call_after_parent(leave: Callable[[], None]) -> None:
 
 def wait_for_children(timeout: float) -> None:
     """Tell the members in this process's pools to leave, and wait for them for at most `timeout` seconds."""
-    if sys.platform != "linux" or (multiprocessing := imported("multiprocessing")) is None:
+    if sys.platform != "linux" or (multiprocessing := complete_module("multiprocessing")) is None:
         return
     _own_flags().set(LEFT)
     deadline = time.monotonic() + timeout
@@ -87,7 +87,7 @@ def terminate_pools() -> None:
     A SIGTERM to all processes kills them while this one still leaves, so the pool replaces them. The new
     workers would wait without end for a lock of the dead ones. `Pool.terminate` needs that lock, too.
     """
-    if (pools := imported("multiprocessing.pool")) is None:
+    if (pools := complete_module("multiprocessing.pool")) is None:
         return
     for thread in threading.enumerate():
         if getattr(thread, "_target", None) == pools.Pool._handle_workers:
@@ -105,7 +105,7 @@ def limit_wait_for_pool_lock() -> None:
     A signal to all processes kills the idle worker that holds the lock of the pool's queue. Python has no
     setting for that wait. Call this only in a process that is about to end.
     """
-    pool = getattr(sys.modules.get("multiprocessing.pool"), "Pool", None)
+    pool = getattr(complete_module("multiprocessing.pool"), "Pool", None)
     if pool is None or (drain := getattr(pool, "_help_stuff_finish", None)) is None:
         return
 

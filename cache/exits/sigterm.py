@@ -19,7 +19,12 @@ from typing import Any, Final
 
 from cache.errors import ConfigError
 from cache.exits.async_members import POLL_INTERVAL, AsyncMember, async_members
-from cache.exits.children import call_after_child_import, child_utilities, imported, is_pool_child
+from cache.exits.children import (
+    call_after_child_import,
+    child_utilities,
+    complete_module,
+    is_pool_child,
+)
 from cache.exits.gunicorn import call_before_kill, repeat_missed_sigterm
 from cache.exits.leave import Leave
 from cache.exits.main_thread import call_at_main_thread_end
@@ -214,7 +219,7 @@ class _UvicornSignals(list[int]):
 
     def _leave_if_held(self) -> None:
         time.sleep(THREADS_TIMEOUT)
-        util = imported("multiprocessing.util")
+        util = complete_module("multiprocessing.util")
         has_begun_exit = is_python_exiting() or (util is not None and util.is_exiting())
         awaits_children = util is not None and util.is_exiting() and util.process._children
         if (awaits_children or not has_begun_exit) and library_handles_sigterm():
