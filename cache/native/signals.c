@@ -19,9 +19,10 @@ static void
 pass_on(int number, const struct sigaction *action)
 {
     if (action->sa_handler == SIG_DFL || action->sa_flags & SA_SIGINFO) {
-        /* Only the kernel can run these. The signal stays blocked until the current handler returns. */
-        sigaction(number, action, NULL);
+        struct sigaction own; /* Only the kernel can run these. */
+        sigaction(number, action, &own);
         raise(number);
+        sigaction(number, &own, NULL);
     }
     else if (action->sa_handler != SIG_IGN) {
         action->sa_handler(number);
@@ -68,6 +69,7 @@ tap_signal(PyObject *Py_UNUSED(self), PyObject *args, PyObject *keywords)
     tap->chains = chains;
     if (!tap->is_set) {
         struct sigaction current, own = {.sa_handler = write_and_chain, .sa_flags = SA_RESTART | SA_ONSTACK};
+        own.sa_flags |= chains ? SA_NODEFER : 0; /* pass_on may raise the signal. */
         sigemptyset(&own.sa_mask);
         /* Other code may have saved this handler, and restored it after untap_signal. It must not call itself. */
         if (sigaction(number, NULL, &current) == 0 && current.sa_handler != write_and_chain) {

@@ -39,6 +39,17 @@ os.write(writable, bytes(1 << 20))
 report()
 """
 
+WITH_SIGINFO = """
+action, libc = (ctypes.c_int * 256)(), ctypes.CDLL(None)
+libc.sigaction(SIGTERM, None, action)
+action[34] |= 4  # SA_SIGINFO, in the flags
+libc.sigaction(SIGTERM, action, None)
+tap_signal(SIGTERM, writable, chains=True)
+report()
+os.read(readable, 1 << 20)
+report()
+"""
+
 RESTORED_BY_OTHER_CODE = """
 tap_signal(SIGTERM, writable, chains=True)
 saved, libc = ctypes.create_string_buffer(1024), ctypes.CDLL(None)
@@ -96,6 +107,11 @@ def run(side: Side) -> Run:
 )
 def test_a_tapped_signal_reaches_the_pipe(run: Run, script: str, status: int, output: str) -> None:
     assert (status, output) == run(script + "; report()")
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="the script knows Linux's `struct sigaction`")
+def test_a_tap_stays_after_it_has_run_a_handler_with_three_arguments(run: Run) -> None:
+    assert (0, "handled piped handled piped") == run(WITH_SIGINFO)
 
 
 def test_a_full_pipe_does_not_keep_the_signal_from_its_handler(run: Run) -> None:
