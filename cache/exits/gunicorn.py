@@ -20,6 +20,7 @@ from typing import Any, Final, NoReturn
 from cache.exits import supervisor
 from cache.exits.leave import Leave
 from cache.exits.signal_pipes import (
+    IS_TAP_SAFE,
     end_pipe_for_signal,
     pipe_for_signal,
     wait_readable,
@@ -101,8 +102,8 @@ class _Stop:
         is_flagged = _is_stopping(self._worker) or getattr(self._uvicorn, "should_exit", False)
         if is_flagged or wait_readable(self.pipe, timeout=0):
             supervisor.note_stop()
-        elif threading.current_thread() is not threading.main_thread():
-            # A pipe cannot help a member in the main thread; see `tap_signal` for its risk.
+        elif IS_TAP_SAFE or threading.current_thread() is not threading.main_thread():
+            # A member in the main thread needs the pipe only if the application defers the handler.
             self.connect_pipe()
         return supervisor.is_stop_out_of_time()
 

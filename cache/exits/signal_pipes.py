@@ -7,10 +7,14 @@ import faulthandler
 import os
 import select
 import signal
+import sys
 from contextlib import suppress
 from typing import Final
 
-from cache.native.choice import twin
+from cache.native.choice import accelerated, twin
+
+IS_TAP_SAFE: Final = accelerated or sys.version_info >= (3, 13)
+"""False if the handler of `tap_signal` can crash Python."""
 
 
 @twin
@@ -20,8 +24,8 @@ def tap_signal(number: int, pipe: int, chains: bool) -> None:
     The handler restarts system calls. If `chains`, it also runs the handler that it has replaced.
     Call `untap_signal` before tapping a signal again.
 
-    The compiled handler writes one byte. This one writes a traceback of the interrupted thread, which
-    occasionally crashes Python 3.11 and 3.12.
+    The compiled handler writes one byte. The Python twin writes a traceback of the interrupted thread,
+    which occasionally crashes Python 3.11 and 3.12.
     """
     faulthandler.register(number, pipe, all_threads=False, chain=chains)
 
@@ -34,17 +38,6 @@ def untap_signal(number: int, /) -> None:
 
 _PIPED_SIGNALS: Final[set[int]] = set()
 """The signals that `write_at_signal` has given a handler. Handlers belong to the whole process."""
-
-
-@atexit.register  # At import, so that it runs after the exit handlers that close the caches.
-def _end_pipes() -> None:
-    """Remove the handlers of `write_at_signal` while Python can still reset its own.
-
-    `faulthandler` would otherwise restore Python's handler after that reset. A late signal would then run it
-    without an interpreter, and crash the process.
-    """
-    for number in list(_PIPED_SIGNALS):
-        end_pipe_for_signal(number)
 
 
 def pipe_for_signal(number: int) -> int:
@@ -86,3 +79,14 @@ def wait_readable(*pipes: int, timeout: float | None = None) -> bool:
     for pipe in pipes:
         poll.register(pipe, select.POLLIN)
     return bool(poll.poll(None if timeout is None else 1000 * timeout))
+
+
+@atexit.register  # At import, so that it runs after the exit handlers that close the caches.
+def _end_pipes() -> None:
+    """Remove the handlers of `write_at_signal` while Python can still reset its own.
+
+    `faulthandler` would otherwise restore Python's handler after that reset. A late signal would then run it
+    without an interpreter, and crash the process.
+    """
+    for number in list(_PIPED_SIGNALS):
+        end_pipe_for_signal(number)

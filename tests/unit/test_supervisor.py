@@ -16,6 +16,7 @@ import pytest
 
 from cache.cluster.replication.repair import Repair
 from cache.exits import async_members, gunicorn, hypercorn, supervisor, time_limits
+from cache.exits.signal_pipes import end_pipe_for_signal
 from cache.testing import TestCluster, run_cluster
 
 
@@ -133,7 +134,7 @@ def test_a_stop_of_uvicorn_counts_after_its_handler_is_gone(
     """An idle server ends between two polls, but running tasks can still delay the exit."""
     server = SimpleNamespace(should_exit=False)
     monkeypatch.setattr(gunicorn, "uvicorn_server", lambda: None if server.should_exit else server)
-    monkeypatch.setattr(gunicorn._Stop, "connect_pipe", None)  # The main thread needs no pipe.
+    monkeypatch.setattr(gunicorn._Stop, "connect_pipe", lambda _: None)
     poll_stop = gunicorn._Stop(SimpleNamespace(alive=True)).poll
     assert not poll_stop()
 
@@ -142,6 +143,25 @@ def test_a_stop_of_uvicorn_counts_after_its_handler_is_gone(
     worker.now += 3
 
     assert poll_stop()
+
+
+def test_a_stop_counts_from_the_signal_if_the_application_defers_the_handler(
+    worker: Worker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """An application may keep serving until its load balancer has noticed the stop."""
+    monkeypatch.setattr(gunicorn, "IS_TAP_SAFE", True)
+    previous = signal.signal(signal.SIGTERM, lambda *_: None)
+    try:
+        poll_stop = gunicorn._Stop(SimpleNamespace(alive=True)).poll
+        assert not poll_stop()
+        signal.raise_signal(signal.SIGTERM)
+        assert not poll_stop()
+        worker.now += 3
+
+        assert poll_stop()
+    finally:
+        end_pipe_for_signal(signal.SIGTERM)
+        signal.signal(signal.SIGTERM, previous)
 
 
 def test_a_timeout_of_zero_never_ends(worker: Worker) -> None:
