@@ -10,7 +10,10 @@ from cache.exits.leave import Leave
 
 
 def call_at_mod_wsgi_stop(leave: Leave) -> bool:
-    """Call `leave` when mod_wsgi stops this process, or now if it does; return False under other servers."""
+    """Call `leave` when mod_wsgi stops this process; return False under any other server.
+
+    If that stop has begun, this calls `leave` now.
+    """
     server = sys.modules.get("mod_wsgi")
     if server is None or not hasattr(server, "subscribe_shutdown"):
         return False

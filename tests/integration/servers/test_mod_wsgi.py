@@ -1,4 +1,4 @@
-"""The entries survive a stop and a reload of a real Apache with mod_wsgi."""
+"""The entries survive a reload of a real Apache with mod_wsgi."""
 
 from __future__ import annotations
 
@@ -53,8 +53,9 @@ WSGIScriptAlias / {folder}/app.py
 """
 
 APPLICATION: Final = """
-import os, pathlib, threading, time
+import asyncio, os, pathlib, threading, time
 import cache, mod_wsgi
+from cache.durable import App, SyncApp
 
 def open_shop():
     return cache.SyncCache.shared("cluster://siblings/shop?directory=" + os.path.abspath("members"))
@@ -70,10 +71,22 @@ def open_late():
     finally:
         time.sleep(90)
 
+def run_endless_task():
+    app, is_running = App("local://"), threading.Event()
+
+    @app.task(name="work")
+    async def work() -> None:
+        is_running.set()
+        await asyncio.Event().wait()
+
+    SyncApp(app).submit(work)
+    return is_running.wait()
+
 def application(request, start_response):
-    count = open_late() if request["PATH_INFO"] == "/late" else open_shop().incr("n")
+    actions = {"/incr": lambda: open_shop().incr("n"), "/late": open_late, "/task": run_endless_task}
+    result = actions[request["PATH_INFO"]]()
     start_response("200 OK", [])
-    return [str(count).encode()]
+    return [str(result).encode()]
 """
 
 
@@ -145,11 +158,14 @@ async def apache(folder: Path) -> AsyncIterator[Apache]:
         sys.stdout.write((folder / "log").read_text())  # pytest shows it after a failure.
 
 
-async def test_a_reload_keeps_the_entries_also_if_a_cache_opens_during_it(apache: Apache) -> None:
+async def test_reloads_keep_the_entries_despite_a_running_task_and_a_late_cache(
+    apache: Apache,
+) -> None:
     async def is_held() -> bool:
         return (apache.folder / "held").exists()
 
     assert await apache.post("/incr") == "1"
+    assert await apache.post("/task") == "True"
     apache.process.send_signal(signal.SIGUSR1)
     await apache.until_started(2)
 
