@@ -72,6 +72,7 @@ def open_late():
         time.sleep(90)
 
 def run_endless_task():
+    global jobs
     app, is_running = App("local://"), threading.Event()
 
     @app.task(name="work")
@@ -79,7 +80,8 @@ def run_endless_task():
         is_running.set()
         await asyncio.Event().wait()
 
-    SyncApp(app).submit(work)
+    jobs = SyncApp(app)
+    jobs.submit(work)
     return is_running.wait()
 
 def application(request, start_response):
