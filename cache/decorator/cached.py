@@ -228,7 +228,11 @@ class BlockingCached(Decorated[BlockingCalls], Generic[P, R]):
         return run_at_once(self._calls.invalidate_all())
 
     def refresh(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
-        """Reload, store and return the value for these arguments."""
+        """Reload, store and return the value for these arguments. Until then, other calls get the old one.
+
+        If a load is already running, this call shares it. That load may have read old data, so use
+        `invalidate` after changing the source.
+        """
         value: R = run_at_once(self._calls.refresh(self._with_receiver(args), kwargs))
         return value
 
