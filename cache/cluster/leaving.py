@@ -310,6 +310,8 @@ class Leaving:
         footprint = self._dumps.writer.measure()
         if footprint.members_needed(config, replaced=footprint.member_count) == 1:
             return
+        budget = self._replication.budget
+        budget.freeze_share()
         before: set[MemberId] = set()
         changed_at, timeout = clock.monotonic(), STARTER_TIMEOUT
         while True:
@@ -327,6 +329,7 @@ class Leaving:
             if clock.monotonic() >= min(deadline, changed_at + timeout):
                 break
             await asyncio.sleep(DRAIN_POLL_INTERVAL)
+        budget.unfreeze_share()
         logger.warning(
             "leaving.few_members staying=%d needed=%d: entries beyond their limits are evicted."
             " Start the new members first, stop all members together, or give data=false to those that stay",

@@ -31,7 +31,7 @@ class Footprint(msgspec.Struct, frozen=True, array_like=True):
     def members_needed(self, config: ClusterConfig, *, replaced: int) -> int:
         """Return the number of members that must be there before `replaced` members give up their entries.
 
-        The estimate ignores that partitions differ in size, so each replaced member needs a successor, too.
+        Partitions differ in size, so no member may get nearly full, and each replaced one needs a successor.
         """
         policies = Policies(config.maps)
         fill = self.memory_bytes / (config.limits.memory_bytes_max or math.inf)
@@ -40,7 +40,8 @@ class Footprint(msgspec.Struct, frozen=True, array_like=True):
             fill = max(fill, count / rules.max_entries, size_bytes / rules.max_bytes)
         if fill <= NEARLY_FULL or self.member_count <= config.replica_count:
             return 1
-        return min(self.member_count, max(replaced, math.ceil(fill * config.replica_count)))
+        with_room = math.ceil(fill * config.replica_count / NEARLY_FULL)
+        return min(self.member_count, max(replaced, with_room))
 
     def inherit(self, loaded: Footprint, config: ClusterConfig) -> Footprint:
         """Return the footprint for the dump of a cluster that has loaded dumps with the footprint `loaded`.

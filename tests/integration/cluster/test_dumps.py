@@ -48,6 +48,7 @@ from cache.cluster.dumps.start import Phase
 from cache.cluster.environment import Environment
 from cache.cluster.hlc import wall_of
 from cache.cluster.ids import MemberId
+from cache.cluster.leaving import Leaving
 from cache.cluster.membership.members import Member
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.opened import ClusterCache
@@ -2662,6 +2663,31 @@ async def test_a_reload_does_not_migrate_everything_into_a_job_runner(
         await asyncio.gather(*(one.close() for one in (*new, runner)))
 
     assert len(KEYS) == size
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("limit", ["memory", "max_entries"])
+async def test_a_full_stop_evicts_nothing_although_one_worker_announces_it_last(
+    folder: Path, monkeypatch: pytest.MonkeyPatch, limit: str
+) -> None:
+    """Until then, the table moves all replicas to that worker."""
+    *others, last = await five_with_more_than_one_holds(folder, limit)
+    until_capacity = Leaving._until_capacity
+    replication = last._services.replication
+
+    async def announce_late(leaving: Leaving, deadline: float) -> None:
+        await until_capacity(leaving, deadline)
+        if leaving._replication is replication:
+            await asyncio.gather(*closing)
+            for ownership in list(replication.owned.values()):
+                last._services.commits.trim(ownership, ["shop"])
+
+    monkeypatch.setattr(Leaving, "_until_capacity", announce_late)
+    last._services.dumps.is_closing = True
+    closing = [asyncio.ensure_future(one.close()) for one in others]
+    await last.close()
+
+    assert len(KEYS) == await size_after_a_start(folder, limit)
 
 
 @pytest.mark.slow

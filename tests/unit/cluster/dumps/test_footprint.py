@@ -15,3 +15,13 @@ def test_entries_that_nearly_fill_one_member_wait_for_all_successors(
     config = ClusterConfig(limits=LimitsConfig(memory_bytes_max=LIMIT))
 
     assert needed == Footprint(4, fill * LIMIT).members_needed(config, replaced=4)
+
+
+@pytest.mark.parametrize(("fill", "needed"), [(1.125, 3), (1.13, 4)])
+def test_a_single_member_waits_for_a_successor_if_the_others_would_be_nearly_full(
+    fill: float, needed: int
+) -> None:
+    """It may be the first of a full stop, whose signals arrive a moment apart."""
+    config = ClusterConfig(limits=LimitsConfig(memory_bytes_max=LIMIT))
+
+    assert needed == Footprint(4, fill * LIMIT).members_needed(config, replaced=1)
