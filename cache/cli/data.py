@@ -34,8 +34,7 @@ def get(key: str, map_name: str | None, *, as_json: bool, target: Target) -> Non
     """
     found = _call(target, map_name, "get_many", keys=[key])
     if key not in found:
-        remedy = "" if map_name else "; name another map with --map"
-        fail(f"no key {key!r} in map {_map_of(target, map_name)!r}{remedy}", NOT_FOUND)
+        _fail_as_absent(f"no key {key!r}", target, map_name)
     value = found[key]
     if as_json or not isinstance(value, str | bytes):
         value = json.dumps(_for_json(value), ensure_ascii=False)
@@ -97,7 +96,7 @@ def delete(keys: tuple[str, ...], map_name: str | None, target: Target) -> None:
     count = _call(target, map_name, "delete_many", keys=list(keys))
     say(str(count))
     if count == 0:
-        raise SystemExit(NOT_FOUND)
+        _fail_as_absent("none of these keys", target, map_name)
 
 
 @click.command()
@@ -113,6 +112,11 @@ def incr(
     """Add DELTA (default 1; after "--" if it is negative) to KEY and print the sum."""
     arguments = {"key": key, "delta": delta, "initial": initial, **ttl_argument(ttl)}
     say(str(_call(target, map_name, "incr", **arguments)))
+
+
+def _fail_as_absent(keys: str, target: Target, map_name: str | None) -> None:
+    remedy = "" if map_name else "; name another map with --map"
+    fail(f"{keys} in map {_map_of(target, map_name)!r}{remedy}", NOT_FOUND)
 
 
 def _map_of(target: Target, map_name: str | None) -> str:

@@ -337,6 +337,7 @@ def test_delete_prints_how_many_were_there(fake: type[FakeClient], count: int, c
 
     assert code == result.exit_code
     assert f"{count}\n" == result.stdout
+    assert (count == 0) == ("in map 'default'; name another map with --map" in result.stderr)
     assert fake.calls[0][2] == {"keys": ["a", "b"]}
 
 
