@@ -14,6 +14,7 @@ from typing import Final
 
 from cache.cluster.consensus import ConsensusService
 from cache.cluster.discovery.finder import Finder
+from cache.cluster.dumps.footprint import Footprint
 from cache.cluster.dumps.service import Dumps
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.maps.owner import MapOwner
@@ -189,8 +190,8 @@ class Leaving:
     async def hand_over(self) -> DrainReceipt:
         """Migrate all replicas within `config.leave_timeout`, then leave the cluster.
 
-        1. Flush the write-behind queues. Wait until the owners have the queues that a merge has left here,
-           and until the members that stay serve and have enough memory.
+        1. Report the close. Flush the write-behind queues. Wait until the owners have the queues that a
+           merge has left here, and until the members that stay serve and have enough memory.
         2. Announce the leave, so that the coordinator moves the partitions. Serve until they have moved.
         3. Wait for the running writes to stores. Dump the entries that no member took.
         4. Stop serving. Flush the write-behind queues again if no member or dump has taken them.
@@ -203,12 +204,13 @@ class Leaving:
         keys = sum(replica.live_total(started_at) for replica in held) - self._behind.queued()
         timeout = self._reserve_time()
         deadline = started_at + timeout
-        self._dumps.is_closing = True
+        footprint = self._begin_closing()
         # Flush the write-behind queues for up to half of the time. The rest moves with its partition.
         await self._behind.flush((started_at + deadline) / 2, is_last_chance=False)
         await self._until_queues_offered((started_at + deadline) / 2)
         await self._dumps.until_starters_serve((clock.monotonic() + deadline) / 2)
-        await self._until_capacity((clock.monotonic() + deadline) / 2)
+        self._dumps.is_flushing = False
+        await self._until_capacity(footprint, (clock.monotonic() + deadline) / 2)
         self._announce()
         relied_on, deadline = await self._migrate_then_pause_stores(deadline)
         is_last = not self.has_successor()
@@ -284,6 +286,17 @@ class Leaving:
             send_heartbeats_during(task, timeout + STEP_TIMEOUT)
         return timeout
 
+    def _begin_closing(self) -> Footprint:
+        """Report that this member closes, and return the size of the cluster's entries.
+
+        The other members may leave as soon as they learn that. The size and the share of the limits must
+        therefore be recorded first.
+        """
+        footprint = self._dumps.writer.measure()
+        self._replication.budget.set_share_floor()
+        self._dumps.is_closing = self._dumps.is_flushing = True
+        return footprint
+
     def _announce(self) -> None:
         self._has_announced = True
         self._dumps.begin_leave()
@@ -301,37 +314,39 @@ class Leaving:
                 return
             await asyncio.sleep(DRAIN_POLL_INTERVAL)
 
-    async def _until_capacity(self, deadline: float) -> None:
+    async def _until_capacity(self, footprint: Footprint, deadline: float) -> None:
         """Keep serving until enough members stay to take the entries, or none stays; see `dumps.footprint`.
 
         This precedes the announcement, because the coordinator then moves the entries to any member.
+        For the same reason, a full stop waits for a member that still flushes.
         """
         clock, config = self._replication.clock, self._replication.config
-        footprint = self._dumps.writer.measure()
         if footprint.members_needed(config, replaced=footprint.member_count) == 1:
             return
-        budget = self._replication.budget
-        budget.freeze_share()
         before: set[MemberId] = set()
         changed_at, timeout = clock.monotonic(), STARTER_TIMEOUT
         while True:
             closing = await self._dumps.closing_members()
-            staying = self._staying().keys() - closing
+            staying = self._staying().keys() - closing.keys()
             needed = footprint.members_needed(config, replaced=len(closing) + 1)
             if len(staying) >= needed:
                 return
-            if not staying and self._finder.hold_starts(self._membership.addresses()):
+            now = clock.monotonic()
+            awaits_flush = now < deadline and any(one.is_flushing for one in closing.values())
+            if not (staying or awaits_flush) and self._finder.hold_starts(
+                self._membership.addresses()
+            ):
                 return
-            if staying != before:
-                before, changed_at = staying, clock.monotonic()
+            if staying != before or (awaits_flush and not staying):
+                before, changed_at = staying, now
             if closing and self._finder.is_only_host:
                 timeout = RELOAD_TIMEOUT
-            if clock.monotonic() >= min(deadline, changed_at + timeout):
+            if now >= min(deadline, changed_at + timeout):
                 break
             await asyncio.sleep(DRAIN_POLL_INTERVAL)
-        budget.unfreeze_share()
+        self._replication.budget.remove_share_floor()
         logger.warning(
-            "leaving.few_members staying=%d needed=%d: entries beyond their limits are evicted."
+            "leaving.few_members staying=%d needed=%d: entries beyond their limits may be evicted."
             " Start the new members first, stop all members together, or give data=false to those that stay",
             *(len(staying), needed),
         )

@@ -103,7 +103,7 @@ class _Stop:
         if is_flagged or wait_readable(self.pipe, timeout=0):
             supervisor.note_stop()
         elif IS_TAP_SAFE or threading.current_thread() is not threading.main_thread():
-            # A member in the main thread needs the pipe only if the application defers the handler.
+            # An unsafe tap is worth its risk only for a member outside the main thread.
             self.connect_pipe()
         return supervisor.is_stop_out_of_time()
 

@@ -1,4 +1,4 @@
-"""The type of the function that each hook of this package calls."""
+"""The type of the function that the hooks for servers call."""
 
 from __future__ import annotations
 

@@ -31,7 +31,8 @@ class Footprint(msgspec.Struct, frozen=True, array_like=True):
     def members_needed(self, config: ClusterConfig, *, replaced: int) -> int:
         """Return the number of members that must be there before `replaced` members give up their entries.
 
-        Partitions differ in size, so no member may get nearly full, and each replaced one needs a successor.
+        Partitions differ in size, so the estimate leaves a quarter of each limit free. Each replaced member
+        needs a successor, too.
         """
         policies = Policies(config.maps)
         fill = self.memory_bytes / (config.limits.memory_bytes_max or math.inf)

@@ -159,3 +159,5 @@ class StartProgress(WireMessage, frozen=True, tag=56):
     """The state of the member's `CounterGuard`."""
     last_run: tuple[str, ...] = ()
     """Names of the last run's dumps, from the headers that starting members have read."""
+    is_flushing: bool = False
+    """Whether the member is closing, but must finish work such as a flush before it can announce that."""

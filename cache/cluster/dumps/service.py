@@ -128,6 +128,8 @@ class Dumps:
         self.writer = writer
         self.is_closing = False
         """Whether this member was asked to stop. Other closing members then do not count on its memory."""
+        self.is_flushing = False
+        """See `StartProgress.is_flushing`."""
         self.has_given_up_start = False
         """Whether `give_up_start` has finished, even if the disk failed. `Node` then tries no second dump."""
         self._loader = loader
@@ -786,6 +788,7 @@ class Dumps:
             settled_version=self._settled_version(),
             awaited=self.folder.awaited.report(self._clock.monotonic()),
             is_closing=self.is_closing,
+            is_flushing=self.is_flushing,
             runs=history.runs,
             span=history.span,
             successors=tuple(self.folder.possible_successors()),
@@ -1017,13 +1020,11 @@ class Dumps:
 
     # -- leave -------------------------------------------------------------------------------
 
-    async def closing_members(self) -> set[MemberId]:
-        """Query the other data members, and return those that are about to leave."""
+    async def closing_members(self) -> dict[MemberId, StartProgress]:
+        """Query the other data members, and return the responses of those that are about to leave."""
         others = self._others()
         responses = zip(others, await asyncio.gather(*map(self._query, others)), strict=True)
-        return {
-            one.id for one, response in responses if response is not None and response.is_closing
-        }
+        return {one.id: response for one, response in responses if response and response.is_closing}
 
     async def until_starters_serve(self, deadline: float) -> None:
         """Wait for the members that have started together with this one.

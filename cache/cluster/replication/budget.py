@@ -72,8 +72,8 @@ class MemoryBudget:
         self.full_bytes = math.inf if limit is None else FULL_FACTOR * limit
         """Memory use above which writes are rejected."""
         self._held: Counter[MemberId] = Counter()
-        self._frozen_count: int | None = None
-        """The upper bound of `replicas_per_member` while the share is frozen."""
+        self._replicas_max: int | None = None
+        """The upper bound of `replicas_per_member` while the share has a floor."""
         self._margin = _Margin()
         self.replicas_per_member = 1
         """The largest number of replicas that any member holds."""
@@ -96,29 +96,29 @@ class MemoryBudget:
         self._held = +self._held  # Removes members without replicas.
         size = len(new.rows[0].replicas)
         is_moving = any(row.joining or len(row.replicas) != size for row in new.rows)
-        self._count_replicas()
+        self._update_share()
         member_count = max(len(self._held), 1)
         shares = MARGIN_SHARE * self.replicas_per_member / member_count
         self._margin = (
             _Margin(2 * shares, len(new.rows) / member_count) if is_moving else _Margin(shares)
         )
 
-    def freeze_share(self) -> None:
+    def set_share_floor(self) -> None:
         """Keep later tables from lowering the share, because this member is about to leave.
 
         Members that stop together announce it one by one. For a moment, the table moves all replicas to the
         last ones, which will not keep them. An eviction for that table would lose entries without need.
         """
-        self._frozen_count = self.replicas_per_member
+        self._replicas_max = self.replicas_per_member
 
-    def unfreeze_share(self) -> None:
+    def remove_share_floor(self) -> None:
         """Follow the table again, because the members that stay lack room."""
-        self._frozen_count = None
-        self._count_replicas()
+        self._replicas_max = None
+        self._update_share()
 
-    def _count_replicas(self) -> None:
+    def _update_share(self) -> None:
         most = max(self._held.values(), default=1)
-        self.expect(min(most, self._frozen_count or most))
+        self.expect(min(most, self._replicas_max or most))
 
     def expect(self, replicas_per_member: int) -> None:
         """Assume that this member holds `replicas_per_member` replicas, until the next table arrives."""

@@ -42,6 +42,7 @@ from cache.cluster.discovery.finder import Finder
 from cache.cluster.discovery.register import Register
 from cache.cluster.discovery.standbys import Standbys
 from cache.cluster.dumps import file, loading, service, writing
+from cache.cluster.dumps.footprint import Footprint
 from cache.cluster.dumps.messages import Stage
 from cache.cluster.dumps.rules import DeleteHistory
 from cache.cluster.dumps.start import Phase
@@ -2675,8 +2676,8 @@ async def test_a_full_stop_evicts_nothing_although_one_worker_announces_it_last(
     until_capacity = Leaving._until_capacity
     replication = last._services.replication
 
-    async def announce_late(leaving: Leaving, deadline: float) -> None:
-        await until_capacity(leaving, deadline)
+    async def announce_late(leaving: Leaving, footprint: Footprint, deadline: float) -> None:
+        await until_capacity(leaving, footprint, deadline)
         if leaving._replication is replication:
             await asyncio.gather(*closing)
             for ownership in list(replication.owned.values()):
@@ -2688,6 +2689,51 @@ async def test_a_full_stop_evicts_nothing_although_one_worker_announces_it_last(
     await last.close()
 
     assert len(KEYS) == await size_after_a_start(folder, limit)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("outlasts_the_wait", [False, True])
+async def test_a_full_stop_waits_for_a_slow_flush_and_evicts_nothing(
+    folder: Path, monkeypatch: pytest.MonkeyPatch, *, outlasts_the_wait: bool
+) -> None:
+    """The flushing worker would otherwise receive the whole cache."""
+    *others, slow = await five_with_more_than_one_holds(folder, "memory")
+    services, until_capacity = slow._services, Leaving._until_capacity
+    queries: list[object] = []
+    closing: list[asyncio.Future[None]] = []
+    closing_members = others[0]._services.dumps.closing_members
+
+    async def count_query() -> object:
+        queries.append(response := await closing_members())
+        return response
+
+    async def has_waited() -> bool:
+        return len(queries) >= 10 or closing[0].done()
+
+    async def flush(*_: object, **__: object) -> None:
+        closing.extend(asyncio.ensure_future(one.close()) for one in others)
+        if outlasts_the_wait:
+            await asyncio.gather(*closing)
+            for ownership in list(services.replication.owned.values()):
+                services.commits.trim(ownership, ["shop"])
+        else:
+            await eventually(has_waited, within=15.0, what="ten checks of the closing members")
+            assert [False] * 5 == [one.leaving for one in slow.members()]
+
+    async def wait_briefly(leaving: Leaving, footprint: Footprint, _: float) -> None:
+        await until_capacity(leaving, footprint, 0.0)
+
+    if outlasts_the_wait:
+        monkeypatch.setattr(Leaving, "_until_capacity", wait_briefly)
+    monkeypatch.setattr(others[0]._services.dumps, "closing_members", count_query)
+    monkeypatch.setattr(services.leaving._behind, "flush", flush)
+    for one in others:
+        one._services.dumps.is_closing = True
+    await slow.close()
+    await asyncio.gather(*closing)
+    monkeypatch.undo()
+
+    assert len(KEYS) == await size_after_a_start(folder, "memory")
 
 
 @pytest.mark.slow

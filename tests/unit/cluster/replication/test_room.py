@@ -46,18 +46,18 @@ def test_the_share_is_that_of_the_member_with_the_most_copies(
         assert (most, LIMIT / most) == (room.replicas_per_member, room.share)
 
 
-def test_no_table_lowers_a_frozen_share() -> None:
+def test_no_table_lowers_a_share_below_its_floor() -> None:
     rows = tuple(Row(1, (one,), ()) for one in MEMBERS[:2] * 2)
     even = Table(TableVersion(1, MEMBERS[0]), (), rows, {})
     uneven = Table(TableVersion(2, MEMBERS[0]), (), rows[:1] * 4, {})
     budget = MemoryBudget(LIMIT)
     budget.follow(empty_table(PARTITIONS), even)
 
-    budget.freeze_share()
+    budget.set_share_floor()
     budget.follow(even, uneven)
     assert LIMIT / 2 == budget.share
 
-    budget.unfreeze_share()
+    budget.remove_share_floor()
     assert LIMIT / 4 == budget.share
 
 
