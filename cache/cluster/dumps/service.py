@@ -126,10 +126,8 @@ class Dumps:
     ) -> None:
         self.folder = folder
         self.writer = writer
-        self.is_closing = False
-        """Whether this member was asked to stop. Other closing members then do not count on its memory."""
-        self.is_flushing = False
-        """See `StartProgress.is_flushing`."""
+        self.is_closing = self.is_flushing = False
+        """See `StartProgress`. Other closing members do not count on the memory of a closing one."""
         self.has_given_up_start = False
         """Whether `give_up_start` has finished, even if the disk failed. `Node` then tries no second dump."""
         self._loader = loader
