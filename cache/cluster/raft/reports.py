@@ -26,7 +26,7 @@ def explain_outage(host: RaftHost, name: str) -> str:
     )
     if status is None:
         voting = [one.name for one in host.directory.eligible_voters()]
-        text = f"no leader was found among {voting}; more than half of the voters have to run"
+        text = f"no leader was found, and only {voting} are alive; more than half of the voters have to run"
         if group.replica is not None:
             text += f"; this member's replica stopped: {group.replica.halted}"
         return text + remedy
