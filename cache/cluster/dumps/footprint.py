@@ -14,8 +14,8 @@ import msgspec
 from cache.cluster.config import ClusterConfig
 from cache.cluster.config.maps import Policies
 from cache.cluster.ids import MemberId
+from cache.cluster.partitions.coordinator import NEARLY_FULL
 from cache.cluster.partitions.table import Table
-from cache.cluster.replication.budget import NEARLY_FULL
 from cache.cluster.replication.replica import PartitionReplica
 
 
@@ -28,17 +28,22 @@ class Footprint(msgspec.Struct, frozen=True, array_like=True):
     maps: dict[str, tuple[float, float]] = {}
     """The entries and the bytes of each map that has bookkeeping."""
 
+    def fill(self, config: ClusterConfig) -> float:
+        """Return this size as a multiple of the limit that one member would reach first."""
+        policies = Policies(config.maps)
+        fill = self.memory_bytes / (config.limits.memory_bytes_max or math.inf)
+        for name, (count, size_bytes) in self.maps.items():
+            rules = policies.of(name)
+            fill = max(fill, count / rules.max_entries, size_bytes / rules.max_bytes)
+        return fill
+
     def members_needed(self, config: ClusterConfig, *, replaced: int) -> int:
         """Return the number of members that must be there before `replaced` members give up their entries.
 
         Partitions differ in size, so the estimate leaves a quarter of each limit free. Each replaced member
         needs a successor, too.
         """
-        policies = Policies(config.maps)
-        fill = self.memory_bytes / (config.limits.memory_bytes_max or math.inf)
-        for name, (count, size_bytes) in self.maps.items():
-            rules = policies.of(name)
-            fill = max(fill, count / rules.max_entries, size_bytes / rules.max_bytes)
+        fill = self.fill(config)
         if fill <= NEARLY_FULL or self.member_count <= config.replica_count:
             return 1
         with_room = math.ceil(fill * config.replica_count / NEARLY_FULL)

@@ -79,11 +79,14 @@ class DumpWriter:
         """Partitions held completely at some time in the leave, with the dumps that may have later writes."""
         self._written = metrics.counter("dumps.entries_written")
 
-    def measure(self) -> Footprint:
-        """Estimate the size of the cluster's entries, and keep the result for this member's dump."""
+    def footprint(self) -> Footprint:
+        """Estimate the size of the cluster's entries."""
         replication = self._replication
-        table = replication.partitions.table
-        measured = footprint_of(replication.member, table, replication.replicas)
+        return footprint_of(replication.member, replication.partitions.table, replication.replicas)
+
+    def measure(self) -> Footprint:
+        """Return `footprint`, and keep the result for this member's dump."""
+        measured = self.footprint()
         self._footprint = measured.inherit(self._folder.footprint, self._config)
         return measured
 

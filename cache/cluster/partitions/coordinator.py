@@ -7,6 +7,7 @@ Every member has a `Coordinator`, but only the member chosen by `elect` publishe
 * A new coordinator publishes a table even if no row changes. This ends the handovers of its predecessor.
 * When an owner dies, the first complete backup is promoted immediately.
 * While fewer than `replica_count` members stay, leaving members keep their replicas until they are gone.
+* Replicas span hosts and zones. That is deferred while it would make a cache evict that otherwise fits.
 * Tables form a tree. A member adopts only a descendant of its own table. A split forks the tree, and `absorb`
   joins the branches: the one that more members use is kept, and the other becomes an ancestor. The members
   of that other branch then offer their data to the owners.
@@ -14,9 +15,12 @@ Every member has a `Coordinator`, but only the member chosen by `elect` publishe
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field
+from collections import Counter
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field, replace
 from functools import cache, partial
+from itertools import chain
+from typing import Final
 
 from cache.cluster.ids import PROCESS_TAG, Address, MemberId, parse_address, tagged_hostname
 from cache.cluster.membership.members import Member
@@ -29,6 +33,12 @@ from cache.cluster.partitions.table import (
     empty_table,
     epoch_of,
 )
+
+NEARLY_FULL: Final = 0.75
+"""Fraction of a limit above which the differences between partitions may cause evictions."""
+
+RELIEF_MIN: Final = 0.1
+"""Fraction of its replicas of which a deferred spread must relieve the fullest member."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -61,6 +71,10 @@ class Coordinator:
         self.table: Table = empty_table(partition_count)
         self.version_floor = 0
         """A version that all tables of this coordinator exceed."""
+        self.measure_fill: Callable[[], float] = lambda: 0.0
+        """Returns the size of all entries without backups, as a multiple of one member's limit."""
+        self.deferred_spread: list[tuple[MemberId, ...]] | None = None
+        """The targets that span hosts and zones, while other targets replace them; see `_place`."""
         self._me = me
         self._replica_count = replica_count
         self._candidates: tuple[Candidate, ...] = ()
@@ -89,7 +103,7 @@ class Coordinator:
 
     def _discard_reports(self) -> None:
         """Discard all reports, because they do not apply to another coordinator's table."""
-        self._targets = []
+        self._targets, self.deferred_spread = [], None
         self._caught_up.clear()
         self._joining_since.clear()
         self._struck.clear()
@@ -171,9 +185,10 @@ class Coordinator:
 
     def unsettled(self) -> int:
         """Count the partitions whose holders differ from their targets."""
+        targets = self.deferred_spread or self._targets
         return sum(
             bool(target) and (row.replicas[: len(target)] != target or bool(row.joining))
-            for target, row in zip(self._targets, self.table.rows, strict=False)
+            for target, row in zip(targets, self.table.rows, strict=False)
         )
 
     def _retarget(self, members: Sequence[Member]) -> None:
@@ -185,11 +200,34 @@ class Coordinator:
         if candidates == self._candidates and self._targets:
             return
         previous = self._targets or [row.replicas + row.joining for row in self.table.rows]
-        self._candidates = candidates
+        self._candidates, self.deferred_spread = candidates, None
         if candidates:
-            self._targets = assign(previous, candidates, self._replica_count)
+            self._place(previous)
         else:  # Everybody is leaving: data stays where it is.
             self._targets = [() for _ in self.table.rows]
+
+    def _place(self, previous: Sequence[Sequence[MemberId]]) -> None:
+        """Set the targets. Ignore hosts and zones if only that prevents an eviction.
+
+        Workers start and stop one by one. Of two hosts, the first or last worker of one would get a replica
+        of every partition, and the whole cache would have to shrink to that worker's limit.
+        """
+        spread = self._targets = assign(previous, self._candidates, self._replica_count)
+        if (most := _most_replicas(spread)) <= _most_replicas(previous):
+            return
+        partition_fill = self.measure_fill() / len(spread)
+        if most * partition_fill <= NEARLY_FULL:
+            return
+        anywhere = [replace(one, host=None, zone=None) for one in self._candidates]
+        even = assign(previous, anywhere, self._replica_count)
+        if _most_replicas(even) <= min((1 - RELIEF_MIN) * most, 1 / partition_fill):
+            self._targets, self.deferred_spread = even, spread
+
+    def spread_now(self) -> bool:
+        """Aim for the deferred spread although it may cause evictions; return whether there was one."""
+        spread, self.deferred_spread = self.deferred_spread, None
+        self._targets = spread or self._targets
+        return spread is not None
 
     def _next_rows(
         self, live: dict[MemberId, Member], version: int
@@ -330,6 +368,11 @@ class Coordinator:
             for member in joining:
                 since.setdefault((partition, member), table.id.version)
         self._caught_up = {pair: None for pair in self._caught_up if pair in since}
+
+
+def _most_replicas(rows: Iterable[Sequence[MemberId]]) -> int:
+    """Return the largest number of replicas that one member has in `rows`."""
+    return max(Counter(chain.from_iterable(rows)).values(), default=0)
 
 
 def elect(members: Sequence[Member]) -> Member | None:

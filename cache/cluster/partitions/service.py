@@ -94,6 +94,9 @@ BATCH_INTERVAL: Final = 0.005
 COMPARE_INTERVAL: Final = 1.0
 """Seconds between two comparisons of a member's table with the coordinator's."""
 
+SPREAD_DELAY: Final = 60.0
+"""Seconds for which replicas may share a host or zone to prevent evictions; see `Coordinator._place`."""
+
 RELEASE_WAIT: Final = 0.5
 """Seconds for which the next table waits for releases, unless a member has joined or died."""
 
@@ -175,6 +178,7 @@ class PartitionService:
         self._updates = _TableUpdates()
         self._decoded: dict[TableId, Table] = {}
         self._releasing: dict[MemberId, None] = {}
+        self._spreading: asyncio.Task[None] | None = None
         self._refreshing: FutureWaiters[None] | None = None
         self._tables_adopted = metrics.counter("partitions.tables_adopted")
         self._partitions_lost = metrics.counter("partitions.lost")
@@ -200,6 +204,10 @@ class PartitionService:
     def set_releaser(self, releaser: Releaser) -> None:
         """Set the function that stops serving partitions and returns those that are ready to move."""
         self._releaser = releaser
+
+    def set_fill_gauge(self, measure_fill: Callable[[], float]) -> None:
+        """Set `Coordinator.measure_fill`."""
+        self._coordinator.measure_fill = measure_fill
 
     def start(self) -> None:
         """Start following the coordinator, and coordinate whenever this member is elected."""
@@ -804,12 +812,32 @@ class PartitionService:
         if plan.table is not None:
             self._announce(old)
         self._push_to_all(members)
+        self._limit_deferral()
         for owner, partitions in plan.releases.items():
             if owner not in self._releasing:
                 self._releasing[owner] = None
                 self._scope.spawn(
                     self._release(owner, partitions[:RELEASE_BATCH]), name=f"release.{owner}"
                 )
+
+    def _limit_deferral(self) -> None:
+        """Start or cancel the timer of a deferred spread. Further changes of members do not extend it."""
+        if self._coordinator.deferred_spread is None:
+            if self._spreading is not None:
+                self._spreading.cancel()
+            self._spreading = None
+        elif self._spreading is None or self._spreading.done():
+            self._spreading = self._scope.spawn(self._spread_later(), name="spread_later")
+
+    async def _spread_later(self) -> None:
+        await asyncio.sleep(SPREAD_DELAY)
+        if self.coordinator_id() == self._me and self._coordinator.spread_now():
+            logger.warning(
+                "partitions.uneven_hosts: entries may be evicted, because one host or zone has had too few"
+                " members for its replicas for %.0f s. Start its other workers, or raise their limits",
+                SPREAD_DELAY,
+            )
+            self._wake.set()
 
     def _must_defer_table(self, members: list[Member]) -> bool:
         """Return whether a new table could replace the entries of members that do not respond yet."""

@@ -12,6 +12,7 @@ from cache.cluster.config import LimitsConfig
 from cache.cluster.config.maps import MapPolicy
 from cache.cluster.maps.messages import Outcomes, SetMany
 from cache.cluster.node import Node
+from cache.cluster.partitions.service import SPREAD_DELAY
 from cache.cluster.replication.entries import ENTRY_BYTES, Entry
 from cache.cluster.replication.operations import KEPT_SECONDS
 from cache.cluster.replication.replica import PartitionReplica
@@ -353,6 +354,32 @@ async def test_survivors_return_to_the_limit_without_a_write(cluster: TestCluste
 
     held = [_node(cluster, index).stats().readings["replication.bytes"] for index in range(2)]
     assert LIMIT / 2 < held[0] == held[1] <= LIMIT
+
+
+@pytest.mark.sim
+@pytest.mark.parametrize("workers", [1, 4])
+def test_the_first_worker_of_a_returning_host_does_not_shrink_the_cache(
+    workers: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    """It would get a replica of every partition. If it stays alone, the safety of the host comes first."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        pages = cluster.member(0).map("m")
+        await pages.set_many(dict.fromkeys(range(300), VALUE))
+        for _ in range(workers):
+            await cluster.add_member(host="b")
+            await cluster.sleep(10.0)
+            assert 300 == await pages.size()
+        await cluster.sleep(SPREAD_DELAY)
+
+        assert (workers == 4) == (300 == await pages.size())
+        on_a = {member.id for member in cluster.members[:4]}
+        rows = _node(cluster, 0)._services.partitions.table.rows
+        assert {1} == {len(on_a.intersection(row.replicas)) for row in rows}
+
+    run_cluster(scenario, size=4, partition_count=32, limits=ROOM, host="a")
+
+    assert (workers == 1) == caplog.text.count("partitions.uneven_hosts")
 
 
 TINY = LimitsConfig(memory_bytes_max=16_384, value_bytes_max=2000)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import Counter
+
 import pytest
 
 from cache.cluster.ids import PROCESS_TAG, Address, MemberId
@@ -493,3 +495,53 @@ def test_a_script_on_loopback_keeps_cloned_hosts_apart() -> None:
     first, sibling, other, _ = _failure_domains(members)
 
     assert first == sibling != other
+
+
+# -- hosts with too little memory ------------------------------------------------------------
+
+
+def after_a_join_on_a_second_host(fill: float, workers: int) -> Coordinator:
+    """Four workers of one host have 20 partitions, and `workers` of another host join."""
+    members = [
+        Member(id=MemberId(f"m{number}#1"), address=Address("h:1"), host=f"host-{number // 4}")
+        for number in range(4 + workers)
+    ]
+    coordinator = Coordinator(members[0].id, partition_count=20, replica_count=2)
+    coordinator.measure_fill = lambda: fill
+    for count in range(4, len(members) + 1):
+        coordinator.advance(members[:count])
+    return coordinator
+
+
+def most_replicas(coordinator: Coordinator) -> int:
+    return max(Counter(member for row in coordinator._targets for member in row).values())
+
+
+@pytest.mark.parametrize(
+    ("fill", "workers", "most", "is_deferred"),
+    [
+        (0.75, 1, 20, False),
+        (1.5, 1, 8, True),
+        (1.5, 2, 10, False),
+        (1.9, 2, 7, True),
+        (1.9, 4, 5, False),
+        (2.6, 1, 20, False),
+    ],
+)
+def test_replicas_share_a_host_only_if_that_prevents_an_eviction(
+    fill: float, workers: int, most: int, *, is_deferred: bool
+) -> None:
+    coordinator = after_a_join_on_a_second_host(fill, workers)
+
+    assert most == most_replicas(coordinator)
+    assert is_deferred == (coordinator.deferred_spread is not None)
+
+
+def test_a_deferred_spread_counts_as_unsettled_and_can_be_enforced() -> None:
+    coordinator = after_a_join_on_a_second_host(1.5, 1)
+    assert 20 == coordinator.unsettled()
+
+    assert coordinator.spread_now()
+
+    assert 20 == most_replicas(coordinator)
+    assert not coordinator.spread_now()
