@@ -103,7 +103,7 @@ class _Stop:
         if is_flagged or wait_readable(self.pipe, timeout=0):
             supervisor.note_stop()
         elif IS_TAP_SAFE or threading.current_thread() is not threading.main_thread():
-            # An unsafe tap is worth its risk only for a member outside the main thread.
+            # A tap that can crash Python is worth that risk only for a member outside the main thread.
             self.connect_pipe()
         return supervisor.is_stop_out_of_time()
 

@@ -14,8 +14,8 @@ import msgspec
 from cache.cluster.config import ClusterConfig
 from cache.cluster.config.maps import Policies
 from cache.cluster.ids import MemberId
-from cache.cluster.partitions.coordinator import NEARLY_FULL
 from cache.cluster.partitions.table import Table
+from cache.cluster.replication.budget import NEARLY_FULL
 from cache.cluster.replication.replica import PartitionReplica
 
 

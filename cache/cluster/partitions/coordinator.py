@@ -7,7 +7,7 @@ Every member has a `Coordinator`, but only the member chosen by `elect` publishe
 * A new coordinator publishes a table even if no row changes. This ends the handovers of its predecessor.
 * When an owner dies, the first complete backup is promoted immediately.
 * While fewer than `replica_count` members stay, leaving members keep their replicas until they are gone.
-* Replicas span hosts and zones. That is deferred while it would make a cache evict that otherwise fits.
+* Replicas span hosts and zones. That is deferred while it would take a member over its limit.
 * Tables form a tree. A member adopts only a descendant of its own table. A split forks the tree, and `absorb`
   joins the branches: the one that more members use is kept, and the other becomes an ancestor. The members
   of that other branch then offer their data to the owners.
@@ -34,11 +34,8 @@ from cache.cluster.partitions.table import (
     epoch_of,
 )
 
-NEARLY_FULL: Final = 0.75
-"""Fraction of a limit above which the differences between partitions may cause evictions."""
-
 RELIEF_MIN: Final = 0.1
-"""Fraction of its replicas of which a deferred spread must relieve the fullest member."""
+"""A spread is deferred only if the fullest member then holds at least this fraction fewer replicas."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -192,11 +189,7 @@ class Coordinator:
         )
 
     def _retarget(self, members: Sequence[Member]) -> None:
-        takers = [member for member in members if not member.leaving and member.holds_data]
-        candidates = tuple(
-            Candidate(id=member.id, weight=member.weight, host=domain, zone=member.zone)
-            for member, domain in zip(takers, _failure_domains(takers), strict=True)
-        )
+        candidates = _candidates(members)
         if candidates == self._candidates and self._targets:
             return
         previous = self._targets or [row.replicas + row.joining for row in self.table.rows]
@@ -207,7 +200,7 @@ class Coordinator:
             self._targets = [() for _ in self.table.rows]
 
     def _place(self, previous: Sequence[Sequence[MemberId]]) -> None:
-        """Set the targets. Ignore hosts and zones if only that prevents an eviction.
+        """Set the targets. Ignore hosts and zones if they take a member over its limit without need.
 
         Workers start and stop one by one. Of two hosts, the first or last worker of one would get a replica
         of every partition, and the whole cache would have to shrink to that worker's limit.
@@ -215,12 +208,11 @@ class Coordinator:
         spread = self._targets = assign(previous, self._candidates, self._replica_count)
         if (most := _most_replicas(spread)) <= _most_replicas(previous):
             return
-        partition_fill = self.measure_fill() / len(spread)
-        if most * partition_fill <= NEARLY_FULL:
+        if most * self.measure_fill() <= len(spread):
             return
         anywhere = [replace(one, host=None, zone=None) for one in self._candidates]
         even = assign(previous, anywhere, self._replica_count)
-        if _most_replicas(even) <= min((1 - RELIEF_MIN) * most, 1 / partition_fill):
+        if _most_replicas(even) <= (1 - RELIEF_MIN) * most:
             self._targets, self.deferred_spread = even, spread
 
     def spread_now(self) -> bool:
@@ -368,6 +360,27 @@ class Coordinator:
             for member in joining:
                 since.setdefault((partition, member), table.id.version)
         self._caught_up = {pair: None for pair in self._caught_up if pair in since}
+
+
+def _candidates(members: Sequence[Member]) -> tuple[Candidate, ...]:
+    takers = [member for member in members if not member.leaving and member.holds_data]
+    return tuple(
+        Candidate(id=member.id, weight=member.weight, host=domain, zone=member.zone)
+        for member, domain in zip(takers, _failure_domains(takers), strict=True)
+    )
+
+
+def is_spread(table: Table, members: Sequence[Member], replica_count: int) -> bool:
+    """Return whether the holders of each partition span as many hosts and zones as they can."""
+    candidates = _candidates([member for member in members if member.id in table.addresses])
+    rows = dict.fromkeys(table.rows)
+    hosts = {one.id: (one.zone, one.host or one.id) for one in candidates}
+    zones = {one.id: (one.zone, "") for one in candidates}
+    for places in (hosts, zones):
+        needed = min(replica_count, len(set(places.values())))
+        if any(len({places[one] for one in row.holders if one in places}) < needed for row in rows):
+            return False
+    return True
 
 
 def _most_replicas(rows: Iterable[Sequence[MemberId]]) -> int:

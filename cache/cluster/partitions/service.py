@@ -25,7 +25,7 @@ from cache.cluster.config import ClusterConfig
 from cache.cluster.ids import Address, MemberId, parse_address
 from cache.cluster.membership.members import Member, MemberState, quorum_count
 from cache.cluster.membership.service import MembershipService
-from cache.cluster.partitions.coordinator import Coordinator, elect
+from cache.cluster.partitions.coordinator import Coordinator, elect, is_spread
 from cache.cluster.partitions.messages import (
     CaughtUp,
     CheckTable,
@@ -179,6 +179,8 @@ class PartitionService:
         self._decoded: dict[TableId, Table] = {}
         self._releasing: dict[MemberId, None] = {}
         self._spreading: asyncio.Task[None] | None = None
+        self._spread_due: float | None = -math.inf
+        """The end of any deferral, or None while the table is spread. A new member assumes that it is due."""
         self._refreshing: FutureWaiters[None] | None = None
         self._tables_adopted = metrics.counter("partitions.tables_adopted")
         self._partitions_lost = metrics.counter("partitions.lost")
@@ -451,6 +453,7 @@ class PartitionService:
         self._wake.set()  # If this member coordinates, it continues from this table.
 
     def _announce(self, old: Table) -> None:
+        self._follow_spread()
         new = self.table
         self._tables_adopted.add()
         if old.id.version:  # A member that just joined did not witness what was lost before.
@@ -821,7 +824,7 @@ class PartitionService:
                 )
 
     def _limit_deferral(self) -> None:
-        """Start or cancel the timer of a deferred spread. Further changes of members do not extend it."""
+        """Start or cancel the timer of a deferred spread."""
         if self._coordinator.deferred_spread is None:
             if self._spreading is not None:
                 self._spreading.cancel()
@@ -829,13 +832,23 @@ class PartitionService:
         elif self._spreading is None or self._spreading.done():
             self._spreading = self._scope.spawn(self._spread_later(), name="spread_later")
 
+    def _follow_spread(self) -> None:
+        """Record when a deferral must end. Every member does so, because it may become the coordinator."""
+        if is_spread(self.table, self._membership.members(), self.replica_count()):
+            self._spread_due = None
+        elif self._spread_due is None:
+            self._spread_due = asyncio.get_running_loop().time() + SPREAD_DELAY
+
     async def _spread_later(self) -> None:
-        await asyncio.sleep(SPREAD_DELAY)
+        logger.info("partitions.spread_deferred: replicas share a host or zone, to avoid evictions")
+        now = asyncio.get_running_loop().time()
+        await asyncio.sleep(
+            SPREAD_DELAY if self._spread_due is None else max(0, self._spread_due - now)
+        )
         if self.coordinator_id() == self._me and self._coordinator.spread_now():
             logger.warning(
-                "partitions.uneven_hosts: entries may be evicted, because one host or zone has had too few"
-                " members for its replicas for %.0f s. Start its other workers, or raise their limits",
-                SPREAD_DELAY,
+                "partitions.uneven_hosts: entries may be evicted, because one host or zone still has too"
+                " few members for its replicas. Start its other workers, or raise their limits"
             )
             self._wake.set()
 

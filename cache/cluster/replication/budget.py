@@ -23,7 +23,6 @@ from typing import Final, NamedTuple
 from cache.cluster.config.maps import Policies
 from cache.cluster.hlc import creation_timestamp
 from cache.cluster.ids import MemberId
-from cache.cluster.partitions.coordinator import NEARLY_FULL
 from cache.cluster.partitions.table import Table
 from cache.cluster.replication.messages import KeyVersion
 from cache.cluster.replication.replica import PartitionReplica
@@ -40,6 +39,9 @@ MARGIN_SHARE: Final = 0.25
 
 It doubles while partitions move, because the largest partitions move last and so share pools.
 """
+
+NEARLY_FULL: Final = 0.75
+"""Fraction of a limit above which the differences between partitions may cause evictions."""
 
 FULL_FACTOR: Final = 1.5
 """Multiple of the limit above which writes are rejected, because eviction does not keep up."""

@@ -382,6 +382,22 @@ def test_the_first_worker_of_a_returning_host_does_not_shrink_the_cache(
     assert (workers == 1) == caplog.text.count("partitions.uneven_hosts")
 
 
+@cluster_test("simulated", size=4, partition_count=32, limits=ROOM, host="a")
+async def test_new_coordinators_do_not_extend_the_time_for_which_replicas_share_a_host(
+    cluster: TestCluster,
+) -> None:
+    await cluster.member(0).map("m").set_many(dict.fromkeys(range(300), VALUE))
+    lone = await cluster.add_member(host="b")
+    for oldest in range(2):
+        await cluster.sleep(0.6 * SPREAD_DELAY)
+        await cluster.add_member(host="a")
+        await cluster.remove_member(oldest)
+    await cluster.sleep(5.0)
+
+    rows = _node(cluster, 2)._services.partitions.table.rows
+    assert all(lone.id in row.replicas for row in rows)
+
+
 TINY = LimitsConfig(memory_bytes_max=16_384, value_bytes_max=2000)
 BEHIND = {"m": StoreConfig(store=RecordingStore(), write="behind")}
 

@@ -520,15 +520,15 @@ def most_replicas(coordinator: Coordinator) -> int:
 @pytest.mark.parametrize(
     ("fill", "workers", "most", "is_deferred"),
     [
-        (0.75, 1, 20, False),
+        (1.0, 1, 20, False),
         (1.5, 1, 8, True),
         (1.5, 2, 10, False),
-        (1.9, 2, 7, True),
-        (1.9, 4, 5, False),
-        (2.6, 1, 20, False),
+        (2.1, 2, 7, True),
+        (2.1, 4, 5, False),
+        (2.6, 1, 8, True),
     ],
 )
-def test_replicas_share_a_host_only_if_that_prevents_an_eviction(
+def test_replicas_share_a_host_only_if_a_spread_would_exceed_a_limit(
     fill: float, workers: int, most: int, *, is_deferred: bool
 ) -> None:
     coordinator = after_a_join_on_a_second_host(fill, workers)
