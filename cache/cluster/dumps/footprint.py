@@ -7,6 +7,7 @@ members are there to take them. The memory limit and the limits of maps count al
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Mapping
 
 import msgspec
@@ -14,6 +15,7 @@ import msgspec
 from cache.cluster.config import ClusterConfig
 from cache.cluster.config.maps import Policies
 from cache.cluster.ids import MemberId
+from cache.cluster.partitions.coordinator import RELIEF_MIN
 from cache.cluster.partitions.table import Table
 from cache.cluster.replication.budget import NEARLY_FULL
 from cache.cluster.replication.replica import PartitionReplica
@@ -48,6 +50,16 @@ class Footprint(msgspec.Struct, frozen=True, array_like=True):
             return 1
         with_room = math.ceil(fill * config.replica_count / NEARLY_FULL)
         return min(self.member_count, max(replaced, with_room))
+
+    def overloads_one(self, table: Table, config: ClusterConfig) -> bool:
+        """Return whether `table` takes a member over its limit by giving it more replicas than the others.
+
+        That happens to the first worker of a host, because the replicas of a partition span the hosts.
+        """
+        held = Counter(holder for row in table.rows for holder in row.holders)
+        most = max(held.values(), default=0)
+        is_uneven = held.total() < (1 - RELIEF_MIN) * most * len(held)
+        return is_uneven and most * self.fill(config) > len(table.rows)
 
     def inherit(self, loaded: Footprint, config: ClusterConfig) -> Footprint:
         """Return the footprint for the dump of a cluster that has loaded dumps with the footprint `loaded`.

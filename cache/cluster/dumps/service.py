@@ -275,7 +275,7 @@ class Dumps:
         needed, table = self.folder.members_needed(), self._replication.partitions.table
         replica_count = self._replication.partitions.replica_count()
         return needed == 1 or (
-            len(self._others()) + 1 >= needed
+            not self._is_short_of_members()
             and self._settled_version() != UNSETTLED
             and all(len(row.replicas) <= replica_count for row in table.rows)
         )
@@ -283,7 +283,17 @@ class Dumps:
     def _lacks_members(self) -> bool:
         """Return whether the found dumps need more members than the starting cluster has."""
         is_join = self._start is not None and self._start.is_ordinary_join
-        return not is_join and len(self._others()) + 1 < self.folder.members_needed()
+        return not is_join and self._is_short_of_members()
+
+    def _is_short_of_members(self) -> bool:
+        """Return whether the cluster or one of its hosts has too few members for the found dumps."""
+        needed, table = self.folder.members_needed(), self._replication.partitions.table
+        return len(self._others()) + 1 < needed or (
+            needed > 1
+            and any(
+                one.header.footprint.overloads_one(table, self._config) for one in self.folder.found
+            )
+        )
 
     def _is_late(self) -> bool:
         """Return whether a start in progress no longer waits for absent processes and hosts."""

@@ -4,6 +4,8 @@ import pytest
 
 from cache.cluster import ClusterConfig, LimitsConfig
 from cache.cluster.dumps.footprint import Footprint
+from cache.cluster.ids import MemberId
+from cache.cluster.partitions.table import Row, Table, TableVersion
 
 LIMIT = 64 << 20
 
@@ -25,3 +27,17 @@ def test_a_single_member_waits_for_a_successor_if_the_others_would_be_nearly_ful
     config = ClusterConfig(limits=LimitsConfig(memory_bytes_max=LIMIT))
 
     assert needed == Footprint(4, fill * LIMIT).members_needed(config, replaced=1)
+
+
+@pytest.mark.parametrize(
+    ("backups", "fill", "overloads"), [("cc", 1.0, False), ("cc", 1.1, True), ("cd", 2.2, False)]
+)
+def test_the_only_worker_of_a_host_is_overloaded_if_the_cache_exceeds_its_limit(
+    backups: str, fill: float, *, overloads: bool
+) -> None:
+    """An even table gives no reason to wait for further members, however full they get."""
+    config = ClusterConfig(limits=LimitsConfig(memory_bytes_max=LIMIT))
+    rows = tuple(Row(1, (MemberId(a), MemberId(b)), ()) for a, b in zip("ab", backups, strict=True))
+    table = Table(TableVersion(1, MemberId("a")), (), rows, {})
+
+    assert overloads == Footprint(3, fill * LIMIT).overloads_one(table, config)
