@@ -50,7 +50,9 @@ class NodeStats:
     migrating: int
     """Partitions in the cluster with a replica that is being filled."""
     unsettled: int
-    """Owned partitions whose replicas are being compared; on the coordinator, also those still to move."""
+    """Owned partitions whose replicas are being compared, and those in the cluster that must still spread
+    over hosts or zones. The coordinator counts all that are still to move.
+    """
     orphans: int
     """Partitions held here that are still to be handed to their owner."""
     awaiting_dumps: int

@@ -370,17 +370,20 @@ def _candidates(members: Sequence[Member]) -> tuple[Candidate, ...]:
     )
 
 
-def is_spread(table: Table, members: Sequence[Member], replica_count: int) -> bool:
-    """Return whether the holders of each partition span as many hosts and zones as they can."""
+def count_unspread(table: Table, members: Sequence[Member], replica_count: int) -> int:
+    """Count the partitions whose holders span fewer hosts or zones than they could."""
     candidates = _candidates([member for member in members if member.id in table.addresses])
-    rows = dict.fromkeys(table.rows)
     hosts = {one.id: (one.zone, one.host or one.id) for one in candidates}
     zones = {one.id: (one.zone, "") for one in candidates}
-    for places in (hosts, zones):
-        needed = min(replica_count, len(set(places.values())))
-        if any(len({places[one] for one in row.holders if one in places}) < needed for row in rows):
-            return False
-    return True
+    levels = [(places, min(replica_count, len(set(places.values())))) for places in (hosts, zones)]
+
+    def is_spread(row: Row) -> bool:
+        return all(
+            len({places[one] for one in row.holders if one in places}) >= needed
+            for places, needed in levels
+        )
+
+    return sum(count for row, count in Counter(table.rows).items() if not is_spread(row))
 
 
 def _most_replicas(rows: Iterable[Sequence[MemberId]]) -> int:

@@ -25,7 +25,7 @@ from cache.cluster.config import ClusterConfig
 from cache.cluster.ids import Address, MemberId, parse_address
 from cache.cluster.membership.members import Member, MemberState, quorum_count
 from cache.cluster.membership.service import MembershipService
-from cache.cluster.partitions.coordinator import Coordinator, elect, is_spread
+from cache.cluster.partitions.coordinator import Coordinator, count_unspread, elect
 from cache.cluster.partitions.messages import (
     CaughtUp,
     CheckTable,
@@ -308,8 +308,12 @@ class PartitionService:
         return self._config.replica_count if elected is None else elected.replica_count
 
     def unsettled(self) -> int:
-        """Count the partitions that still have to move, or return 0 if this member is not coordinating."""
-        return self._coordinator.unsettled() if self.coordinator_id() == self._me else 0
+        """Count the partitions that still have to move. Other members than the coordinator see only some."""
+        is_coordinator = self.coordinator_id() == self._me
+        return self._coordinator.unsettled() if is_coordinator else self._count_unspread()
+
+    def _count_unspread(self) -> int:
+        return count_unspread(self.table, self._membership.members(), self.replica_count())
 
     # -- reports from owners -----------------------------------------------------------------
 
@@ -834,7 +838,7 @@ class PartitionService:
 
     def _follow_spread(self) -> None:
         """Record when a deferral must end. Every member does so, because it may become the coordinator."""
-        if is_spread(self.table, self._membership.members(), self.replica_count()):
+        if not self._count_unspread():
             self._spread_due = None
         elif self._spread_due is None:
             self._spread_due = asyncio.get_running_loop().time() + SPREAD_DELAY

@@ -388,6 +388,8 @@ async def test_new_coordinators_do_not_extend_the_time_for_which_replicas_share_
 ) -> None:
     await cluster.member(0).map("m").set_many(dict.fromkeys(range(300), VALUE))
     lone = await cluster.add_member(host="b")
+    await cluster.sleep(5.0)
+    assert all(_node(cluster, index).stats().unsettled for index in range(5)), "`cache ready` waits"
     for oldest in range(2):
         await cluster.sleep(0.6 * SPREAD_DELAY)
         await cluster.add_member(host="a")
