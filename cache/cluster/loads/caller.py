@@ -328,7 +328,9 @@ class OwnerAttempt(Attempt):
     def _release(self, packed_error: bytes | None) -> None:
         outcome = LoadOutcome.NOTHING if packed_error is None else LoadOutcome.ERROR
         request = EndLoad(*self._lease, outcome, packed_error or b"", 0.0, self._grant.epoch)
-        self._router.notify_owner(self._partition, request)
+        # A late error would reach the caller's next load, and the retries of waiters would flood a slow link.
+        retries = packed_error is None and self._grant.turn == LOAD_YOURS
+        self._router.notify_owner(self._partition, request, retries=retries)
 
 
 def _limit_before_lease(access: MapAccess, factory: Factory[Any]) -> RequestLimit:
