@@ -179,8 +179,8 @@ class PartitionService:
         self._decoded: dict[TableId, Table] = {}
         self._releasing: dict[MemberId, None] = {}
         self._spreading: asyncio.Task[None] | None = None
-        self._spread_due: float | None = -math.inf
-        """The end of any deferral, or None while the table is spread. A new member assumes that it is due."""
+        self._spread_due: float | None = None
+        """The end of any deferral, or None while the table is spread."""
         self._refreshing: FutureWaiters[None] | None = None
         self._tables_adopted = metrics.counter("partitions.tables_adopted")
         self._partitions_lost = metrics.counter("partitions.lost")
@@ -308,7 +308,7 @@ class PartitionService:
         return self._config.replica_count if elected is None else elected.replica_count
 
     def unsettled(self) -> int:
-        """Count the partitions that still have to move. Other members than the coordinator see only some."""
+        """Count the partitions that still have to move. Only the coordinator knows all of them."""
         is_coordinator = self.coordinator_id() == self._me
         return self._coordinator.unsettled() if is_coordinator else self._count_unspread()
 

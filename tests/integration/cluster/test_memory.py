@@ -400,6 +400,21 @@ async def test_new_coordinators_do_not_extend_the_time_for_which_replicas_share_
     assert all(lone.id in row.replicas for row in rows)
 
 
+@cluster_test("simulated", size=4, partition_count=32, limits=ROOM, host="a")
+async def test_a_coordinator_that_joined_while_replicas_shared_a_host_lets_that_continue(
+    cluster: TestCluster,
+) -> None:
+    """One host boots while the other reloads."""
+    await cluster.member(0).map("m").set_many(dict.fromkeys(range(300), VALUE))
+    lone = await cluster.add_member(host="b")
+    for oldest in range(4):
+        await cluster.add_member(host="a")
+        await cluster.remove_member(oldest)
+    await cluster.sleep(10.0)
+
+    assert 300 == await lone.map("m").size()
+
+
 TINY = LimitsConfig(memory_bytes_max=16_384, value_bytes_max=2000)
 BEHIND = {"m": StoreConfig(store=RecordingStore(), write="behind")}
 
