@@ -29,6 +29,8 @@ class Footprint(msgspec.Struct, frozen=True, array_like=True):
     memory_bytes: float = 0.0
     maps: dict[str, tuple[float, float]] = {}
     """The entries and the bytes of each map that has bookkeeping."""
+    replicas_max: int = 0
+    """The largest number of replicas that one member holds; 0 if that is unknown."""
 
     def fill(self, config: ClusterConfig) -> float:
         """Return this size as a multiple of the limit that one member would reach first."""
@@ -55,11 +57,12 @@ class Footprint(msgspec.Struct, frozen=True, array_like=True):
         """Return whether `table` takes a member over its limit by giving it more replicas than the others.
 
         That happens to the first worker of a host, because the replicas of a partition span the hosts.
+        A member that is no fuller than before does not count, because the hosts may always be unequal.
         """
         held = Counter(holder for row in table.rows for holder in row.holders)
         most = max(held.values(), default=0)
         is_uneven = held.total() < (1 - RELIEF_MIN) * most * len(held)
-        return is_uneven and most * self.fill(config) > len(table.rows)
+        return is_uneven and most > self.replicas_max and most * self.fill(config) > len(table.rows)
 
     def inherit(self, loaded: Footprint, config: ClusterConfig) -> Footprint:
         """Return the footprint for the dump of a cluster that has loaded dumps with the footprint `loaded`.
@@ -87,5 +90,6 @@ def footprint_of(
                 count + bookkeeping.live * scale,
                 size_bytes + bookkeeping.size_bytes * scale,
             )
-    holders = {holder for row in table.rows for holder in row.replicas}
-    return Footprint(len(holders), sum(one.memory_bytes for one in complete) * scale, maps)
+    counts = Counter(holder for row in table.rows for holder in row.replicas)
+    memory_bytes = sum(one.memory_bytes for one in complete) * scale
+    return Footprint(len(counts), memory_bytes, maps, max(counts.values(), default=0))

@@ -200,7 +200,7 @@ class Coordinator:
             self._targets = [() for _ in self.table.rows]
 
     def _place(self, previous: Sequence[Sequence[MemberId]]) -> None:
-        """Set the targets. Ignore hosts and zones if they take a member over its limit without need.
+        """Set the targets. Ignore hosts and zones if a spread would overfill a member.
 
         Workers start and stop one by one. Of two hosts, the first or last worker of one would get a replica
         of every partition, and the whole cache would have to shrink to that worker's limit.

@@ -41,3 +41,4 @@ def test_the_only_worker_of_a_host_is_overloaded_if_the_cache_exceeds_its_limit(
     table = Table(TableVersion(1, MemberId("a")), (), rows, {})
 
     assert overloads == Footprint(3, fill * LIMIT).overloads_one(table, config)
+    assert not Footprint(3, fill * LIMIT, replicas_max=2).overloads_one(table, config)
