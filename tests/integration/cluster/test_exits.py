@@ -36,7 +36,7 @@ threading.Event().wait()
 """
 
 HALF_IMPORTED: Final = """
-import importlib.util
+import concurrent.futures.process, importlib.util  # A real import would wait for the other thread.
 
 names = ["multiprocessing" + part for part in ("", ".pool", ".process", ".util")]
 for spec in [importlib.util.find_spec(name) for name in names]:
