@@ -21,6 +21,7 @@ from cache.cluster.wire.messages import NEVER
 from cache.codec import encode_key
 from cache.errors import OverloadedError
 from cache.testing import TestCluster, cluster_test, run_cluster
+from cache.testing.members import MemberHandle
 from cache.testing.store import RecordingStore
 from tests.integration.inside import node_of, run_on
 from tests.integration.waiting import equal_copies
@@ -382,12 +383,17 @@ def test_the_first_worker_of_a_returning_host_does_not_shrink_the_cache(
     assert (workers == 1) == caplog.text.count("partitions.uneven_hosts")
 
 
+async def _overloaded_lone_worker(cluster: TestCluster) -> MemberHandle:
+    """Store more than one member can hold, and start the first worker of a second host."""
+    await cluster.member(0).map("m").set_many(dict.fromkeys(range(300), VALUE))
+    return await cluster.add_member(host="b")
+
+
 @cluster_test("simulated", size=4, partition_count=32, limits=ROOM, host="a")
 async def test_new_coordinators_do_not_extend_the_time_for_which_replicas_share_a_host(
     cluster: TestCluster,
 ) -> None:
-    await cluster.member(0).map("m").set_many(dict.fromkeys(range(300), VALUE))
-    lone = await cluster.add_member(host="b")
+    lone = await _overloaded_lone_worker(cluster)
     await cluster.sleep(5.0)
     assert all(_node(cluster, index).stats().unsettled for index in range(5)), "`cache ready` waits"
     for oldest in range(2):
@@ -405,8 +411,7 @@ async def test_a_coordinator_that_joined_while_replicas_shared_a_host_lets_that_
     cluster: TestCluster,
 ) -> None:
     """One host boots while the other reloads."""
-    await cluster.member(0).map("m").set_many(dict.fromkeys(range(300), VALUE))
-    lone = await cluster.add_member(host="b")
+    lone = await _overloaded_lone_worker(cluster)
     for oldest in range(4):
         await cluster.add_member(host="a")
         await cluster.remove_member(oldest)

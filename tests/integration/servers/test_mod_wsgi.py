@@ -11,7 +11,6 @@ import sys
 import tempfile
 from collections.abc import AsyncIterator, Iterator
 from contextlib import suppress
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
@@ -19,6 +18,7 @@ import aiohttp
 import pytest
 
 import cache
+from tests.integration.servers.running import RunningServer
 from tests.integration.waiting import eventually
 from tests.ports import free_port
 
@@ -92,20 +92,8 @@ def application(request, start_response):
 """
 
 
-@dataclass(frozen=True)
-class Apache:
+class Apache(RunningServer):
     """A running Apache and its client."""
-
-    process: asyncio.subprocess.Process
-    session: aiohttp.ClientSession
-    folder: Path
-
-    async def post(self, path: str) -> str | None:
-        """Return the response, or None if the server dropped the request."""
-        with suppress(aiohttp.ClientError):
-            async with self.session.post(path) as response:
-                return await response.text()
-        return None
 
     async def until_started(self, times: int) -> None:
         async def has_started() -> bool:

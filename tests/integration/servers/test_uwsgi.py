@@ -12,7 +12,6 @@ import sys
 import tempfile
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
@@ -20,6 +19,7 @@ import aiohttp
 import pytest
 
 from cache import SyncCache
+from tests.integration.servers.running import RunningServer
 from tests.integration.waiting import eventually
 
 pytestmark = pytest.mark.processes
@@ -197,20 +197,13 @@ def folder() -> Iterator[Path]:
         yield Path(made)
 
 
-@dataclass(frozen=True)
-class Server:
+class Server(RunningServer):
     """A running uWSGI and its client."""
-
-    process: asyncio.subprocess.Process
-    session: aiohttp.ClientSession
-    folder: Path
 
     async def get(self, path: str) -> int | None:
         """Return the answer, or None if the server dropped the request."""
-        with suppress(aiohttp.ClientError):
-            async with self.session.post(path) as response:
-                return int(await response.text())
-        return None
+        answer = await self.post(path)
+        return None if answer is None else int(answer)
 
     def held_workers(self) -> list[int]:
         return [int(path.name.removeprefix("held-")) for path in self.folder.glob("held-*")]
