@@ -288,12 +288,10 @@ class Dumps:
     def _is_short_of_members(self) -> bool:
         """Return whether the cluster or one of its hosts has too few members for the found dumps."""
         needed, table = self.folder.members_needed(), self._replication.partitions.table
-        return len(self._others()) + 1 < needed or (
-            needed > 1
-            and any(
-                one.header.footprint.overloads_one(table, self._config) for one in self.folder.found
-            )
-        )
+        if len(self._others()) + 1 < needed:
+            return True
+        footprints = (dump.header.footprint for dump in self.folder.found)
+        return needed > 1 and any(one.overloads_one(table, self._config) for one in footprints)
 
     def _is_late(self) -> bool:
         """Return whether a start in progress no longer waits for absent processes and hosts."""
