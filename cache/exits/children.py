@@ -11,7 +11,7 @@ from typing import Any
 
 
 def complete_module(name: str) -> ModuleType | None:
-    """Return a module whose import has ended, or None. Another thread may be in the middle of it."""
+    """Return the module `name`, or None if it is not imported or a thread is still importing it."""
     module = sys.modules.get(name)
     is_incomplete = getattr(getattr(module, "__spec__", None), "_initializing", False)
     return None if is_incomplete else module

@@ -18,7 +18,7 @@ def call_at_main_thread_end(hook: Callable[[], None]) -> None:
     """Call `hook` before Python waits for other threads and their pools. The hooks run in reverse order."""
     with suppress(RuntimeError):  # The main thread has ended already.
         # These two modules register their hooks at import.
-        from concurrent.futures import process, thread  # noqa: F401, PLC0415  # It is slow.
+        from concurrent.futures import process, thread  # noqa: F401, PLC0415  # A slow import.
 
         threading._register_atexit(hook)  # type: ignore[attr-defined]  # It is private.
 

@@ -33,7 +33,7 @@ class Footprint(msgspec.Struct, frozen=True, array_like=True):
     """The largest number of replicas that one member holds; 0 if that is unknown."""
 
     def fill(self, config: ClusterConfig) -> float:
-        """Return this size as a multiple of the limit that one member would reach first."""
+        """Return the size of the entries as a multiple of one member's tightest limit."""
         policies = Policies(config.maps)
         fill = self.memory_bytes / (config.limits.memory_bytes_max or math.inf)
         for name, (count, size_bytes) in self.maps.items():

@@ -180,7 +180,7 @@ class PartitionService:
         self._releasing: dict[MemberId, None] = {}
         self._spreading: asyncio.Task[None] | None = None
         self._spread_due: float | None = None
-        """The end of any deferral, or None while the table is spread."""
+        """The instant at which a deferred spread must begin. None while the replicas are spread."""
         self._refreshing: FutureWaiters[None] | None = None
         self._tables_adopted = metrics.counter("partitions.tables_adopted")
         self._partitions_lost = metrics.counter("partitions.lost")
