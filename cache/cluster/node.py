@@ -14,6 +14,7 @@ from collections.abc import Callable
 from contextlib import AsyncExitStack, suppress
 from dataclasses import asdict
 from enum import StrEnum, auto
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Literal, Self, overload
 
 from cache.asyncio_cleanup import anyio_shield, cancel_and_wait
@@ -28,7 +29,7 @@ from cache.cluster.discovery.finder import Finder
 from cache.cluster.discovery.hosts import folder_in_use, is_only_listed
 from cache.cluster.discovery.siblings import Siblings
 from cache.cluster.discovery.standbys import Standbys
-from cache.cluster.dumps.folder import dump_folders, leaves_dumps_unread
+from cache.cluster.dumps.folder import dump_folders, has_recent_dump, leaves_dumps_unread
 from cache.cluster.environment import Environment, member_name, store_of
 from cache.cluster.feed import COUNT_MAX
 from cache.cluster.ids import (
@@ -375,6 +376,7 @@ class Node:
             awaits_contact_after_refusal=may_miss_peers and bool(worker.config.peers),
             needs_callback=not (is_visitor or self._finder.is_only_host),
             is_on_only_listed_host=is_only_listed(worker._finder.host_member),
+            has_just_run=partial(has_recent_dump, worker.config, self._environment, worker._finder),
         )
 
     async def _stand_by(self) -> None:

@@ -351,3 +351,11 @@ def dumps_in(folder: Path) -> list[Path]:
         return [one for one in folder.iterdir() if one.suffix in (WAITING, READ) and is_dump(one)]
     except OSError as error:  # The folder may not exist.
         return [folder / UNLISTED] if is_descriptor_limit(error) else []
+
+
+def headers_in(folder: Path) -> Iterator[Header]:
+    """Yield the readable headers of the dumps in a folder, whether locked or not."""
+    for path in dumps_in(folder):
+        with suppress(OSError), io.BufferedReader(_open(path)) as file:
+            if isinstance(header := next(records(file), None), Header):
+                yield header

@@ -31,6 +31,7 @@ from cache.cluster.dumps.file import (
     age_of,
     begins_with,
     dumps_in,
+    headers_in,
     open_locked,
     records,
 )
@@ -112,6 +113,20 @@ def dump_folders(config: ClusterConfig, environment: Environment, finder: Finder
 def leaves_dumps_unread(config: ClusterConfig, environment: Environment, finder: Finder) -> bool:
     """Return whether a member holds no data, while its host has dumps that another member must load."""
     return not config.data and any(map(dumps_in, _folders_of_host(config, environment, finder)))
+
+
+def has_recent_dump(config: ClusterConfig, environment: Environment, finder: Finder) -> bool:
+    """Return whether this host has dumped partitions that nobody took over, within `tombstone_lifetime`.
+
+    Other hosts still have the tombstones of everything that they have deleted since.
+    """
+    boot, clock = environment.clock_origin, environment.clock
+    return any(
+        (header.owned or header.awaited) and header.age(boot, clock) < config.tombstone_lifetime
+        for folder in _folders_of_host(config, environment, finder)
+        for header in headers_in(folder)
+        if header.cluster == config.cluster_name
+    )
 
 
 def _folders_of_host(

@@ -97,7 +97,7 @@ class Search:
     def note_response(self, target: Address, response: Reply) -> None:
         """Record that `target` has responded. It is an own address if this node has sent the response."""
         self._unreached_at.pop(target, None)
-        if response == Looking(member=self.rank):
+        if isinstance(response, Looking) and response.member == self.rank:
             self.own_addresses.add(target)
 
     def take_priority(self) -> None:

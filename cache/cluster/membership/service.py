@@ -33,7 +33,6 @@ from cache.cluster.membership.lag import to_tenths
 from cache.cluster.membership.members import Member, MemberState, quorum_count
 from cache.cluster.membership.messages import (
     CompareMembers,
-    Looking,
     MemberRecord,
     MembersCompared,
     PushPull,
@@ -521,7 +520,7 @@ class MembershipService:
             self._joining_until = self.joiners()
             self._joining_until[peer.member] = self._clock.monotonic() + JOIN_SECONDS
         if not self._joined and message.join:
-            return Looking(member=self._joiner.search.rank)
+            return self._joiner.looking()
         if not self._joined:
             raise UnavailableError("this member has not joined yet")
         if message.join and self._swim.view.left:

@@ -137,6 +137,54 @@ def test_a_host_with_an_old_dump_does_not_start_beside_a_hung_one(tmp_path: Path
     run_cluster(scenario, size=0, partition_count=16, tombstone_lifetime=LIFETIME)
 
 
+@pytest.mark.parametrize("stop", ["together", "in turn"])
+@pytest.mark.parametrize("healthy_count", [1, 2])
+def test_hosts_restart_beside_a_hung_one_that_they_have_replaced(
+    tmp_path: Path, healthy_count: int, stop: str
+) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        healthy = range(healthy_count)
+        for index in range(healthy_count + 1):
+            await cluster.add_member(dump_dir=str(tmp_path / str(index)))
+        await cluster.wait_for_convergence()
+        peers = tuple(one.address for one in cluster.members)
+        await cluster.member(0).map("shop").set_many(KEYS)
+        await cluster.pause(healthy_count)
+        await cluster.sleep(LIFETIME / 4)
+        await cluster.member(0).map("shop").delete(0)
+
+        for _ in range(2):
+            for group in [healthy] if stop == "together" else [[one] for one in healthy]:
+                await asyncio.gather(*map(cluster.remove_member, group))
+            await asyncio.gather(*(cluster.restart(index, peers=peers) for index in healthy))
+            assert KEYS.keys() - {0} == (await cluster.member(0).map("shop").get_many(KEYS)).keys()
+
+        await cluster.resume(healthy_count)
+        await cluster.wait_for_convergence()
+        found = await cluster.member(healthy_count).map("shop").get_many(KEYS)
+        assert KEYS.keys() - {0} == found.keys()
+
+    run_cluster(scenario, size=0, partition_count=16, tombstone_lifetime=2 * LIFETIME)
+
+
+def test_a_host_that_has_handed_everything_over_does_not_start_beside_a_hung_one(
+    tmp_path: Path,
+) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        for index in range(2):
+            await cluster.add_member(dump_dir=str(tmp_path / str(index)))
+        await cluster.wait_for_convergence()
+        peers = tuple(one.address for one in cluster.members)
+        await cluster.remove_member(0)
+        await cluster.pause(1)
+
+        with pytest.raises(UnavailableError, match="none admitted"):
+            await cluster.restart(0, peers=peers)
+        await cluster.resume(1)
+
+    run_cluster(scenario, size=0, partition_count=16)
+
+
 def test_deletes_of_absent_keys_use_no_memory_after_a_complete_restart(tmp_path: Path) -> None:
     async def scenario(cluster: TestCluster) -> None:
         peers = await stop_two_hosts(cluster, tmp_path)
