@@ -189,7 +189,8 @@ class LocalEngine:
 
         _, outer = cache._locate(key)
         keep = partial(self._keep, cache, key, ttl=ttl, tags=tags)
-        found = self._flights.run_blocking(outer, partial(run_factory, factory), keep, tags, read)
+        run, is_refresh = partial(run_factory, factory), min_ttl == math.inf
+        found = self._flights.run_blocking(outer, run, keep, tags, read, needs_new_load=is_refresh)
         return self._out(found.value) if isinstance(found, Loaded) else found.value
 
     def _keep(

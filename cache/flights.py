@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import itertools
 import threading
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
@@ -59,6 +60,7 @@ class Flight(Generic[V]):
     """One running load, with its number of waiters and the invalidations since it started."""
 
     __slots__ = (
+        "has_begun",
         "invalidated",
         "is_outdated",
         "loop",
@@ -82,6 +84,8 @@ class Flight(Generic[V]):
         self.task: asyncio.Task[V]  # The creator sets it before sharing the flight.
         self.waiters: FutureWaiters[V]
         self.waiter_count = 0
+        self.has_begun = False
+        """Whether `task` has started, so that a caller who joins now may be later than the load."""
         self.is_outdated = False
         """Whether the key was, or may have been, written during the load."""
         self.invalidated: dict[str, None] = {}
@@ -142,11 +146,15 @@ class SingleFlight(Generic[V]):
         factory: Factory[V],
         keep: Callable[[Loaded[V], Flight[V]], object] = lambda loaded, flight: None,
         tags: Iterable[str] = (),
+        is_too_old: Callable[[V], bool] = lambda value: False,
     ) -> V:
         """Start or join the load of `key` and return its value.
 
         `keep` receives the result first and may store it. By default nothing is stored. `tags` are the
         value's tags, as far as they are known before the load.
+
+        `is_too_old` judges the value of a load that began before this call. If it is true, the call starts or
+        joins the next load.
 
         If a load fails after the caller that began it has left, the others load with their own factory. The
         first one may have used a database session that its caller has closed.
@@ -155,29 +163,17 @@ class SingleFlight(Generic[V]):
             ClosedError: `close` was called during the load.
             CacheError: the load cancelled itself, or would wait for itself.
         """
-        loop = asyncio.get_running_loop()
-        while True:
+        for turn in itertools.count():
             with self.lock:
-                flight = first = self.loading.get(key)
-                if first is not None and first.loop is not loop:
-                    flight = first.twins.get(loop)
-                    if first.loop is not None and not first.loop.is_running():
-                        self.outdate(key)
-                        self._discard_dead()
-                        flight = first = None
-                is_new = flight is None or flight.task.done() or not flight.waiter_count
-                if flight is None or is_new:
-                    flight = Flight(key, tags, loop)
-                    if first is None or first.loop is loop:
-                        self.loading[key] = flight
-                    else:
-                        if first.loop is not None:  # In a cycle, each twin would start another.
-                            first.waits.awaited().close()
-                        first.twins[loop], flight.is_outdated = flight, True
+                flight, is_new = self._join(key, tags)
+                is_late = turn == 0 and flight.has_begun
+                if is_new:
                     self._start(key, factory, keep, flight)
             try:
                 with flight.waits.awaited():
-                    return await self._wait(key, flight)
+                    value = await self._wait(key, flight)
+                if not (is_late and is_too_old(value)):
+                    break
             except Exception:
                 if (
                     is_new
@@ -188,6 +184,28 @@ class SingleFlight(Generic[V]):
             finally:
                 if is_new and not flight.task.done():
                     flight.waits.abandon()
+        return value
+
+    def _join(self, key: Key, tags: Iterable[str]) -> tuple[Flight[V], bool]:
+        """Return this event loop's load of `key`, and whether it is new, so that the caller must start it."""
+        loop = asyncio.get_running_loop()
+        flight = first = self.loading.get(key)
+        if first is not None and first.loop is not loop:
+            flight = first.twins.get(loop)
+            if first.loop is not None and not first.loop.is_running():
+                self.outdate(key)
+                self._discard_dead()
+                flight = first = None
+        if flight is not None and flight.waiter_count and not flight.task.done():
+            return flight, False
+        flight = Flight(key, tags, loop)
+        if first is None or first.loop is loop:
+            self.loading[key] = flight
+        else:
+            if first.loop is not None:  # In a cycle, each twin would start another.
+                first.waits.awaited().close()
+            first.twins[loop], flight.is_outdated = flight, True
+        return flight, True
 
     async def _wait(self, key: Key, flight: Flight[V]) -> V:
         flight.waiter_count += 1
@@ -220,10 +238,13 @@ class SingleFlight(Generic[V]):
         keep: Callable[[Loaded[V], Flight[V]], object] = lambda loaded, flight: None,
         tags: tuple[str, ...] = (),
         read: Callable[[], CacheEntry[V] | None] = lambda: None,
+        *,
+        needs_new_load: bool = False,
     ) -> Loaded[V] | CacheEntry[V]:
         """Load `key` in this thread or wait for another thread's load, like `run`.
 
-        `read` runs under the lock first. If it finds an entry, that is the result.
+        `read` runs under the lock first. If it finds an entry, that is the result. With `needs_new_load`, the
+        value of a load that began before this call is too old.
         """
         own: ThreadFlight[V] | None = None
         try:  # A signal handler may raise as soon as the load is registered.
@@ -242,8 +263,9 @@ class SingleFlight(Generic[V]):
                     flight.done.wait()
                 if flight.error is not None and not flight.waits.is_abandoned:
                     raise private_error(flight.error)
-                if flight.loaded is not None:
+                if flight.loaded is not None and not needs_new_load:
                     return flight.loaded
+                needs_new_load = False
             with own.waits.awaited(), own.waits.running():
                 loaded = factory()
             with self.lock:
@@ -278,6 +300,7 @@ class SingleFlight(Generic[V]):
             try:
                 if not hasattr(flight, "task"):  # An eager task must not load under the lock.
                     await asyncio.sleep(0)
+                flight.has_begun = True
                 loaded = await load_value(factory)
                 with self.lock:
                     if not self.is_closed:

@@ -159,9 +159,9 @@ class Cache(ABC, Generic[V]):
             ttl: time to live of the loaded value.
             tags: tags of the loaded value, see `invalidate_tags`.
             min_ttl: a value with fewer seconds left counts as absent and is replaced. With `math.inf`, the
-                result always comes from a load: this caller's, or one that was already running. The call
-                then raises if the cache fails to store that result. An absent key can stay absent without
-                an error, if it is invalidated during the load or the load's lease expires.
+                result always comes from a load: one that begins after this call, which first waits for a
+                running one. The call then raises if the cache fails to store that result. An absent key can
+                stay absent without an error, if it is invalidated during the load or its lease expires.
         """
 
     # -- many keys ---------------------------------------------------------------------------

@@ -55,6 +55,8 @@ class Attempt(ABC):
         self._packed_error: bytes | None = None
         self.is_stored = False
         """Whether the grantor accepted the loaded value for storing."""
+        self.is_passed = False
+        """Whether `acquire` returned a value that another caller has loaded with `store=False`."""
 
     def __enter__(self) -> Self:
         return self
@@ -83,6 +85,7 @@ class Attempt(ABC):
         tags = loaded._tags_with(self._tags)
         ttl = loaded.ttl if isinstance(loaded.ttl, Default) else parse_ttl(loaded.ttl)
         result = unusable.loaded(codec, loaded.value, tags, key=self._key)
+        result.is_passed = not loaded.store
         if result.raw is not None:
             sending = self._send(Loaded(result.raw, ttl, tags, loaded.store))
             try:

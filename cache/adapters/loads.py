@@ -79,17 +79,24 @@ class ServerAttempt(Attempt):
     async def _request(self, min_ttl: float) -> bytes | None:
         least: Word = "" if min_ttl <= 0 else "inf" if min_ttl == math.inf else int(min_ttl * 1000)
         seen, pause, rng = b"", WAIT_MIN, Random(self._token)
+        needs_new_load = min_ttl == math.inf
         while True:
             request = self._run_script(BEGIN_LOAD, LEASE_MS, least, seen, *self._tags)
             reply: tuple[bytes, bytes] = await self._limit(request)
             turn, payload = reply
             if turn == b"Y":
                 return None
+            if needs_new_load and (
+                turn == b"V" or (turn == b"O" and payload[:1].decode() != FAILED)
+            ):
+                seen, needs_new_load = b"", False  # That load may have begun before this call.
+                continue
             if turn == b"V":
                 return payload
             if turn == b"O":  # The outcome of the load with the token `seen`.
                 if payload[:1].decode() == FAILED:
                     raise unpack_error(payload[1:], LoaderError, "the loader in another process")
+                self.is_passed = True
                 return payload[1:]
             holder, marks = payload[: 2 * TOKEN_BYTES], payload[2 * TOKEN_BYTES :]
             current_waits().wait_for_lease(self._token, marks)

@@ -62,7 +62,7 @@ from cache.forks import watch
 from cache.interface import CacheEntry, CacheStats, ConnectedCache
 from cache.keys import INT64_MAX, INT64_MIN, K, Key, Ttl, check_keys, check_tags, has_prefix
 from cache.serializers import Serializer
-from cache.unusable_values import LoadResult, Unusable
+from cache.unusable_values import LoadResult, Unusable, share_load
 
 V = TypeVar("V")
 D = TypeVar("D")
@@ -465,16 +465,14 @@ class RedisCache(ConnectedCache[V]):
                 while (raw := await attempt.acquire(needed_ttl)) is not None:
                     if (value := self._unusable.read(self._values.decode, raw)) is not ABSENT:
                         self._hits += is_counted(factory)
-                        return LoadResult(value, raw, min_ttl=min_ttl)
+                        return LoadResult(value, raw, min_ttl=min_ttl, is_passed=attempt.is_passed)
                     needed_ttl = math.inf
                 self._misses += is_counted(factory)
                 result = await attempt.load(self._values, self._unusable)
                 self._sets += attempt.is_stored
                 return result
 
-        result: LoadResult = await state.flights.run(key, load, tags=checked_tags)
-        while result.min_ttl < min_ttl:  # The shared flight accepted a stored value.
-            result = await state.flights.run(key, load, tags=checked_tags)
+        result = await share_load(state.flights, key, load, tags=checked_tags, min_ttl=min_ttl)
         return cast(V, result.take(self._values.decode, min_ttl))
 
     def _as_read(self, value: object) -> object:

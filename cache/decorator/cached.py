@@ -162,7 +162,7 @@ class Cached(Decorated[AsyncCalls], AsyncCallable, Generic[P, R]):
     async def invalidate(self, /, *args: P.args, **kwargs: P.kwargs) -> bool:
         """Remove the value for these arguments; return whether it was present.
 
-        A running load is not stored. Calls in other processes may still join it.
+        A running load is not stored, and later calls do not get its value.
 
         Raises:
             CacheError: the cache failed, and the value may still be present.
@@ -180,9 +180,8 @@ class Cached(Decorated[AsyncCalls], AsyncCallable, Generic[P, R]):
     async def refresh(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Reload, store and return the value for these arguments. Until then, other calls get the old one.
 
-        If a load is already running, this call shares it. That load may have read old data, so use
-        `invalidate` after changing the source. With a default key above a wrapper that takes `*args` or
-        `**kwargs`, it removes the old value first.
+        The value comes from a load that begins after this call, which first waits for a running one.
+        With a default key above a wrapper that takes `*args` or `**kwargs`, it removes the old value first.
         """
         value: R = await self._calls.refresh(self._with_receiver(args), kwargs)
         return value
@@ -230,8 +229,7 @@ class BlockingCached(Decorated[BlockingCalls], Generic[P, R]):
     def refresh(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Reload, store and return the value for these arguments. Until then, other calls get the old one.
 
-        If a load is already running, this call shares it. That load may have read old data, so use
-        `invalidate` after changing the source.
+        The value comes from a load that begins after this call, which first waits for a running one.
         """
         value: R = run_at_once(self._calls.refresh(self._with_receiver(args), kwargs))
         return value
@@ -354,7 +352,7 @@ def cached(
 
     Guarantees:
         Consistency: eventual. A value is at most as old as `ttl` and `stale` allow. After `invalidate` or the
-        invalidation of a tag, a running load is not stored. Calls in other processes may still join it.
+        invalidation of a tag, a running load is not stored. docs/decorator.md says who may still get it.
         One load: concurrent callers that miss the same key share one call of the function, across all
         processes that share the cache. Cancelling one caller does not affect the others. An error of the
         function reaches all waiting callers and is not stored.

@@ -429,7 +429,9 @@ class LocalCache(Cache[V]):
             if loaded.store and flight.may_keep(all_tags):
                 self._put(key, loaded.value, self._store.expires_at(own, now), now, all_tags)
 
-        value = await self.flights.run(key, factory, keep, checked_tags)
+        value = await self.flights.run(
+            key, factory, keep, checked_tags, lambda _: min_ttl == math.inf
+        )
         return self.copy_value(value) if self.copies_values else value
 
     def _lasts(self, key: Key, min_ttl: float, now: float) -> bool:

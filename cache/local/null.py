@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import AsyncIterator, Iterable, Mapping
 from typing import TypeVar, overload
 
@@ -137,7 +138,8 @@ class NullCache(Cache[V]):
         """Return the result of `factory`. Concurrent callers share one load."""
         self._check(key, ttl, tags)
         self._misses += is_counted(factory)
-        return await self.flights.run(check_plain_key(key), factory, self._discard)
+        key, is_refresh = check_plain_key(key), min_ttl == math.inf
+        return await self.flights.run(key, factory, self._discard, is_too_old=lambda _: is_refresh)
 
     def _discard(self, loaded: Loaded[V], flight: Flight[V]) -> None:
         self._sets += 1

@@ -18,7 +18,9 @@ from cache.cluster.loads.messages import (
     LOAD_BUSY,
     LOAD_FAILED,
     LOAD_LOST,
+    LOAD_PASSED,
     LOAD_PRESENT,
+    LOAD_TOO_OLD,
     LOAD_YOURS,
     BeginLoad,
     EndLoad,
@@ -53,7 +55,7 @@ from cache.flights import Factory, Loaded, SingleFlight
 from cache.keys import Key
 from cache.load_attempts import LEASE_SECONDS, Attempt
 from cache.remote_errors import unpack_error
-from cache.unusable_values import LoadResult
+from cache.unusable_values import LoadResult, share_load
 from cache.waits import current_waits
 
 UNRESPONSIVE_OWNER_TIMEOUT: Final = WAIT_SECONDS + READ_TIMEOUT
@@ -120,16 +122,11 @@ class Loader:
             until = self._access.now() + remaining  # This call may have waited for another's load.
             return await self._load(key, factory, ttl, tags, min_ttl, until)
 
-        async def share_load() -> LoadResult:
-            result: LoadResult = await self._flights.run(key, load, tags=tags)
-            while result.min_ttl < min_ttl:  # The shared flight accepted a stored value.
-                result = await self._flights.run(key, load, tags=tags)
-            return result
-
+        shared = partial(share_load, self._flights, key, load, tags=tags, min_ttl=min_ttl)
         if min_ttl < math.inf:
-            result = await share_load()
+            result = await shared()
         else:
-            result = await self._outlast_failover(share_load, key, limit_of(factory))
+            result = await self._outlast_failover(shared, key, limit_of(factory))
         return result.take(self._access.decode, min_ttl)
 
     async def _outlast_failover(
@@ -213,7 +210,7 @@ class Loader:
                     )
                 elif (value := self._unusable.read(access.decode, raw)) is not ABSENT:
                     self._counts.hits += is_counted(factory)
-                    return LoadResult(value, raw, min_ttl=needed_ttl)
+                    return LoadResult(value, raw, min_ttl=needed_ttl, is_passed=attempt.is_passed)
                 else:
                     needed_ttl = math.inf
                     fault = UnavailableError(
@@ -277,8 +274,11 @@ class OwnerAttempt(Attempt):
         # A local owner responds at once, even if the caller has spent its time on another flight.
         until = max(self._until, now + ATTEMPT_MIN)
         loss_count, losses_end_at = 0, math.inf
+        needs_new_load = min_ttl == math.inf
         while True:
-            request = BeginLoad(*self._lease, min_ttl, list(self._tags), self._ttl, polls)
+            request = BeginLoad(
+                *self._lease, min_ttl, list(self._tags), self._ttl, polls, needs_new_load
+            )
             call = self._router.call_owner(
                 self._partition, request, until, timeout_name=OWNER_TIMEOUT_NAME
             )
@@ -287,11 +287,14 @@ class OwnerAttempt(Attempt):
             if reply.turn == LOAD_FAILED:
                 self._has_loader_error = True
                 raise unpack_error(reply.value, LoaderError, "the loader on another member")
-            if reply.turn == LOAD_PRESENT:
+            if reply.turn in (LOAD_PRESENT, LOAD_PASSED):
+                self.is_passed = reply.turn == LOAD_PASSED
                 return reply.value
             if reply.turn == LOAD_YOURS:
                 self._grant = reply
                 return None
+            if reply.turn == LOAD_TOO_OLD:
+                needs_new_load = False
             if reply.turn == LOAD_LOST:
                 loss_count += 1
                 losses_end_at = min(losses_end_at, self._router.deadline())

@@ -61,7 +61,7 @@ class LeaseAttempt:
     check: LeaseQuery | None = None
     """The query, running or finished, that decides whether the caller may run its factory."""
     inherited: LeaseQuery | None = None
-    """The query that the attempt took over. It began earlier, so it cannot prove that the row is absent."""
+    """The query that the attempt took over. It began too early to serve a refresh or prove a row absent."""
 
     def is_running(self, now: float, is_alive: Callable[[str], bool]) -> bool:
         """Return whether the attempt has renewed its lease in time, and its member is alive."""

@@ -26,6 +26,8 @@ class BeginLoad(WireMessage, frozen=True, tag=85):
     """Time to live of a row from the map's store, unless the store specifies one."""
     polls: bool = True
     """Whether the owner may delay its response while another caller loads."""
+    needs_new_load: bool = False
+    """Whether the value of another caller's running load is too old. The response is then `LOAD_TOO_OLD`."""
 
 
 class LoadTurn(WireMessage, frozen=True, tag=86):
@@ -52,6 +54,10 @@ LOAD_FAILED: Final = 3
 """The other caller's loader failed."""
 LOAD_LOST: Final = 4
 """The lease that the caller held or awaited has ended without a value. Repeat the request."""
+LOAD_TOO_OLD: Final = 5
+"""The load that may have begun before the call has ended. Repeat the request, and accept any later load."""
+LOAD_PASSED: Final = 6
+"""The reply contains another caller's value, which was not to be stored."""
 
 
 class RenewLoad(WireMessage, frozen=True, tag=87):

@@ -12,7 +12,9 @@ from cache.cluster.loads.leases import Lease, LeaseAttempt, LeaseKey, Leases
 from cache.cluster.loads.messages import (
     LOAD_BUSY,
     LOAD_FAILED,
+    LOAD_PASSED,
     LOAD_PRESENT,
+    LOAD_TOO_OLD,
     LOAD_YOURS,
     BeginLoad,
     EndLoad,
@@ -110,7 +112,9 @@ class LoadService:
             self._given.add()
         elif lease.attempt.token != message.token:
             attempt = lease.attempt
-            return _wait(lease, attempt) if message.polls else LoadTurn(LOAD_BUSY, attempt.marks)
+            if not message.polls:
+                return LoadTurn(LOAD_BUSY, attempt.marks)
+            return _wait(lease, attempt, needs_new_load=message.needs_new_load)
         granted_at = self._replication.next_timestamp() if message.min_ttl > 0 else 0
         replaces = self._digest(message, ownership)
         return LoadTurn(LOAD_YOURS, b"", ownership.epoch, replaces, granted_at)
@@ -170,7 +174,7 @@ class LoadService:
             case LoadOutcome.PASS if not attempt.invalidated.isdisjoint(tags_of(message.value)):
                 self.leases.release(key)
             case LoadOutcome.PASS:
-                self.leases.release(key, LOAD_PRESENT, message.value)
+                self.leases.release(key, LOAD_PASSED, message.value)
             case _:
                 return self._store(message, key, lease, attempt)
         return Done()
@@ -227,11 +231,12 @@ class LoadService:
         return after(Done(), pending)
 
 
-def _wait(lease: Lease, attempt: LeaseAttempt) -> ReplyOrFuture:
+def _wait(lease: Lease, attempt: LeaseAttempt, *, needs_new_load: bool) -> ReplyOrFuture:
     """Return a future of the lease's outcome, or of `LOAD_BUSY` after `WAIT_SECONDS`."""
 
     def wake(turn: int, value: bytes) -> None:
-        poll.resolve(LoadTurn(turn, value))
+        is_too_old = needs_new_load and turn in (LOAD_PRESENT, LOAD_PASSED)
+        poll.resolve(LoadTurn(LOAD_TOO_OLD, b"") if is_too_old else LoadTurn(turn, value))
 
     poll = LongPoll(
         WAIT_SECONDS,

@@ -753,8 +753,10 @@ class Stores:
             if is_held:
                 self._leases.finish(at)
             raise StoreError(str(row)) from row.__cause__
-        if row is None and check is attempt.inherited:
-            attempt.check = None  # The caller repeats its request, and keeps the lease meanwhile.
+        if check is attempt.inherited and (row is None or request.min_ttl == math.inf):
+            attempt.check = (
+                None  # The caller repeats its request. Without a row, it keeps the lease.
+            )
             return LoadTurn(LOAD_BUSY, b"")
         return granted if row is None else LoadTurn(LOAD_PRESENT, row[0])
 

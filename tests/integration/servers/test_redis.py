@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import os
 import signal
 import sys
@@ -580,20 +581,36 @@ async def test_one_refresh_to_nothing_serves_all_processes(
     """The removal of the old value keeps the load's lease. Source: docs/decorator.md, "One load"."""
     one, other = two
     slow = Slow(None)
-    await one.set("k", "old")
+    await one.set("k", "old", ttl=60)
 
     async def find() -> Any:  # Any: as in `Slow`
         return await slow()
 
     first = asyncio.ensure_future(one.cached(key="k", skip_none=True)(find).refresh())
     await slow.started.wait()
-    later = asyncio.ensure_future(other.cached(key="k", skip_none=True)(find).refresh())
+    later = asyncio.ensure_future(other.get_or_set("k", find, min_ttl=120))
     await has_waiter(one, "k")
 
     slow.released.set()
     await asyncio.gather(first, later)
 
     assert (1, False) == (slow.count, await other.exists("k"))
+
+
+@pytest.mark.parametrize("store", [False, True])
+async def test_a_refresh_does_not_take_an_earlier_load_of_another_process(
+    two: tuple[RedisCache[Any], RedisCache[Any]], *, store: bool
+) -> None:
+    one, other = two
+    slow = Slow(Loaded("old", store=store))
+    first = asyncio.ensure_future(one.get_or_set("k", slow))
+    await slow.started.wait()
+    refresh = asyncio.ensure_future(other.get_or_set("k", lambda: "new", min_ttl=math.inf))
+    await has_waiter(one, "k")
+    slow.released.set()
+
+    assert ["old", "new"] == await asyncio.gather(first, refresh)
+    assert "new" == await one.get("k")
 
 
 async def has_waiter(cache: RedisCache[Any], key: str) -> None:

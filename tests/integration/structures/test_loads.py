@@ -17,6 +17,7 @@ import pytest
 import cache
 from cache.cluster import ClusterConfig, GossipConfig, LimitsConfig, MutableEntry, NearCache, Node
 from cache.cluster.loads.caller import LOADS_MAX, UNRESPONSIVE_OWNER_TIMEOUT
+from cache.cluster.loads.owner import WAIT_SECONDS
 from cache.cluster.maps.messages import Execute, Get, GetEntry
 from cache.cluster.replication.entries import Entry
 from cache.cluster.routing.access import MapAccess
@@ -918,6 +919,62 @@ async def test_a_shared_refresh_to_nothing_returns_after_the_old_value_is_gone(
     assert [None, None] == await asyncio.gather(*calls)
     for other in {0, 1, 2} - {first}:
         cluster.mend(first, other, may_be_idle=True)
+
+
+@pytest.mark.parametrize("first_min_ttl", [0, math.inf])
+@pytest.mark.parametrize("callers", [(0,), (1,), (0, 0, 0), (1, 2)])
+def test_a_refresh_does_not_take_an_earlier_load(
+    first_min_ttl: float, callers: tuple[int, ...]
+) -> None:
+    """The refreshes share the next load."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        earlier, later = Loads("old", released=False), Loads("new", released=False)
+        first = _get(cluster, 0, earlier, min_ttl=first_min_ttl)
+        await _begun(cluster, earlier)
+        refreshes = [_get(cluster, index, later, min_ttl=math.inf) for index in callers]
+        for loads in (earlier, later):
+            await cluster.sleep(1.5 * WAIT_SECONDS)
+            loads.released.set()
+
+        assert ("old", {"new"}) == (await first, set(await asyncio.gather(*refreshes)))
+        assert "new" == await cluster.member(2).map("users").get(KEY)
+        assert 1 == len(later.started)
+
+    run_cluster(scenario, size=3, partition_count=8)
+
+
+@pytest.mark.parametrize("removal", ["delete", "invalidate_tags", "clear"])
+def test_a_call_after_another_members_removal_does_not_take_an_earlier_load(removal: str) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        _, owner, (caller, _) = await _placed(cluster)
+        earlier, later = Loads(Loaded("old", tags=(KEY,)), released=False), Loads("new")
+        first = _get(cluster, caller, earlier)
+        await _begun(cluster, earlier)
+        remove = getattr(node_of(cluster, owner).map("users"), removal)
+        await run_on(cluster, owner, remove if removal == "clear" else partial(remove, KEY))
+        calls = [_get(cluster, caller, later) for _ in range(3)]
+        await cluster.sleep(0.1)
+        earlier.released.set()
+
+        assert ["old", "new", "new", "new"] == await asyncio.gather(first, *calls)
+        assert 1 == len(later.started)
+
+    run_cluster(scenario, size=3, partition_count=8)
+
+
+@pytest.mark.parametrize("store", [False, True])
+def test_late_calls_share_a_load_that_is_still_valid(*, store: bool) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        loads, calls = Loads(Loaded("loaded", store=store), released=False), []
+        for index in (0, 1, 2) * 2:
+            calls.append(_get(cluster, index, loads))
+            await cluster.sleep(0.1)
+        loads.released.set()
+
+        assert ({"loaded"}, [0]) == (set(await asyncio.gather(*calls)), loads.started)
+
+    run_cluster(scenario, size=3, partition_count=8)
 
 
 @cluster_test("simulated", size=3, partition_count=8)

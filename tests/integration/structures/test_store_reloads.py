@@ -44,6 +44,34 @@ def test_a_reloaded_row_survives_the_death_of_its_owner(shares_load: bool) -> No
     run_cluster(scenario, size=3, partition_count=1, stores={"users": StoreConfig(store=rows)})
 
 
+@pytest.mark.parametrize("seconds", [0.2, 2.5])
+@pytest.mark.parametrize("earlier", ["get", "get_or_set"])
+def test_a_refresh_does_not_take_an_earlier_query(earlier: str, seconds: float) -> None:
+    rows = RecordingStore()
+    rows.rows["ada"], rows.after = "old", seconds
+
+    async def read(node: Node) -> object:
+        users = node.map("users")
+        return await (
+            users.get("ada") if earlier == "get" else users.get_or_set("ada", str, ttl=60)
+        )
+
+    async def reload(node: Node) -> object:
+        return await node.map("users").get_or_set("ada", str, min_ttl=math.inf)
+
+    async def scenario(cluster: TestCluster) -> None:
+        first, second = cluster.member(0), cluster.member(1)
+        reading = asyncio.ensure_future(first.run(read))
+        await cluster.sleep(0.1)
+        rows.rows["ada"] = "new"
+
+        assert "new" == await second.run(reload)
+        await reading
+        assert "new" == await first.map("users").get("ada")
+
+    run_cluster(scenario, size=3, partition_count=1, stores={"users": StoreConfig(store=rows)})
+
+
 @pytest.mark.parametrize("evicts", [False, True])
 def test_a_reload_waits_for_the_unconfirmed_removal_that_has_outdated_it(evicts: bool) -> None:
     async def scenario(cluster: TestCluster) -> None:
