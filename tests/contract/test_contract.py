@@ -439,7 +439,7 @@ async def test_a_refresh_does_not_take_an_earlier_load(every: Subject) -> None:
     await turns()
     earlier.released.set()
 
-    assert ["old", "new"] == await asyncio.gather(first, refresh)
+    assert ("old", "new") == (await first, await refresh)
     assert await every.cache.get("k", "new") == "new"
 
 

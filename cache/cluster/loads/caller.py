@@ -13,6 +13,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
+from msgspec.structs import replace
+
 from cache.cached_factory import RequestLimit, has_ended, is_counted, limit_of, unlimited
 from cache.cluster.loads.messages import (
     LOAD_BUSY,
@@ -118,7 +120,7 @@ class Loader:
                 until = owner_deadline(self._access)  # The read may have waited for the store.
         remaining = until - self._access.now()
 
-        async def load() -> object:
+        async def load() -> LoadResult:
             until = self._access.now() + remaining  # This call may have waited for another's load.
             return await self._load(key, factory, ttl, tags, min_ttl, until)
 
@@ -329,11 +331,12 @@ class OwnerAttempt(Attempt):
         return loaded.store and not self.must_reload
 
     def _release(self, packed_error: bytes | None) -> None:
-        outcome = LoadOutcome.NOTHING if packed_error is None else LoadOutcome.ERROR
-        request = EndLoad(*self._lease, outcome, packed_error or b"", 0.0, self._grant.epoch)
+        request = plain = EndLoad(*self._lease, LoadOutcome.NOTHING, b"", 0.0, self._grant.epoch)
+        if packed_error is not None:
+            request = replace(plain, outcome=LoadOutcome.ERROR, value=packed_error)
         # A late error would reach the caller's next load, and the retries of waiters would flood a slow link.
-        retries = packed_error is None and self._grant.turn == LOAD_YOURS
-        self._router.notify_owner(self._partition, request, retries=retries)
+        retry = plain if self._grant.turn == LOAD_YOURS else None
+        self._router.notify_owner(self._partition, request, retry=retry)
 
 
 def _limit_before_lease(access: MapAccess, factory: Factory[Any]) -> RequestLimit:

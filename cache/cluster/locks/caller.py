@@ -326,7 +326,8 @@ class DistributedLock:
         return ReleaseLock(self._access.name, self._partition, self._key, attempt)
 
     def _send_release(self, attempt: bytes) -> None:
-        self._router.notify_owner(self._partition, self._release(attempt), retries=True)
+        release = self._release(attempt)
+        self._router.notify_owner(self._partition, release, retry=release)
 
     @asynccontextmanager
     async def held(self, *, wait: Wait | None = None) -> AsyncIterator[LockToken]:

@@ -547,19 +547,19 @@ class Router:
 
         await each(places, finish)
 
-    def notify_owner(self, partition: int, request: Any, *, retries: bool = False) -> None:
+    def notify_owner(self, partition: int, request: Any, *, retry: Any = None) -> None:
         """Send a request to a partition's owner at once, and ignore the response.
 
-        With `retries`, a task repeats a failed request for up to the operation timeout.
+        If it fails, a task sends the request `retry` for up to the operation timeout, if there is one.
         """
         # Any: a map request.
 
         async def repeat() -> None:
             with suppress(CacheError):
-                await self.call_owner(partition, request)
+                await self.call_owner(partition, retry)
 
         def ended(result: object) -> None:
-            if retries and isinstance(result, RETRIED):
+            if retry is not None and isinstance(result, RETRIED):
                 self.site.scope.spawn_if_open(repeat(), name="notify")
 
         response = self._start(self.owner(partition), request, self.config.operation_timeout)

@@ -609,7 +609,7 @@ async def test_a_refresh_does_not_take_an_earlier_load_of_another_process(
     await has_waiter(one, "k")
     slow.released.set()
 
-    assert ["old", "new"] == await asyncio.gather(first, refresh)
+    assert ("old", "new") == (await first, await refresh)
     assert "new" == await one.get("k")
 
 

@@ -557,26 +557,27 @@ async def test_refreshes_that_share_loads_outlast_a_failover(cluster: TestCluste
     await cluster.resume(owner)
 
 
-@cluster_test("simulated", size=3, partition_count=8, gossip=GossipConfig())
-async def test_a_release_that_a_resumed_owner_rejects_is_repeated(cluster: TestCluster) -> None:
+@pytest.mark.parametrize("raises", [False, True])
+def test_a_release_that_a_resumed_owner_rejects_is_repeated(*, raises: bool) -> None:
     """The owner is still checking its ownership. The next load would wait until the lease expires."""
-    _, owner, (first, second) = await _placed(cluster)
-    users = node_of(cluster, first).map("users")
 
-    async def load() -> str:
-        await cluster.sleep(0.2)
-        return "unstored"
+    async def scenario(cluster: TestCluster) -> None:
+        _, owner, (first, second) = await _placed(cluster)
+        loads = Loads(LookupError() if raises else "unstored", released=False)
+        loading = _get(cluster, first, loads)
+        await _begun(cluster, loads)
+        await cluster.pause(owner)
+        loads.released.set()
+        stall = cluster.sleep(UNRESPONSIVE_OWNER_TIMEOUT + 0.1)
+        await asyncio.gather(loading, stall, return_exceptions=True)
+        await cluster.resume(owner)
+        began_at = cluster.now()
 
-    loading = asyncio.ensure_future(run_on(cluster, first, partial(users.get_or_set, KEY, load)))
-    await cluster.sleep(0.1)
-    await cluster.pause(owner)
-    await loading
-    await cluster.resume(owner)
-    began_at = cluster.now()
+        await _get(cluster, second, Loads())
 
-    await _get(cluster, second, Loads())
+        assert cluster.now() - began_at < LEASE_SECONDS / 4
 
-    assert cluster.now() - began_at < LEASE_SECONDS / 4
+    run_cluster(scenario, size=3, partition_count=8, gossip=GossipConfig())
 
 
 @cluster_test("simulated", size=3, partition_count=8, gossip=GossipConfig(), operation_timeout=2.5)
