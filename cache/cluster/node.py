@@ -376,7 +376,9 @@ class Node:
             awaits_contact_after_refusal=may_miss_peers and bool(worker.config.peers),
             needs_callback=not (is_visitor or self._finder.is_only_host),
             is_on_only_listed_host=is_only_listed(worker._finder.host_member),
-            has_just_run=partial(has_recent_dump, worker.config, self._environment, worker._finder),
+            has_recent_dump=partial(
+                has_recent_dump, worker.config, self._environment, worker._finder
+            ),
         )
 
     async def _stand_by(self) -> None:

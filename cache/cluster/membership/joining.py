@@ -106,7 +106,7 @@ class JoinRules:
     """Whether the node joins only if a member can connect to it."""
     is_on_only_listed_host: bool = False
     """Whether `config.peers` of the siblings has a single entry, which includes their own host."""
-    has_just_run: Callable[[], bool] = lambda: False
+    has_recent_dump: Callable[[], bool] = lambda: False
     """Returns whether this host has a recent dump of a cluster that stopped, as in a reload."""
 
 
@@ -166,7 +166,7 @@ class Joiner:
 
     def looking(self) -> Looking:
         """Return the response to another node's join request."""
-        return Looking(self.search.rank, self._rules.has_just_run())
+        return Looking(self.search.rank, self._rules.has_recent_dump())
 
     async def _find_cluster_that_can_connect(
         self, timeout: float, now: Callable[[], float]
@@ -328,12 +328,14 @@ class Joiner:
         A second, empty cluster would miss every key and add keys that already exist. A peer that does not
         accept the connection may not have started yet. A sibling on the only host that does not respond is
         paused, and must not keep the application from starting. Nor must a hung peer after a reload, because
-        the entries are in the dumps. If the peer has some, the start treats it as a late host.
+        the entries are in the dumps. The start treats that peer as a late host.
         """
-        has_dumps = self._rules.has_just_run() or any(
-            isinstance(one, Looking) and one.has_just_run for one in last_round.values()
+        has_recent_dump = self._rules.has_recent_dump() or any(
+            isinstance(one, Looking) and one.has_recent_dump for one in last_round.values()
         )
-        kinds = OverloadedError if self._finder.is_only_host or has_dumps else RUNNING_PEER_ERRORS
+        kinds = (
+            OverloadedError if self._finder.is_only_host or has_recent_dump else RUNNING_PEER_ERRORS
+        )
         signs = [response for response in last_round.values() if isinstance(response, kinds)]
         if signs:
             raise UnavailableError(

@@ -42,8 +42,8 @@ class Looking(WireMessage, frozen=True, tag=120):
 
     member: str
     """The responder's rank, which is its id with an optional prefix; see `Search.rank`."""
-    has_just_run: bool = False
-    """See `JoinRules.has_just_run`."""
+    has_recent_dump: bool = False
+    """See `JoinRules.has_recent_dump`."""
 
 
 class CallBack(WireMessage, frozen=True, tag=23):

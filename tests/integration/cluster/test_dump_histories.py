@@ -171,10 +171,9 @@ def test_a_host_that_has_handed_everything_over_does_not_start_beside_a_hung_one
     tmp_path: Path,
 ) -> None:
     async def scenario(cluster: TestCluster) -> None:
-        for index in range(2):
-            await cluster.add_member(dump_dir=str(tmp_path / str(index)))
+        peers = await stop_two_hosts(cluster, tmp_path)
+        await asyncio.gather(*(cluster.restart(index, peers=peers) for index in range(2)))
         await cluster.wait_for_convergence()
-        peers = tuple(one.address for one in cluster.members)
         await cluster.remove_member(0)
         await cluster.pause(1)
 
