@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import itertools
 import threading
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
@@ -146,15 +145,16 @@ class SingleFlight(Generic[V]):
         factory: Factory[V],
         keep: Callable[[Loaded[V], Flight[V]], object] = lambda loaded, flight: None,
         tags: Iterable[str] = (),
-        is_too_old: Callable[[V], bool] = lambda value: False,
+        *,
+        needs_new_load: bool = False,
     ) -> V:
         """Start or join the load of `key` and return its value.
 
         `keep` receives the result first and may store it. By default nothing is stored. `tags` are the
         value's tags, as far as they are known before the load.
 
-        `is_too_old` judges the value of a load that began before this call. If it is true, the call starts or
-        joins the next load.
+        With `needs_new_load`, the call waits for a load that has begun, and then starts or joins the next
+        one. It outdates the load of another event loop or thread instead.
 
         If a load fails after the caller that began it has left, the others load with their own factory. The
         first one may have used a database session that its caller has closed.
@@ -163,36 +163,40 @@ class SingleFlight(Generic[V]):
             ClosedError: `close` was called during the load.
             CacheError: the load cancelled itself, or would wait for itself.
         """
-        for turn in itertools.count():
+        has_waited = False
+        while True:
             with self.lock:
-                flight, is_new = self._join(key, tags)
-                is_late = turn == 0 and flight.has_begun
+                flight, is_new = self._join(key, tags, replaces_others=needs_new_load)
+                is_too_old = needs_new_load and flight.has_begun and not has_waited
                 if is_new:
                     self._start(key, factory, keep, flight)
             try:
                 with flight.waits.awaited():
                     value = await self._wait(key, flight)
-                if not (is_late and is_too_old(value)):
-                    break
+                if not is_too_old:
+                    return value
             except Exception:
-                if (
-                    is_new
-                    or self.is_closed
-                    or not (flight.waits.is_abandoned and flight.task.done())
-                ):
+                may_retry = is_too_old or (flight.waits.is_abandoned and not is_new)
+                if self.is_closed or not (may_retry and flight.task.done()):
                     raise
             finally:
                 if is_new and not flight.task.done():
                     flight.waits.abandon()
-        return value
+            has_waited = True
 
-    def _join(self, key: Key, tags: Iterable[str]) -> tuple[Flight[V], bool]:
+    def has_begun(self, key: Key) -> bool:
+        """Return whether a call would now join a load of `key` that has already begun."""
+        return (flight := self.loading.get(key)) is not None and flight.has_begun
+
+    def _join(
+        self, key: Key, tags: Iterable[str], *, replaces_others: bool
+    ) -> tuple[Flight[V], bool]:
         """Return this event loop's load of `key`, and whether it is new, so that the caller must start it."""
         loop = asyncio.get_running_loop()
         flight = first = self.loading.get(key)
         if first is not None and first.loop is not loop:
             flight = first.twins.get(loop)
-            if first.loop is not None and not first.loop.is_running():
+            if replaces_others or (first.loop is not None and not first.loop.is_running()):
                 self.outdate(key)
                 self._discard_dead()
                 flight = first = None
@@ -243,8 +247,7 @@ class SingleFlight(Generic[V]):
     ) -> Loaded[V] | CacheEntry[V]:
         """Load `key` in this thread or wait for another thread's load, like `run`.
 
-        `read` runs under the lock first. If it finds an entry, that is the result. With `needs_new_load`, the
-        value of a load that began before this call is too old.
+        `read` runs under the lock first. If it finds an entry, that is the result.
         """
         own: ThreadFlight[V] | None = None
         try:  # A signal handler may raise as soon as the load is registered.
@@ -261,11 +264,12 @@ class SingleFlight(Generic[V]):
                     flight.waiter_count += 1
                 with flight.waits.awaited():
                     flight.done.wait()
-                if flight.error is not None and not flight.waits.is_abandoned:
+                if needs_new_load:
+                    needs_new_load = False
+                elif flight.error is not None and not flight.waits.is_abandoned:
                     raise private_error(flight.error)
-                if flight.loaded is not None and not needs_new_load:
+                elif flight.loaded is not None:
                     return flight.loaded
-                needs_new_load = False
             with own.waits.awaited(), own.waits.running():
                 loaded = factory()
             with self.lock:

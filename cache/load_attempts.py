@@ -9,14 +9,15 @@ Invariant: an attempt that leaves its `with` block either knows that it holds no
 from __future__ import annotations
 
 import asyncio
+import math
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Any, Final, Self
 
 from cache.cached_factory import limit_of
 from cache.durations import Default, parse_ttl
 from cache.errors import CacheError
-from cache.flights import Factory, Loaded, load_value
+from cache.flights import Factory, Loaded, SingleFlight, load_value
 from cache.keys import Key
 from cache.remote_errors import pack_error
 from cache.unusable_values import Codec, LoadResult, Unusable
@@ -55,7 +56,7 @@ class Attempt(ABC):
         self._packed_error: bytes | None = None
         self.is_stored = False
         """Whether the grantor accepted the loaded value for storing."""
-        self.is_passed = False
+        self._is_unstored = False
         """Whether `acquire` returned a value that another caller has loaded with `store=False`."""
 
     def __enter__(self) -> Self:
@@ -78,6 +79,10 @@ class Attempt(ABC):
         self._may_hold = raw is None
         return raw
 
+    def found(self, value: object, raw: bytes, min_ttl: float) -> LoadResult:
+        """Return the result of an attempt whose `acquire` has returned `raw`, which decodes to `value`."""
+        return LoadResult(value, raw, min_ttl=min_ttl, is_unstored=self._is_unstored)
+
     async def load(self, codec: Codec, unusable: Unusable) -> LoadResult:
         """Run the factory under the lease, and send its value. A failure to send is the result's `fault`."""
         current_waits().got_lease()
@@ -85,7 +90,7 @@ class Attempt(ABC):
         tags = loaded._tags_with(self._tags)
         ttl = loaded.ttl if isinstance(loaded.ttl, Default) else parse_ttl(loaded.ttl)
         result = unusable.loaded(codec, loaded.value, tags, key=self._key)
-        result.is_passed = not loaded.store
+        result.is_unstored = not loaded.store
         if result.raw is not None:
             sending = self._send(Loaded(result.raw, ttl, tags, loaded.store))
             try:
@@ -145,3 +150,31 @@ class Attempt(ABC):
     @abstractmethod
     def _release(self, packed_error: bytes | None) -> None:
         """End the lease in the background. The waiters raise the error. Without one, a waiter loads."""
+
+
+async def share_load(
+    flights: SingleFlight[LoadResult],
+    key: Key,
+    load: Callable[[], Awaitable[LoadResult]],
+    *,
+    tags: tuple[str, ...],
+    min_ttl: float,
+) -> LoadResult:
+    """Start or join this process's load of a key, and return a result that satisfies `min_ttl`.
+
+    A call that joins a load late asks the grantor again afterwards, because of this race:
+
+    1. The load reads the source.
+    2. Another process changes the source, and invalidates the key.
+    3. The call joins the load, which does not know of that invalidation.
+
+    The late calls share that request, which is usually a hit. They skip it if nothing could be stored.
+    """
+    is_refresh = min_ttl == math.inf
+    is_late = flights.has_begun(key) and not is_refresh
+    result = await flights.run(key, load, tags=tags, needs_new_load=is_refresh)
+    if is_late and result.fault is None and not result.is_unstored:
+        result = await flights.run(key, load, tags=tags)
+    while result.min_ttl < min_ttl:  # The shared flight accepted a stored value.
+        result = await flights.run(key, load, tags=tags)
+    return result

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Any, Protocol
 
 from cache.entries import ABSENT
 from cache.errors import CacheError, CodecError
-from cache.flights import SingleFlight
 from cache.keys import K, Key
 from cache.logs import GuardedLogger
 from cache.sharing import IMMUTABLE, check_reusable
@@ -40,14 +39,14 @@ class LoadResult:
         fault: CacheError | None = None,
         *,
         min_ttl: float = math.inf,
-        is_passed: bool = False,
+        is_unstored: bool = False,
     ) -> None:
         self.raw = raw
         self.min_ttl = min_ttl
         """The largest `min_ttl` that the value is known to satisfy. A factory's own result satisfies any."""
         self.fault = fault
         """The error that kept the value from being stored."""
-        self.is_passed = is_passed
+        self.is_unstored = is_unstored
         """Whether the factory returned the value with `store=False`."""
         self._value = value
         self._is_taken = False
@@ -65,31 +64,6 @@ class LoadResult:
                 return decode(self.raw)
         self._is_taken = True
         return self._value
-
-
-async def share_load(
-    flights: SingleFlight[LoadResult],
-    key: Key,
-    load: Callable[[], Awaitable[LoadResult]],
-    *,
-    tags: tuple[str, ...],
-    min_ttl: float,
-) -> LoadResult:
-    """Start or join this process's load of a key in a shared cache, and return a result with `min_ttl`.
-
-    A load that began before this call does not know of another process's invalidation in between. So this
-    call asks the cache again afterwards, together with the other late calls. That is usually a hit.
-    It cannot be one after a `fault` or `store=False`, so the call then takes the result.
-    A refresh never returns the value of such a load.
-    """
-
-    def is_too_old(result: LoadResult) -> bool:
-        return result.fault is None and (min_ttl == math.inf or not result.is_passed)
-
-    result = await flights.run(key, load, tags=tags, is_too_old=is_too_old)
-    while result.min_ttl < min_ttl:  # The shared flight accepted a stored value.
-        result = await flights.run(key, load, tags=tags)
-    return result
 
 
 class Unusable:

@@ -86,9 +86,7 @@ class ServerAttempt(Attempt):
             turn, payload = reply
             if turn == b"Y":
                 return None
-            if needs_new_load and (
-                turn == b"V" or (turn == b"O" and payload[:1].decode() != FAILED)
-            ):
+            if needs_new_load and turn in (b"V", b"O"):
                 seen, needs_new_load = b"", False  # That load may have begun before this call.
                 continue
             if turn == b"V":
@@ -96,7 +94,7 @@ class ServerAttempt(Attempt):
             if turn == b"O":  # The outcome of the load with the token `seen`.
                 if payload[:1].decode() == FAILED:
                     raise unpack_error(payload[1:], LoaderError, "the loader in another process")
-                self.is_passed = True
+                self._is_unstored = True
                 return payload[1:]
             holder, marks = payload[: 2 * TOKEN_BYTES], payload[2 * TOKEN_BYTES :]
             current_waits().wait_for_lease(self._token, marks)

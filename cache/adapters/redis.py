@@ -61,8 +61,9 @@ from cache.flights import Factory, check_factory
 from cache.forks import watch
 from cache.interface import CacheEntry, CacheStats, ConnectedCache
 from cache.keys import INT64_MAX, INT64_MIN, K, Key, Ttl, check_keys, check_tags, has_prefix
+from cache.load_attempts import share_load
 from cache.serializers import Serializer
-from cache.unusable_values import LoadResult, Unusable, share_load
+from cache.unusable_values import LoadResult, Unusable
 
 V = TypeVar("V")
 D = TypeVar("D")
@@ -465,7 +466,7 @@ class RedisCache(ConnectedCache[V]):
                 while (raw := await attempt.acquire(needed_ttl)) is not None:
                     if (value := self._unusable.read(self._values.decode, raw)) is not ABSENT:
                         self._hits += is_counted(factory)
-                        return LoadResult(value, raw, min_ttl=min_ttl, is_passed=attempt.is_passed)
+                        return attempt.found(value, raw, min_ttl)
                     needed_ttl = math.inf
                 self._misses += is_counted(factory)
                 result = await attempt.load(self._values, self._unusable)

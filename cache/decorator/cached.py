@@ -162,7 +162,7 @@ class Cached(Decorated[AsyncCalls], AsyncCallable, Generic[P, R]):
     async def invalidate(self, /, *args: P.args, **kwargs: P.kwargs) -> bool:
         """Remove the value for these arguments; return whether it was present.
 
-        A running load is not stored, and later calls do not get its value.
+        A running load is not stored. docs/decorator.md says who may still get its result.
 
         Raises:
             CacheError: the cache failed, and the value may still be present.

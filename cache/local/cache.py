@@ -430,7 +430,7 @@ class LocalCache(Cache[V]):
                 self._put(key, loaded.value, self._store.expires_at(own, now), now, all_tags)
 
         value = await self.flights.run(
-            key, factory, keep, checked_tags, lambda _: min_ttl == math.inf
+            key, factory, keep, checked_tags, needs_new_load=min_ttl == math.inf
         )
         return self.copy_value(value) if self.copies_values else value
 

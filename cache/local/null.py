@@ -139,7 +139,7 @@ class NullCache(Cache[V]):
         self._check(key, ttl, tags)
         self._misses += is_counted(factory)
         key, is_refresh = check_plain_key(key), min_ttl == math.inf
-        return await self.flights.run(key, factory, self._discard, is_too_old=lambda _: is_refresh)
+        return await self.flights.run(key, factory, self._discard, needs_new_load=is_refresh)
 
     def _discard(self, loaded: Loaded[V], flight: Flight[V]) -> None:
         self._sets += 1

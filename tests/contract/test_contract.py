@@ -430,16 +430,19 @@ async def test_concurrent_callers_share_one_load(every: Subject) -> None:
     assert loader.count == 1
 
 
-async def test_a_refresh_does_not_take_an_earlier_load(every: Subject) -> None:
+@pytest.mark.parametrize("old", ["old", LookupError("no row")])
+async def test_a_refresh_does_not_take_an_earlier_load(every: Subject, old: object) -> None:
     """That load may have read the source before a change."""
-    earlier = Loader("old")
+    earlier = Loader(old)
     first = asyncio.ensure_future(every.cache.get_or_set("k", earlier))
     await earlier.started.wait()
     refresh = asyncio.ensure_future(every.cache.get_or_set("k", lambda: "new", min_ttl=math.inf))
     await turns()
     earlier.released.set()
 
-    assert ("old", "new") == (await first, await refresh)
+    await asyncio.gather(first, return_exceptions=True)
+
+    assert await refresh == "new"
     assert await every.cache.get("k", "new") == "new"
 
 

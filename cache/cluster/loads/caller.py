@@ -55,9 +55,9 @@ from cache.errors import (
 )
 from cache.flights import Factory, Loaded, SingleFlight
 from cache.keys import Key
-from cache.load_attempts import LEASE_SECONDS, Attempt
+from cache.load_attempts import LEASE_SECONDS, Attempt, share_load
 from cache.remote_errors import unpack_error
-from cache.unusable_values import LoadResult, share_load
+from cache.unusable_values import LoadResult
 from cache.waits import current_waits
 
 UNRESPONSIVE_OWNER_TIMEOUT: Final = WAIT_SECONDS + READ_TIMEOUT
@@ -212,7 +212,7 @@ class Loader:
                     )
                 elif (value := self._unusable.read(access.decode, raw)) is not ABSENT:
                     self._counts.hits += is_counted(factory)
-                    return LoadResult(value, raw, min_ttl=needed_ttl, is_passed=attempt.is_passed)
+                    return attempt.found(value, raw, needed_ttl)
                 else:
                     needed_ttl = math.inf
                     fault = UnavailableError(
@@ -290,7 +290,7 @@ class OwnerAttempt(Attempt):
                 self._has_loader_error = True
                 raise unpack_error(reply.value, LoaderError, "the loader on another member")
             if reply.turn in (LOAD_PRESENT, LOAD_PASSED):
-                self.is_passed = reply.turn == LOAD_PASSED
+                self._is_unstored = reply.turn == LOAD_PASSED
                 return reply.value
             if reply.turn == LOAD_YOURS:
                 self._grant = reply

@@ -27,7 +27,7 @@ class BeginLoad(WireMessage, frozen=True, tag=85):
     polls: bool = True
     """Whether the owner may delay its response while another caller loads."""
     needs_new_load: bool = False
-    """Whether the value of another caller's running load is too old. The response is then `LOAD_TOO_OLD`."""
+    """Whether the result of another caller's running load is too old. The response is then `LOAD_TOO_OLD`."""
 
 
 class LoadTurn(WireMessage, frozen=True, tag=86):

@@ -235,7 +235,7 @@ def _wait(lease: Lease, attempt: LeaseAttempt, *, needs_new_load: bool) -> Reply
     """Return a future of the lease's outcome, or of `LOAD_BUSY` after `WAIT_SECONDS`."""
 
     def wake(turn: int, value: bytes) -> None:
-        is_too_old = needs_new_load and turn in (LOAD_PRESENT, LOAD_PASSED)
+        is_too_old = needs_new_load and turn in (LOAD_PRESENT, LOAD_PASSED, LOAD_FAILED)
         poll.resolve(LoadTurn(LOAD_TOO_OLD, b"") if is_too_old else LoadTurn(turn, value))
 
     poll = LongPoll(

@@ -749,15 +749,15 @@ class Stores:
         is_held = self._leases.granted.get(at) is lease and lease.attempt is attempt
         if place not in check.batch.rows or lease.is_ended_by_invalidation:
             return LoadTurn(LOAD_BUSY if is_held else LOAD_LOST, b"")
-        if isinstance(row := check.batch.rows[place], StoreError):
+        row = check.batch.rows[place]
+        if check is attempt.inherited and (row is None or request.min_ttl == math.inf):
+            # The caller repeats its request. It keeps the lease meanwhile, unless a row has ended it.
+            attempt.check = None
+            return LoadTurn(LOAD_BUSY, b"")
+        if isinstance(row, StoreError):
             if is_held:
                 self._leases.finish(at)
             raise StoreError(str(row)) from row.__cause__
-        if check is attempt.inherited and (row is None or request.min_ttl == math.inf):
-            attempt.check = (
-                None  # The caller repeats its request. Without a row, it keeps the lease.
-            )
-            return LoadTurn(LOAD_BUSY, b"")
         return granted if row is None else LoadTurn(LOAD_PRESENT, row[0])
 
     async def _poll_delete(self, request: BeginLoad, attempt: LeaseAttempt) -> LoadTurn:

@@ -158,14 +158,18 @@ async def test_each_refresh_that_shares_an_unstored_load_raises(cluster: TestClu
     owner, caller = await _members(cluster)
     source = Source()
     read = source.cached_on(cluster, caller)
-    *refreshes, call = [_start(cluster, caller, one) for one in (read.refresh, read.refresh, read)]
+
+    async def refresh_twice(name: str) -> object:
+        return await asyncio.gather(read.refresh(name), read.refresh(name), return_exceptions=True)
+
+    refreshes, call = [_start(cluster, caller, one) for one in (refresh_twice, read)]
     await cluster.sleep(LATENCY)
     await cluster.pause(owner)
 
     source.released.set()
     await cluster.sleep(TIMEOUT + LATENCY)
 
-    assert [OperationTimeoutError] * 2 == [type(refresh.exception()) for refresh in refreshes]
+    assert [OperationTimeoutError] * 2 == [type(error) for error in refreshes.result()]
     assert ("ada", 1) == (call.result(), source.load_count)
     await cluster.resume(owner)
 
@@ -234,7 +238,7 @@ async def test_only_a_refresh_raises_for_a_shared_unstorable_result(cluster: Tes
         call, refresh = calls if first is read else calls[::-1]
         assert isinstance(refresh.exception(), CodecError)
         assert unstorable is call.result()
-    assert read.cache_info().loads == 2
+    assert read.cache_info().loads == 3, "only the later refresh shares no load"
 
 
 @cluster_test("simulated", size=2, partition_count=8, replica_count=2, write_quorum=2)

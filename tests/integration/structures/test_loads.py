@@ -922,23 +922,25 @@ async def test_a_shared_refresh_to_nothing_returns_after_the_old_value_is_gone(
         cluster.mend(first, other, may_be_idle=True)
 
 
+@pytest.mark.parametrize("old", ["old", LookupError("no row")])
 @pytest.mark.parametrize("first_min_ttl", [0, math.inf])
 @pytest.mark.parametrize("callers", [(0,), (1,), (0, 0, 0), (1, 2)])
 def test_a_refresh_does_not_take_an_earlier_load(
-    first_min_ttl: float, callers: tuple[int, ...]
+    old: object, first_min_ttl: float, callers: tuple[int, ...]
 ) -> None:
     """The refreshes share the next load."""
 
     async def scenario(cluster: TestCluster) -> None:
-        earlier, later = Loads("old", released=False), Loads("new", released=False)
+        earlier, later = Loads(old, released=False), Loads("new", released=False)
         first = _get(cluster, 0, earlier, min_ttl=first_min_ttl)
         await _begun(cluster, earlier)
         refreshes = [_get(cluster, index, later, min_ttl=math.inf) for index in callers]
         for loads in (earlier, later):
             await cluster.sleep(1.5 * WAIT_SECONDS)
             loads.released.set()
+        await asyncio.gather(first, return_exceptions=True)
 
-        assert ("old", {"new"}) == (await first, set(await asyncio.gather(*refreshes)))
+        assert {"new"} == set(await asyncio.gather(*refreshes))
         assert "new" == await cluster.member(2).map("users").get(KEY)
         assert 1 == len(later.started)
 

@@ -151,6 +151,26 @@ def test_a_reload_of_a_loop_that_was_torn_down_is_not_waited_for() -> None:
     assert lost not in tasks._tasks
 
 
+async def test_a_refresh_replaces_the_load_of_another_loop() -> None:
+    """Flask runs each async view on a loop of its own."""
+    rows, started, released = ["old"], asyncio.Event(), asyncio.Event()
+
+    @cached(LocalCache[str](), key="row")
+    async def read() -> str:
+        if (row := rows[-1]) == "old":
+            started.set()
+            await released.wait()
+        return row
+
+    earlier = asyncio.ensure_future(read())
+    await started.wait()
+    rows.append("new")
+    await asyncio.to_thread(asyncio.run, read.refresh())
+    released.set()
+
+    assert ("old", "new") == (await earlier, await read())
+
+
 async def test_the_fast_path_of_a_local_cache_is_the_clear_one(here: World) -> None:
     """The same values, counts and keys with `get_nowait` and without."""
     fast: LocalCache[Any] = LocalCache(clock=here.clock)
