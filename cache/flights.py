@@ -60,6 +60,7 @@ class Flight(Generic[V]):
 
     __slots__ = (
         "has_begun",
+        "has_late_caller",
         "invalidated",
         "is_outdated",
         "loop",
@@ -85,6 +86,7 @@ class Flight(Generic[V]):
         self.waiter_count = 0
         self.has_begun = False
         """Whether `task` has started, so that a caller who joins now may be later than the load."""
+        self.has_late_caller = False
         self.is_outdated = False
         """Whether the key was, or may have been, written during the load."""
         self.invalidated: dict[str, None] = {}
@@ -167,6 +169,7 @@ class SingleFlight(Generic[V]):
         while True:
             with self.lock:
                 flight, is_new = self._join(key, tags, replaces_others=needs_new_load)
+                flight.has_late_caller |= flight.has_begun
                 is_too_old = needs_new_load and flight.has_begun and not has_waited
                 if is_new:
                     self._start(key, factory, keep, flight)
@@ -184,9 +187,10 @@ class SingleFlight(Generic[V]):
                     flight.waits.abandon()
             has_waited = True
 
-    def has_begun(self, key: Key) -> bool:
-        """Return whether a call would now join a load of `key` that has already begun."""
-        return (flight := self.loading.get(key)) is not None and flight.has_begun
+    def running(self, key: Key) -> Flight[V] | None:
+        """Return the load of `key` that a call would now join, if it has already begun."""
+        flight = self.loading.get(key)
+        return flight if flight is not None and flight.has_begun else None
 
     def _join(
         self, key: Key, tags: Iterable[str], *, replaces_others: bool
@@ -340,8 +344,13 @@ class SingleFlight(Generic[V]):
 
     def outdate_current(self, key: Key) -> None:
         """Outdate the load of `key` that runs this code. Callers may still join a later load of the key."""
-        if (flight := self.loading.get(key)) and flight.waits is CURRENT.get():
+        if self.current(key) is not None:
             self.outdate(key)
+
+    def current(self, key: Key) -> Flight[V] | None:
+        """Return the load of `key` that runs this code, unless callers can no longer join it."""
+        flight = self.loading.get(key)
+        return flight if flight is not None and flight.waits is CURRENT.get() else None
 
     def outdate_all(self, prefix: str = "") -> None:
         """Record a write of every key that begins with `prefix`."""

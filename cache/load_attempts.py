@@ -12,8 +12,10 @@ import asyncio
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import Any, Final, Self
 
+from cache.asyncio_cleanup import time_limit
 from cache.cached_factory import limit_of
 from cache.durations import Default, parse_ttl
 from cache.errors import CacheError
@@ -35,7 +37,7 @@ class Attempt(ABC):
         key: the key to load.
         factory: makes the value.
         tags: the value's tags, as far as they are known before the load.
-        on_outdated: called if the lease is lost, for example because another caller wrote the key.
+        flights: has the load. A lost lease outdates it, for example after another caller's write.
     """
 
     def __init__(
@@ -44,12 +46,12 @@ class Attempt(ABC):
         factory: Factory[Any],  # Any: values of every type
         *,
         tags: tuple[str, ...],
-        on_outdated: Callable[[Key], None],
+        flights: SingleFlight[LoadResult],
     ) -> None:
         self._key = key
         self._factory = factory
         self._tags = tags
-        self._on_outdated = on_outdated
+        self._flights = flights
         self._limit = limit_of(factory)
         self._loop = asyncio.get_running_loop()
         self._may_hold = False
@@ -86,11 +88,17 @@ class Attempt(ABC):
     async def load(self, codec: Codec, unusable: Unusable) -> LoadResult:
         """Run the factory under the lease, and send its value. A failure to send is the result's `fault`."""
         current_waits().got_lease()
-        loaded = await self._run_factory()
+        try:
+            loaded = await self._run_factory()
+        except Exception:
+            await self._check_lease()
+            raise
         tags = loaded._tags_with(self._tags)
         ttl = loaded.ttl if isinstance(loaded.ttl, Default) else parse_ttl(loaded.ttl)
         result = unusable.loaded(codec, loaded.value, tags, key=self._key)
         result.is_unstored = not loaded.store
+        if result.is_unstored or result.raw is None:
+            await self._check_lease()
         if result.raw is not None:
             sending = self._send(Loaded(result.raw, ttl, tags, loaded.store))
             try:
@@ -101,6 +109,16 @@ class Attempt(ABC):
             else:
                 self._may_hold = False
         return result
+
+    async def _check_lease(self) -> None:
+        """Close the load to new callers, and outdate it if the lease is lost; see `share_load`."""
+        if (flight := self._flights.current(self._key)) is None:
+            return
+        self._flights.detach(self._key, flight)
+        if flight.has_late_caller:
+            with suppress(CacheError, TimeoutError):
+                async with time_limit(RENEW_SECONDS):
+                    flight.is_outdated = not await self._limit(self._renew(b""))
 
     async def load_without_lease(self) -> Loaded[Any]:
         """Run the factory in place of `acquire` and `load`, and send no value. It needs no `with` block.
@@ -132,7 +150,7 @@ class Attempt(ABC):
             except CacheError:
                 continue  # The lease may expire before the next renewal, which is safe.
             if not is_held:
-                self._on_outdated(self._key)
+                self._flights.outdate_current(self._key)
                 return
 
     @abstractmethod
@@ -168,12 +186,25 @@ async def share_load(
     2. Another process changes the source, and invalidates the key.
     3. The call joins the load, which does not know of that invalidation.
 
-    The late calls share that request, which is usually a hit. They skip it if nothing could be stored.
+    The late calls share that request, which is usually a hit. An error or an unstored value would be loaded
+    twice that way, so the load checks its lease instead. If the grantor has failed, they take the result.
     """
     is_refresh = min_ttl == math.inf
-    is_late = flights.has_begun(key) and not is_refresh
-    result = await flights.run(key, load, tags=tags, needs_new_load=is_refresh)
-    if is_late and result.fault is None and not result.is_unstored:
+    earlier = None if is_refresh else flights.running(key)
+    try:
+        result = await flights.run(key, load, tags=tags, needs_new_load=is_refresh)
+    except Exception:
+        if (
+            earlier is None
+            or not (earlier.is_outdated and earlier.task.done())
+            or flights.is_closed
+        ):
+            raise
+        is_doubtful = True
+    else:
+        is_stored = result.fault is None and not result.is_unstored
+        is_doubtful = earlier is not None and (earlier.is_outdated or is_stored)
+    if is_doubtful:
         result = await flights.run(key, load, tags=tags)
     while result.min_ttl < min_ttl:  # The shared flight accepted a stored value.
         result = await flights.run(key, load, tags=tags)

@@ -65,7 +65,7 @@ class ServerAttempt(Attempt):
         tags: tuple[str, ...],
         place: tuple[int, bytes, bytes],
     ) -> None:
-        super().__init__(key, factory, tags=tags, on_outdated=state.flights.outdate_current)
+        super().__init__(key, factory, tags=tags, flights=state.flights)
         self._state = state
         self._ttl = ttl
         self._token = secrets.token_hex(TOKEN_BYTES).encode()

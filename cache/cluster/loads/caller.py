@@ -244,7 +244,7 @@ class OwnerAttempt(Attempt):
         tags: tuple[str, ...],
         until: float,
     ) -> None:
-        super().__init__(key, factory, tags=tags, on_outdated=flights.outdate_current)
+        super().__init__(key, factory, tags=tags, flights=flights)
         encoded, self._partition = access.locate(key)
         self._access = access
         self._router = access.router

@@ -947,35 +947,40 @@ def test_a_refresh_does_not_take_an_earlier_load(
     run_cluster(scenario, size=3, partition_count=8)
 
 
+@pytest.mark.parametrize("old", ["old", Loaded("old", store=False), LookupError("no row")])
 @pytest.mark.parametrize("removal", ["delete", "invalidate_tags", "clear"])
-def test_a_call_after_another_members_removal_does_not_take_an_earlier_load(removal: str) -> None:
+def test_a_call_after_another_members_removal_does_not_take_an_earlier_load(
+    removal: str, old: object
+) -> None:
     async def scenario(cluster: TestCluster) -> None:
         _, owner, (caller, _) = await _placed(cluster)
-        earlier, later = Loads(Loaded("old", tags=(KEY,)), released=False), Loads("new")
-        first = _get(cluster, caller, earlier)
+        earlier, later = Loads(old, released=False), Loads("new")
+        first = _get(cluster, caller, earlier, tags=[KEY])
         await _begun(cluster, earlier)
         remove = getattr(node_of(cluster, owner).map("users"), removal)
         await run_on(cluster, owner, remove if removal == "clear" else partial(remove, KEY))
         calls = [_get(cluster, caller, later) for _ in range(3)]
         await cluster.sleep(0.1)
         earlier.released.set()
+        await asyncio.gather(first, return_exceptions=True)
 
-        assert ["old", "new", "new", "new"] == await asyncio.gather(first, *calls)
+        assert ["new"] * 3 == await asyncio.gather(*calls)
         assert 1 == len(later.started)
 
     run_cluster(scenario, size=3, partition_count=8)
 
 
-@pytest.mark.parametrize("store", [False, True])
-def test_late_calls_share_a_load_that_is_still_valid(*, store: bool) -> None:
+@pytest.mark.parametrize("result", ["loaded", Loaded("loaded", store=False), LookupError("loaded")])
+def test_late_calls_share_a_load_that_is_still_valid(result: object) -> None:
     async def scenario(cluster: TestCluster) -> None:
-        loads, calls = Loads(Loaded("loaded", store=store), released=False), []
+        loads, calls = Loads(result, released=False), []
         for index in (0, 1, 2) * 2:
             calls.append(_get(cluster, index, loads))
             await cluster.sleep(0.1)
         loads.released.set()
+        results = await asyncio.gather(*calls, return_exceptions=True)
 
-        assert ({"loaded"}, [0]) == (set(await asyncio.gather(*calls)), loads.started)
+        assert ({"loaded"}, [0]) == (set(map(str, results)), loads.started)
 
     run_cluster(scenario, size=3, partition_count=8)
 
