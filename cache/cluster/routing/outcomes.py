@@ -31,6 +31,8 @@ BATCH_SHARE: Final = 0.5
 NAMED_MAX: Final = 3
 """Maximum number of keys in an error message."""
 
+SILENT_OWNER_HINT: Final = "; that owner may be healthy and wait for a backup, see `cache members`"
+
 RETRIED: Final = (IndeterminateError, NotOwnerError, OverloadedError, UnavailableError)
 """Errors after which another attempt may succeed."""
 
@@ -59,7 +61,8 @@ async def each(keys: Collection[H], do: Callable[[H], Awaitable[T]]) -> dict[H, 
 def gave_up(unknown: IndeterminateError | None, last: CacheError, timeout_name: str) -> CacheError:
     """Return the error of a call that timed out. `unknown` is from an attempt that may have been applied."""
     if unknown is not None:
-        return OperationTimeoutError(f"no confirmation within {timeout_name}: {unknown}")
+        hint = SILENT_OWNER_HINT if isinstance(unknown, OperationTimeoutError) else ""
+        return OperationTimeoutError(f"no confirmation within {timeout_name}: {unknown}{hint}")
     if isinstance(last, IndeterminateError):  # A read: nothing can have been applied.
         return UnavailableError(f"no response within {timeout_name}: {last}")
     return type(last)(f"gave up after {timeout_name}: {last}")
